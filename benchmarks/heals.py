@@ -24,7 +24,7 @@ from benchmarks.tables import Row, Table, as_text, duration
 from benchmarks.trees import fill
 from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.our_server import OurServer, our_server
-from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Gluster, Missing, program
+from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Gluster, Missing, run_command
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
 
@@ -119,7 +119,7 @@ def _glusterfs(source: Path) -> tuple[float, float]:
         with Gluster(source.parent) as gluster:
             mount = gluster.mount("mnt", volume.volfile, "all")
             volume.kill_brick(1)
-            program("cp", "-r", source, mount.path)
+            run_command("cp", "-r", source, mount.path)
         os.sync()
 
         def is_healed() -> bool:

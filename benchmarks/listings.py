@@ -69,7 +69,7 @@ async def _by_volume(volume: Volume, count: int) -> tuple[float, float]:
 def _by_mount(volume: Volume, folder: Path, count: int) -> tuple[float, float]:
     """The same. The CPU time is that of the caller, not of the mount."""
     with Gluster(folder) as gluster:
-        mount = gluster.mount("mnt", volume.volfile, kernel_keeps="all")
+        mount = gluster.mount("mnt", volume.volfile, kernel_cache="all")
         wall, cpu = time.perf_counter(), time.process_time()
         found = [(entry.name, entry.stat()) for entry in os.scandir(mount.path)]
         took = time.perf_counter() - wall, time.process_time() - cpu

@@ -17,7 +17,7 @@ from benchmarks.measure import Case, Scale, Series, by_turns
 from benchmarks.stacks import BLOCK
 from benchmarks.tables import Row, Table, at_most
 from benchmarks.trees import fill, mirror
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 from volgraph.graph import Graph
 from volgraph.sharing.acquire import owned
 from volgraph.translators import Client
@@ -78,7 +78,7 @@ async def through_another_program(scale: Scale) -> list[Row]:
         for brick in "ab":
             (folder / brick).mkdir()
         spec = SERVED.replace("{folder}", name)
-        with Served(folder, "served", spec) as server:
+        with ServerProcess(folder, "served", spec) as server:
             (folder / "same.vol").write_text(spec.format(port=server.port))
             there = Client("there", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="mirror")
             async with volgraph.open(folder / "same.vol", wait=10) as near, volgraph.open(there) as far:

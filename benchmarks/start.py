@@ -12,7 +12,7 @@ import attrs
 
 from benchmarks.measure import Case, Scale, by_turns
 from benchmarks.tables import Row, Table, at_most
-from tests.support.gluster.mounts import prepared
+from tests.support.gluster.mounts import prepare_workdir
 
 HELP_BOUND = 2.2
 
@@ -20,7 +20,7 @@ HELP_BOUND = 2.2
 async def start(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         folder = Path(name)
-        prepared(folder)
+        prepare_workdir(folder)
         commands = [
             [sys.executable, "-m", "volgraph", "--help"],
             [sys.executable, "-m", "volgraph", "ls", f"{folder}/mirror.vol:/"],

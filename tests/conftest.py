@@ -18,9 +18,9 @@ pytest.register_assert_rewrite("tests.support")
 
 # Fixtures that several tiers use. They are imported after the line above, so that their assertions are rewritten.
 from tests.support.clock import backend_options  # noqa: E402
-from tests.support.cluster.bench import made_whole  # noqa: E402, F401
+from tests.support.cluster.bench import inline_contents  # noqa: E402, F401
 from tests.support.commands import run  # noqa: E402, F401
-from tests.support.volumes import install, mirror_folder, scratch, vol  # noqa: E402, F401
+from tests.support.volumes import install, mirror_directory, scratch, vol  # noqa: E402, F401
 
 # No deadlines, because the machine may be busy. `ci` is derandomized, so that its result depends on the tree alone.
 _no_deadline = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -122,7 +122,7 @@ class _InternalErrors(logging.Handler):
 
 
 @pytest.fixture(autouse=True)
-def faults() -> Iterator[list[logging.LogRecord]]:
+def internal_errors() -> Iterator[list[logging.LogRecord]]:
     """Fail a test in which the healer logged an internal error. A test that expects one clears the list."""
     handler, log = _InternalErrors(), logging.getLogger("volgraph.afr")
     log.addHandler(handler)

@@ -10,10 +10,10 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
-from tests.support.gluster.cluster_volumes import mounted, unequal
+from tests.support.gluster.cluster_volumes import brick_differences, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
-from tests.support.gluster.trees import fill_a_little, in_child, seen
-from tests.support.scenarios.brick_contents import contents, marks, without_links
+from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
+from tests.support.scenarios.brick_contents import contents, pending_heals, without_links
 from tests.support.waiting import wait_until
 from volgraph.command import main
 
@@ -28,7 +28,11 @@ def with_arbiter(cluster: Cluster, name: str, healer: str = "volgraph") -> Volum
 def is_healed(volume: Volume) -> bool:
     """Return whether the two data bricks are equal, and the arbiter has the same entries."""
     *full, arbiter = (without_links(contents(brick)) for brick in volume.bricks)
-    return not unequal(volume.bricks[:2]) and not marks(volume.bricks[2]) and arbiter.keys() == full[0].keys()
+    return (
+        not brick_differences(volume.bricks[:2])
+        and not pending_heals(volume.bricks[2])
+        and arbiter.keys() == full[0].keys()
+    )
 
 
 def bytes_on(brick: Path) -> int:
@@ -38,16 +42,16 @@ def bytes_on(brick: Path) -> int:
 def test_volgraph_and_glusterfs_share_files_on_arbiter_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = with_arbiter(cluster, "photos")
     (plain := tmp_path / "plain").mkdir()
-    in_child(fill_a_little, plain)
-    expected = seen(plain)
+    in_child(fill_shallow, plain)
+    expected = local_snapshot(plain)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
         vol.copy_in(plain, "/ours")
-        assert in_child(seen, mount.path / "ours") == expected
+        assert in_child(local_snapshot, mount.path / "ours") == expected
 
         (mount.path / "theirs").mkdir()
-        in_child(fill_a_little, mount.path / "theirs")
+        in_child(fill_shallow, mount.path / "theirs")
         vol.copy_out("/theirs", tmp_path / "copy")
-        assert seen(tmp_path / "copy") == expected
+        assert local_snapshot(tmp_path / "copy") == expected
         for number in range(40):
             (mount.path / f"{number}").write_bytes(b"x" * (number + 1))
         assert {entry.name: entry.stat().st_size for entry in vol.scandir("/") if entry.is_file()} == {

@@ -21,8 +21,8 @@ from tests.support.gluster.trees import (
     fill,
     hold_and_remove,
     in_child,
-    seen,
-    told,
+    local_snapshot,
+    snapshot_tree,
 )
 from tests.support.gluster.volfiles import client_volume, volume
 from volgraph.graph import ROOT_GFID, Gfid
@@ -59,12 +59,12 @@ def through_our_client(remote: tuple[int, str]) -> Tree:
     port, subvolume = remote
     far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
     with volgraph.open_sync(far) as vol:
-        return told(VolumeReader(vol))
+        return snapshot_tree(VolumeReader(vol))
 
 
 def read_locally(directory: Path) -> Tree:
     with volgraph.open_sync(Posix("brick", directory=str(directory))) as vol:
-        return told(VolumeReader(vol))
+        return snapshot_tree(VolumeReader(vol))
 
 
 @pytest.fixture(scope="module")
@@ -170,11 +170,11 @@ def test_glusterfsd_serves_brick_written_by_volgraph(tmp_path: Path, plain: Path
     with served_by_volgraph(tmp_path, directory) as (_, mount):
         in_child(fill, mount.path)
     check_handles(directory)
-    expected = seen(plain)
-    assert seen(directory) != expected, "link counts: the handles are links too"
+    expected = local_snapshot(plain)
+    assert local_snapshot(directory) != expected, "link counts: the handles are links too"
 
     with served_by_glusterfsd(tmp_path, directory) as (brick, mount):
-        assert in_child(seen, mount.path) == expected
+        assert in_child(local_snapshot, mount.path) == expected
         assert through_our_client(brick.remote) == expected
         in_child(change, mount.path)
     check_handles(directory)
@@ -189,11 +189,11 @@ def test_volgraph_serves_brick_written_by_glusterfsd(tmp_path: Path, plain: Path
         in_child(fill, mount.path)
     check_handles(directory)
     check_gfid2path(directory)
-    expected = seen(plain)
+    expected = local_snapshot(plain)
 
     assert read_locally(directory) == expected
     with served_by_volgraph(tmp_path, directory) as (remote, mount):
-        assert in_child(seen, mount.path) == expected
+        assert in_child(local_snapshot, mount.path) == expected
         assert through_our_client(remote) == expected
         in_child(change, mount.path)
     check_handles(directory)
@@ -201,7 +201,7 @@ def test_volgraph_serves_brick_written_by_glusterfsd(tmp_path: Path, plain: Path
 
     changed = changed_like(plain, tmp_path)
     with served_by_glusterfsd(tmp_path, directory) as (_, mount):
-        assert in_child(seen, mount.path) == changed
+        assert in_child(local_snapshot, mount.path) == changed
 
 
 def changed_like(plain: Path, base_dir: Path) -> Tree:
@@ -209,7 +209,7 @@ def changed_like(plain: Path, base_dir: Path) -> Tree:
     copy = base_dir / "changed"
     subprocess.run(["cp", "-a", plain, copy], check=True, timeout=60)
     in_child(change, copy)
-    return seen(copy)
+    return local_snapshot(copy)
 
 
 def test_glusterfsd_resolves_gfids_after_renames_by_volgraph(tmp_path: Path) -> None:
@@ -286,7 +286,7 @@ def test_unlinked_open_file_of_killed_brick_leaves_no_handle(tmp_path: Path, fil
         assert os.listdir(leftovers) == []
     else:
         with served_by_glusterfsd(tmp_path, directory) as (_, mount):
-            assert in_child(seen, mount.path).keys() == {"", "beside", "kept"}
+            assert in_child(local_snapshot, mount.path).keys() == {"", "beside", "kept"}
     check_handles(directory)
 
 

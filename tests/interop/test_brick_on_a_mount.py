@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.gluster.real_gluster import Gluster
-from tests.support.gluster.trees import Local, all_paths
+from tests.support.gluster.trees import LocalReader, all_paths
 from tests.support.gluster.volfiles import client_volume
 from volgraph.translators import Posix
 
@@ -46,6 +46,6 @@ def test_brick_on_glusterfs_mount_works_with_sidecar(directory: Path) -> None:
         found = volume.lstat("/d/f")
         assert (found.st_nlink, stat.S_IMODE(found.st_mode)) == (2, 0o640)
         assert stat.S_ISFIFO(volume.lstat("/d/p").st_mode)
-    with closing(Local(directory)) as tree:
+    with closing(LocalReader(directory)) as tree:
         assert set(all_paths(tree)) == {"", "d", "d/f", "d/g", "d/p", "d/s"}
     assert os.listxattr(directory / "d") == []

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.gluster.cluster_volumes import mirrored_with_a_directory, mounted, unequal
+from tests.support.gluster.cluster_volumes import brick_differences, mirrored_with_a_directory, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
-from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.gluster.volfiles import replicate_volfile
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
@@ -34,16 +34,16 @@ def photos(cluster: Cluster) -> Volume:
 
 def test_volgraph_and_glusterfs_share_files_on_replicated_volume(photos: Volume, tmp_path: Path) -> None:
     (plain := tmp_path / "plain").mkdir()
-    in_child(fill_a_little, plain)
-    expected = seen(plain)
+    in_child(fill_shallow, plain)
+    expected = local_snapshot(plain)
     with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
         vol.copy_in(plain, "/ours")
-        assert in_child(seen, mount.path / "ours") == expected
+        assert in_child(local_snapshot, mount.path / "ours") == expected
 
         (mount.path / "theirs").mkdir()
-        in_child(fill_a_little, mount.path / "theirs")
+        in_child(fill_shallow, mount.path / "theirs")
         vol.copy_out("/theirs", tmp_path / "copy")
-        assert seen(tmp_path / "copy") == expected
+        assert local_snapshot(tmp_path / "copy") == expected
         assert sorted(vol.listdir("/")) == sorted(os.listdir(mount.path)) == ["ours", "theirs"]
 
 
@@ -114,7 +114,7 @@ def test_brick_killed_during_writes_is_healed_by_either_healer(cluster: Cluster,
 
     if healer == "volgraph":
         assert main(["heal", volume.url]) == 0
-    wait_until(lambda: not unequal(volume.bricks), f"{healer} heals")
+    wait_until(lambda: not brick_differences(volume.bricks), f"{healer} heals")
     assert sorted(os.listdir(volume.bricks[1] / "d")) == expected
     with volgraph.open_sync(volume.url) as vol:
         assert vol.read_bytes("/d/3") == b"changed"
@@ -159,7 +159,7 @@ def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> 
         vol.unlink("/0")
         vol.write_bytes("/while it is filled", b"x")
         assert {vol.read_bytes(f"/{number}") for number in range(1, 20)} == {b"text"}
-        wait_until(lambda: not unequal(volume.bricks), "the new brick is filled")
+        wait_until(lambda: not brick_differences(volume.bricks), "the new brick is filled")
 
 
 def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:

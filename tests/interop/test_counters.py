@@ -7,30 +7,30 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
-from tests.support.gluster.changelogs import NOTHING, Found, Left, left_on
+from tests.support.gluster.changelogs import NOTHING, Changelog, ObjectState, read_changelogs
 from tests.support.gluster.differences import (
     ALL,
     DIFFERENCES,
-    OTHER_ANSWERS,
     PAGE,
+    VISIBLE_TO_CALLERS,
     Difference,
     differences_of,
-    names_twice,
     page,
-    without_mark_of_parts,
+    with_entries_as_data,
+    without_incomplete_flag,
 )
 from tests.support.gluster.gfapi import require_gfapi
 from tests.support.gluster.histories import HISTORIES, History
-from tests.support.gluster.mirrors import Mirror, Play, running_mirror
+from tests.support.gluster.mirrors import Driver, Mirror, running_mirror
 from tests.support.gluster.real_gluster import require_gluster
 from tests.support.gluster.sessions import Kind
 from tests.support.gluster.volfiles import Option
 
 PLAYED = [(history, optimistic) for history in HISTORIES for optimistic in history.optimistic]
 SOAK_ONLY = {
-    ("first_copy_away", False),
-    ("second_copy_away", True),
-    ("brick_and_client_killed_in_the_midst", True),
+    ("first_replica_offline", False),
+    ("second_replica_offline", True),
+    ("brick_and_client_killed_mid_change", True),
     ("two_of_three_refuse", True),
 }
 """Variants that show no difference beyond those of the other cases."""
@@ -45,7 +45,7 @@ MirrorOf = Callable[[History], Mirror]
 def name_of(played: tuple[History, bool]) -> str:
     history, optimistic = played
     shortcut = ", optimistic change log" if optimistic else ""
-    return f"{history.name}, {history.copies} {'of ours' if history.troubled else 'real'}{shortcut}"
+    return f"{history.name}, {history.copies} {'of ours' if history.faulty else 'real'}{shortcut}"
 
 
 @pytest.fixture(scope="module")
@@ -57,10 +57,10 @@ def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
     with ExitStack() as running:
 
         def given(history: History) -> Mirror:
-            key = history.copies, history.troubled
+            key = history.copies, history.faulty
             if key not in made:
                 directory = tmp_path_factory.mktemp("mirror") / "bricks"
-                made[key] = running.enter_context(running_mirror(directory, history.copies, troubled=history.troubled))
+                made[key] = running.enter_context(running_mirror(directory, history.copies, faulty=history.faulty))
             return made[key]
 
         yield given
@@ -68,21 +68,21 @@ def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
 
 @attrs.frozen
 class Outcome:
-    left: list[Left]
+    left: list[Changelog]
     results: list[tuple[tuple[str | int, ...], str]]
 
 
 def played(kind: Kind, history: History, optimistic: bool, mirror: Mirror) -> Outcome:
-    mirror.mend()
+    mirror.reset()
     top = f"{history.name}-{kind}-{optimistic}"
     options: dict[str, Option] = {"optimistic-change-log": "on" if optimistic else "off", "self-heal-daemon": "off"}
-    play = Play(kind, mirror, top, options)
+    play = Driver(kind, mirror, top, options)
     try:
-        history.play(play)
+        history.script(play)
         play.finish()
     finally:
-        play.leave()
-    return Outcome(left_on(mirror.directories, top), play.answers)
+        play.stop_client()
+    return Outcome(read_changelogs(mirror.directories, top), play.results)
 
 
 @pytest.mark.parametrize("case", CASES, ids=name_of)
@@ -102,15 +102,17 @@ def test_failure_history_leaves_same_counters_as_glusterfs(case: tuple[History, 
     check_results(theirs, ours, differing)
     check_all_differ(known, differing)
     found = [each for left in ours.left for each in left.objects.values()]
-    print(f"\n{name_of(case)}: {len(found)} objects, {sum(bool(each.marks) for each in found)} of them marked")
+    print(f"\n{name_of(case)}: {len(found)} objects, {sum(bool(each.counters) for each in found)} of them marked")
 
 
-def check_objects(theirs: Left, ours: Left, known: Mapping[str, Difference], brick: str) -> dict[str, Difference]:
+def check_objects(
+    theirs: Changelog, ours: Changelog, known: Mapping[str, Difference], brick: str
+) -> dict[str, Difference]:
     """Assert that objects are equal or differ in a known way, and return the differences."""
     differing = {}
     for path in sorted(theirs.objects.keys() | ours.objects.keys()):
-        real = names_twice(theirs.objects.get(path, NOTHING))
-        own = without_mark_of_parts(ours.objects.get(path, NOTHING))
+        real = with_entries_as_data(theirs.objects.get(path, NOTHING))
+        own = without_incomplete_flag(ours.objects.get(path, NOTHING))
         if real != own:
             difference = known.get(path) or known.get(ALL)
             assert difference is not None, f"{brick}: {path}: GlusterFS left {real}, ours {own}"
@@ -119,27 +121,27 @@ def check_objects(theirs: Left, ours: Left, known: Mapping[str, Difference], bri
     return differing
 
 
-def check_indices(left: Left, brick: str) -> None:
+def check_indices(left: Changelog, brick: str) -> None:
     """Assert that the indices list exactly the objects with pending counters and dirty flags."""
-    blamed = {path for path, found in left.objects.items() if found.marks.keys() - {"dirty"}}
-    dirty = {path for path, found in left.objects.items() if "dirty" in found.marks}
+    blamed = {path for path, found in left.objects.items() if found.counters.keys() - {"dirty"}}
+    dirty = {path for path, found in left.objects.items() if "dirty" in found.counters}
     assert left.indices == {"xattrop": blamed, "dirty": dirty}, brick
 
 
-def check_changed_names(theirs: Left, ours: Left, known: Mapping[str, Difference]) -> None:
+def check_changed_names(theirs: Changelog, ours: Changelog, known: Mapping[str, Difference]) -> None:
     """Assert that the entry-change indices agree where both exist.
 
     volgraph's bricks expose no such index, so their blame must make GlusterFS compare whole directories.
     """
     for path in {path for path, names in theirs.changed_names.items() if names} - known.keys():
         assert not ours.changed_names or ours.changed_names.get(path) == theirs.changed_names[path], path
-        blame = [counters for key, counters in ours.objects[path].marks.items() if key != "dirty"]
+        blame = [counters for key, counters in ours.objects[path].counters.items() if key != "dirty"]
         assert blame
         assert all(data == entry for data, _, entry in blame)
 
 
 def check_results(theirs: Outcome, ours: Outcome, differing: Mapping[str, Difference]) -> None:
-    places = {path.partition("/")[0] for path, difference in differing.items() if difference in OTHER_ANSWERS}
+    places = {path.partition("/")[0] for path, difference in differing.items() if difference in VISIBLE_TO_CALLERS}
     for (step, real), (same_step, own) in zip(theirs.results, ours.results, strict=True):
         assert step == same_step
         assert real == own or step[0] in places, f"{step}: GlusterFS returned {real}, ours {own}"
@@ -152,13 +154,13 @@ def check_all_differ(known: Mapping[str, Difference], differing: Mapping[str, Di
 
 
 def test_comparison_detects_wrong_counter_or_index_entry() -> None:
-    good = Left({"d": Found("directory", {"1": (1, 0, 1)})}, {"xattrop": {"d"}, "dirty": set()}, {})
+    good = Changelog({"d": ObjectState("directory", {"1": (1, 0, 1)})}, {"xattrop": {"d"}, "dirty": set()}, {})
     for marks in ({"1": (1, 0, 2)}, {"0": (1, 0, 1)}, {}, {"1": (1, 0, 1), "dirty": (0, 0, 1)}):
-        bad = attrs.evolve(good, objects={"d": Found("directory", marks)})
+        bad = attrs.evolve(good, objects={"d": ObjectState("directory", marks)})
         with pytest.raises(AssertionError):
             check_objects(good, bad, {}, "b0")
     for bad in (
-        attrs.evolve(good, objects={"d": Found("directory")}),
+        attrs.evolve(good, objects={"d": ObjectState("directory")}),
         attrs.evolve(good, indices={**good.indices, "xattrop": set()}),
         attrs.evolve(good, indices={**good.indices, "dirty": {"d"}}),
     ):

@@ -12,8 +12,8 @@ import pytest
 import volgraph
 from tests.support.gluster.cluster_volumes import mounted
 from tests.support.gluster.glusterd import Cluster, Volume
-from tests.support.gluster.mounts import failed
-from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.gluster.mounts import errno_of
+from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.status import commands, findings, printed_commands, status
 from tests.support.waiting import wait_until
 from volgraph.command import main
@@ -41,16 +41,16 @@ def test_volgraph_and_glusterfs_share_files_on_distributed_volume(
 ) -> None:
     volume: Volume = request.getfixturevalue(name)
     (plain := tmp_path / "plain").mkdir()
-    in_child(fill_a_little, plain)
-    expected = seen(plain)
+    in_child(fill_shallow, plain)
+    expected = local_snapshot(plain)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
         vol.copy_in(plain, "/ours")
-        assert in_child(seen, mount.path / "ours") == expected
+        assert in_child(local_snapshot, mount.path / "ours") == expected
 
         (mount.path / "theirs").mkdir()
-        in_child(fill_a_little, mount.path / "theirs")
+        in_child(fill_shallow, mount.path / "theirs")
         vol.copy_out("/theirs", tmp_path / "copy")
-        assert seen(tmp_path / "copy") == expected
+        assert local_snapshot(tmp_path / "copy") == expected
         assert sorted(vol.listdir("/")) == sorted(os.listdir(mount.path)) == ["ours", "theirs"]
         for brick in volume.bricks:
             files = [path for path in brick.glob("ours/**/*") if path.is_symlink() or not path.is_dir()]
@@ -125,13 +125,13 @@ def test_half_renamed_directory_loses_no_file(
     anyio.run(rename_on_one_child, volume.url, b"old", b"new")
     if who == "a mount":
         with mounted(volume) as mount:
-            failed(os.listdir, mount.path / accessed)
+            errno_of(os.listdir, mount.path / accessed)
     with volgraph.open_sync(volume.url) as vol:
         if who == "this client":
-            assert failed(vol.listdir, f"/{accessed}") in (0, errno.ENOENT)
+            assert errno_of(vol.listdir, f"/{accessed}") in (0, errno.ENOENT)
         else:
             for each in vol.listdir("/"):
-                failed(vol.stat, f"/{each}")
+                errno_of(vol.stat, f"/{each}")
         (left,) = vol.listdir("/")
         assert {file: vol.read_bytes(f"/{left}/{file}") for file in vol.listdir(f"/{left}")} == texts
         vol.rmtree(f"/{left}")
@@ -144,17 +144,17 @@ def test_dead_brick_makes_only_its_own_files_unavailable(three: Volume) -> None:
             vol.write_bytes(f"/{number}", b"text")
         offline = sorted(os.listdir(three.bricks[1]))
         three.kill_brick(1)
-        wait_until(lambda: failed(vol.listdir, "/") == errno.ENOTCONN, "the listing says that names may be missing")
+        wait_until(lambda: errno_of(vol.listdir, "/") == errno.ENOTCONN, "the listing says that names may be missing")
         for number in range(12):
             expected = errno.ENOTCONN if str(number) in offline else 0
-            assert failed(vol.read_bytes, f"/{number}") == expected
-        made = [name for name in map(chr, range(97, 117)) if failed(vol.mkdir, f"/{name}") == 0]
+            assert errno_of(vol.read_bytes, f"/{number}") == expected
+        made = [name for name in map(chr, range(97, 117)) if errno_of(vol.mkdir, f"/{name}") == 0]
         assert made
         assert all(os.path.isdir(mount.path / name) for name in made)
         vol.write_bytes(f"/{next(str(number) for number in range(12) if str(number) not in offline)}", b"new")
 
         three.start()
-        wait_until(lambda: failed(vol.listdir, "/") == 0, "the brick is back")
+        wait_until(lambda: errno_of(vol.listdir, "/") == 0, "the brick is back")
         assert sorted(vol.listdir("/")) == sorted([*map(str, range(12)), *made])
         assert all(vol.stat(f"/{name}") and (three.bricks[1] / name).is_dir() for name in made)
         wait_until(lambda: sorted(os.listdir(mount.path)) == sorted(vol.listdir("/")), "the mount sees the brick")

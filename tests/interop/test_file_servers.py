@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.docs import code_blocks
-from tests.support.gluster.mounts import PATIENCE, mounted
+from tests.support.gluster.mounts import TIMEOUT_SECONDS, mounted
 from tests.support.waiting import wait_until
 
 RECIPES = dict(code_blocks("docs/guide/mount.md"))
@@ -59,7 +59,7 @@ def server(mount, script, port):
 
     def client(*words):
         command = ["nsenter", f"--target={process.pid}", "--net", "--mount", *words]
-        done = subprocess.run(command, capture_output=True, timeout=PATIENCE)
+        done = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -86,7 +86,7 @@ def test_nfs_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
         assert sorted(files) == sorted(SIZES.items())
         assert client("nfs-cat", url("tree/d/e/large")) == TREE["d/e/large"]
         client("nfs-cp", tmp_path / "new", url("nfs"))
-    assert [(mount.folder / brick / "nfs").read_text() for brick in "ab"] == ["over NFS"] * 2
+    assert [(mount.workdir / brick / "nfs").read_text() for brick in "ab"] == ["over NFS"] * 2
 
 
 def test_smb_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
@@ -102,4 +102,4 @@ def test_smb_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
         client("smbclient", "//127.0.0.1/photos", "-s", tmp_path / "conf", "-U", "nobody%secret", "-c", commands)
     tree = tmp_path / "tree"
     assert {str(path.relative_to(tree)): path.read_bytes() for path in tree.rglob("*") if path.is_file()} == TREE
-    assert [(mount.folder / brick / "smb").read_text() for brick in "ab"] == ["over SMB"] * 2
+    assert [(mount.workdir / brick / "smb").read_text() for brick in "ab"] == ["over SMB"] * 2

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, program
+from tests.support.gluster.real_gluster import Brick, Gluster, Mount, free_port, is_mount_point, run_command
 from tests.support.gluster.volfiles import client_volume, replicate_volfile
 from tests.support.waiting import wait_until
 
@@ -27,28 +27,28 @@ def test_harness_mount_lists_copies_renames_and_deletes(gluster: Gluster, tmp_pa
     source = tmp_path / "source"
     source.write_bytes(os.urandom(300_000))
 
-    program("mkdir", mount.path / "d")
-    program("cp", source, mount.path / "d/copy")
-    assert program("ls", mount.path / "d") == "copy\n"
+    run_command("mkdir", mount.path / "d")
+    run_command("cp", source, mount.path / "d/copy")
+    assert run_command("ls", mount.path / "d") == "copy\n"
     assert (brick.directory / "d/copy").read_bytes() == source.read_bytes()
 
-    program("mv", mount.path / "d/copy", mount.path / "moved")
-    program("cmp", source, mount.path / "moved")
-    assert program("ls", mount.path).split() == ["d", "moved"]
+    run_command("mv", mount.path / "d/copy", mount.path / "moved")
+    run_command("cmp", source, mount.path / "moved")
+    assert run_command("ls", mount.path).split() == ["d", "moved"]
 
-    program("rm", "-r", mount.path / "d", mount.path / "moved")
+    run_command("rm", "-r", mount.path / "d", mount.path / "moved")
     assert sorted(os.listdir(brick.directory)) == [".glusterfs"]
 
 
 def test_glusterfs_mirror_survives_loss_of_one_brick(gluster: Gluster) -> None:
     bricks, mount = mirror_of_two(gluster)
-    program("sh", "-c", f"echo before > {mount.path}/old")
+    run_command("sh", "-c", f"echo before > {mount.path}/old")
     assert [(brick.directory / "old").read_text() for brick in bricks] == ["before\n", "before\n"]
 
     bricks[1].kill()
-    program("sh", "-c", f"echo after > {mount.path}/new")
+    run_command("sh", "-c", f"echo after > {mount.path}/new")
 
-    assert program("cat", mount.path / "old", mount.path / "new") == "before\nafter\n"
+    assert run_command("cat", mount.path / "old", mount.path / "new") == "before\nafter\n"
     assert not (bricks[1].directory / "new").exists()
     assert os.getxattr(bricks[0].directory / "new", "trusted.afr.mirror-client-1") != bytes(12)
     assert heal_queue(bricks[0])
@@ -60,10 +60,10 @@ def test_restarted_brick_receives_writes_again(gluster: Gluster) -> None:
     bricks[1].start()
 
     def reaches_the_returned_brick() -> bool:
-        program("mkdir", mount.path / "both")
+        run_command("mkdir", mount.path / "both")
         if (bricks[1].directory / "both").is_dir():
             return True
-        program("rmdir", mount.path / "both")
+        run_command("rmdir", mount.path / "both")
         return False
 
     wait_until(reaches_the_returned_brick, "the client is connected to the returned brick again")

@@ -56,7 +56,7 @@ class Hybrid:
 @pytest.fixture
 def hybrid(cluster: Cluster, tmp_path: Path) -> Hybrid:
     """Each file holds its own path."""
-    volume = cluster.volume(f"v{len(os.listdir(cluster.folder / 'bricks'))}", bricks=2)
+    volume = cluster.volume(f"v{len(os.listdir(cluster.workdir / 'bricks'))}", bricks=2)
     spec = mirrored_with_a_directory(volume, tmp_path)
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")

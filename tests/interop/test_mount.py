@@ -22,7 +22,7 @@ from tests.support.gluster.mounts import (
     Mounted,
     afr_volume,
     bricks,
-    failed,
+    errno_of,
     mounted,
     open_to_all,
     python,
@@ -142,7 +142,7 @@ def holes(where: Path) -> object:
         fd = file.fileno()
         wait_until(lambda: os.lseek(fd, 0, os.SEEK_HOLE) < 2 << 20, "the release of the writer")
         places = [os.lseek(fd, 0, os.SEEK_HOLE), os.lseek(fd, 65536, os.SEEK_DATA)]
-        return places, failed(lambda: os.lseek(fd, 3 << 19, os.SEEK_DATA)), os.fstat(fd).st_size
+        return places, errno_of(lambda: os.lseek(fd, 3 << 19, os.SEEK_DATA)), os.fstat(fd).st_size
 
 
 def fallocate_modes(where: Path) -> object:
@@ -189,9 +189,9 @@ def xattrs(where: Path) -> object:
     (where / "f").touch()
     os.setxattr(where / "f", "user.colour", b"blue")
     os.setxattr(where / "f", "user.empty", b"")
-    again = failed(os.setxattr, where / "f", "user.colour", b"red", os.XATTR_CREATE)
+    again = errno_of(os.setxattr, where / "f", "user.colour", b"red", os.XATTR_CREATE)
     os.removexattr(where / "f", "user.empty")
-    missing = failed(os.getxattr, where / "f", "user.empty")
+    missing = errno_of(os.getxattr, where / "f", "user.empty")
     return os.listxattr(where / "f"), os.getxattr(where / "f", "user.colour"), again, missing
 
 
@@ -208,7 +208,7 @@ def acls(where: Path) -> object:
     path, directory = where / "f", where / "d"
     path.write_text("text")
     path.chmod(0o600)
-    found: list[object] = [read_as_other_user(path), failed(os.getxattr, path, permissions.ACCESS)]
+    found: list[object] = [read_as_other_user(path), errno_of(os.getxattr, path, permissions.ACCESS)]
     entries = [
         (permissions.USER_OBJ, 6),
         (permissions.USER, 4, 65534),
@@ -249,17 +249,17 @@ def invalid_calls(where: Path) -> object:
     (where / "d/e").mkdir(parents=True)
     (where / "f").touch()
     return [
-        failed(os.rmdir, where / "d"),
-        failed(os.unlink, where / "d"),
-        failed(os.rmdir, where / "f"),
-        failed(os.mkdir, where / "f"),
-        failed(os.rename, where / "d", where / "d/e/d"),
-        failed(os.rename, where / "f", where / "d"),
-        failed(os.open, where / "f", os.O_CREAT | os.O_EXCL),
-        failed(os.open, where / ("n" * 256), os.O_CREAT),
-        failed(os.link, where / "d", where / "link"),
-        failed(os.stat, where / "f/x"),
-        failed(os.lseek, os.open(where / "f", os.O_RDONLY), 0, os.SEEK_DATA),
+        errno_of(os.rmdir, where / "d"),
+        errno_of(os.unlink, where / "d"),
+        errno_of(os.rmdir, where / "f"),
+        errno_of(os.mkdir, where / "f"),
+        errno_of(os.rename, where / "d", where / "d/e/d"),
+        errno_of(os.rename, where / "f", where / "d"),
+        errno_of(os.open, where / "f", os.O_CREAT | os.O_EXCL),
+        errno_of(os.open, where / ("n" * 256), os.O_CREAT),
+        errno_of(os.link, where / "d", where / "link"),
+        errno_of(os.stat, where / "f/x"),
+        errno_of(os.lseek, os.open(where / "f", os.O_RDONLY), 0, os.SEEK_DATA),
     ]
 
 
@@ -322,7 +322,7 @@ def locks_by_access_mode(where: Path) -> object:
         for how in (fcntl.LOCK_EX, fcntl.LOCK_SH):
             for lock in (fcntl.flock, fcntl.lockf):
                 file = os.open(where / "f", access)
-                results.append(failed(lock, file, how | fcntl.LOCK_NB))
+                results.append(errno_of(lock, file, how | fcntl.LOCK_NB))
                 lock(file, fcntl.LOCK_UN)
                 os.close(file)
     return results

@@ -16,7 +16,15 @@ import pytest
 
 import volgraph
 from tests.support.gluster import mounts
-from tests.support.gluster.mounts import PATIENCE, STACK_CASES, Mounted, failed, mounted, open_to_all, stack_mounted
+from tests.support.gluster.mounts import (
+    STACK_CASES,
+    TIMEOUT_SECONDS,
+    Mounted,
+    errno_of,
+    mounted,
+    open_to_all,
+    stack_mounted,
+)
 from tests.support.gluster.volfiles import volume
 from tests.support.waiting import until, wait_until
 from volgraph.fuse import interrupts
@@ -47,7 +55,9 @@ def as_user(script: str, where: Path, *capabilities: str) -> subprocess.Complete
     command = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
     for name in capabilities:
         command += [f"--inh-caps=+{name}", f"--ambient-caps=+{name}"]
-    return subprocess.run([*command, "sh", "-ec", script], cwd=where, capture_output=True, text=True, timeout=PATIENCE)
+    return subprocess.run(
+        [*command, "sh", "-ec", script], cwd=where, capture_output=True, text=True, timeout=TIMEOUT_SECONDS
+    )
 
 
 def test_execute_only_program_runs_but_cannot_be_read(here: Path) -> None:
@@ -101,7 +111,7 @@ def test_security_xattrs_are_stored_and_only_root_sets_them(here: Path) -> None:
     removal = f"import os; os.setuid({USER}); os.removexattr({str(here / 'f')!r}, 'security.NTACL')"
     assert "Operation not permitted" in mounts.python(removal).stderr
     os.removexattr(here / "f", "security.NTACL")
-    assert failed(os.getxattr, here / "f", "security.NTACL") == errno.ENODATA
+    assert errno_of(os.getxattr, here / "f", "security.NTACL") == errno.ENODATA
 
 
 # --- file handles -----------------------------------------------------------------------------------------------------
@@ -154,7 +164,7 @@ def test_handles_survive_eviction_and_renames(mount: Mounted, here: Path) -> Non
     (here / "link").unlink()
     (here / "link").write_text("another file")
     evict(mount)
-    assert failed(read, mount, file) == errno.ESTALE
+    assert errno_of(read, mount, file) == errno.ESTALE
 
 
 @pytest.mark.parametrize("evicted", [True, False])
@@ -174,7 +184,7 @@ def test_file_handle_never_reads_stale_replica(tmp_path: Path, evicted: bool) ->
             evict(mount)
         mount.restore_b()
         assert [(tmp_path / "b" / name).read_text() for name in names] == ["old"] * 3
-        assert [failed(read, mount, handle) for handle in removed] == [errno.ESTALE] * 3
+        assert [errno_of(read, mount, handle) for handle in removed] == [errno.ESTALE] * 3
         assert read(mount, written) == b"new"
 
 
@@ -232,17 +242,17 @@ class BlocksChanges(volgraph.Translator):
 @contextmanager
 def hanging_in(directory: Path, statement: str) -> Iterator[tuple[BlocksChanges, subprocess.Popen[bytes]]]:
     """Yield a process that handles SIGUSR1 and waits for a mount."""
-    mounts.need_fuse()
+    mounts.require_fuse()
     top = BlocksChanges("hanging", [Memory("brick")])
     program = f"import os, signal; signal.signal(signal.SIGUSR1, lambda *_: None); {statement}"
     with volgraph.open_sync(top) as vol, vol.mounted(directory, cache=600):
         process = subprocess.Popen([mounts.VOLGRAPH[0], "-I", "-c", program], cwd=directory)
         try:
-            assert top.entered.wait(PATIENCE)
+            assert top.entered.wait(TIMEOUT_SECONDS)
             yield top, process
         finally:
             top.resume.set()
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize("signals", [[signal.SIGKILL], [signal.SIGTERM], [signal.SIGUSR1, signal.SIGKILL]], ids=str)
@@ -250,7 +260,7 @@ def test_fatal_signal_ends_wait_and_write_still_completes(tmp_path: Path, signal
     with hanging_in(tmp_path, "os.write(os.open('f', os.O_WRONLY | os.O_CREAT), b'text')") as (top, process):
         for number in signals:
             process.send_signal(number)
-        assert process.wait(PATIENCE) == -signals[-1]
+        assert process.wait(TIMEOUT_SECONDS) == -signals[-1]
         assert (tmp_path / "f").stat().st_size == 0
         top.resume.set()
         wait_until(lambda: (tmp_path / "f").stat().st_size == 4, "the kernel to learn of the write")
@@ -270,4 +280,4 @@ def test_nonfatal_signal_does_not_interrupt_waiting_call(
         finally:
             process.send_signal(signal.SIGCONT)
         top.resume.set()
-        assert (process.wait(PATIENCE), os.listdir(tmp_path), any(checks)) == (0, ["d"], False)
+        assert (process.wait(TIMEOUT_SECONDS), os.listdir(tmp_path), any(checks)) == (0, ["d"], False)

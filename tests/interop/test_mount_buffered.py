@@ -4,7 +4,7 @@ import errno
 import os
 import random
 
-from tests.support.gluster.mounts import MIRROR, failed, mounted
+from tests.support.gluster.mounts import MIRROR, errno_of, mounted
 from tests.support.gluster.volfiles import volume
 
 
@@ -31,4 +31,4 @@ def test_close_reports_a_deferred_error(tmp_path):
         fd = os.open(mount.path / "f", os.O_CREAT | os.O_WRONLY)
         os.write(fd, b"fits")
         assert os.write(fd, b"x" * 100_000) == 100_000
-        assert failed(os.close, fd) == errno.ENOSPC
+        assert errno_of(os.close, fd) == errno.ENOSPC

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import PATIENCE, STACK_CASES, Mounted, failed, open_to_all, stack_mounted
+from tests.support.gluster.mounts import STACK_CASES, TIMEOUT_SECONDS, Mounted, errno_of, open_to_all, stack_mounted
 
 MIB = 1 << 20
 USER, OTHER = 65534, 65533
@@ -27,7 +27,7 @@ def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def run(*words: str | Path) -> None:
-    subprocess.run(words, check=True, timeout=PATIENCE)
+    subprocess.run(words, check=True, timeout=TIMEOUT_SECONDS)
 
 
 # --- dirty pages -----------------------------------------------------------------------------------------------------
@@ -103,8 +103,8 @@ def test_seek_reports_no_holes_in_mapped_file(mount: Mounted) -> None:
     with dirty(path), path.open("rb") as file:
         assert [os.lseek(file.fileno(), 7, whence) for whence in (os.SEEK_DATA, os.SEEK_HOLE)] == [7, len(SPARSE)]
         for whence in (os.SEEK_DATA, os.SEEK_HOLE):
-            assert failed(os.lseek, file.fileno(), len(SPARSE), whence) == errno.ENXIO
-            assert failed(os.lseek, file.fileno(), -1, whence) == errno.ENXIO
+            assert errno_of(os.lseek, file.fileno(), len(SPARSE), whence) == errno.ENXIO
+            assert errno_of(os.lseek, file.fileno(), -1, whence) == errno.ENXIO
 
 
 def fallocate(mode: int) -> Callable[[int], object]:
@@ -162,7 +162,7 @@ def test_set_id_bits_clear_as_on_a_local_disk(mount: Mounted, caller: str, mode:
         path.chmod(mode)
         run("setpriv", *CALLERS[caller], "sh", "-c", SCRIPTS[name], "sh", path)
         # Unlike os.stat, this asks only for the mode, which a write does not invalidate in the kernel.
-        return subprocess.check_output(["stat", "-c", "%a", path], text=True, timeout=PATIENCE)
+        return subprocess.check_output(["stat", "-c", "%a", path], text=True, timeout=TIMEOUT_SECONDS)
 
     local, ours = ({name: mode_after(where, name) for name in SCRIPTS} for where in (mount.plain, mount.path))
     assert ours == local

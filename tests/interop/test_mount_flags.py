@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import MIRROR, UNIFY, Mounted, failed, mounted, open_to_all, shell
+from tests.support.gluster.mounts import MIRROR, UNIFY, Mounted, errno_of, mounted, open_to_all, shell
 from tests.support.gluster.volfiles import volume
 
 
 def test_repeated_mount_options_accumulate(tmp_path: Path) -> None:
     with mounted(open_to_all(tmp_path), "-o", "ro", "-o", "allow_other") as mount:
-        assert failed(os.mkdir, mount.path / "d") == errno.EROFS
+        assert errno_of(os.mkdir, mount.path / "d") == errno.EROFS
         assert shell("ls $1", mount.path, user=65534).returncode == 0
 
 
@@ -23,8 +23,8 @@ def test_noexec_and_nosymfollow_are_enforced(tmp_path: Path) -> None:
     with mounted(tmp_path, "-o", "noexec,nosymfollow") as mount:
         shutil.copy("/bin/true", mount.path / "program")
         (mount.path / "link").symlink_to("program")
-        assert failed(subprocess.run, [mount.path / "program"]) == errno.EACCES
-        assert failed(os.stat, mount.path / "link") == errno.ELOOP
+        assert errno_of(subprocess.run, [mount.path / "program"]) == errno.EACCES
+        assert errno_of(os.stat, mount.path / "link") == errno.ELOOP
 
 
 def traced(spec: str, top: str) -> str:

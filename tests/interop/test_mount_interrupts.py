@@ -11,7 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command_process
-from tests.support.gluster.mounts import need_fuse
+from tests.support.gluster.mounts import require_fuse
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 FILES, DATA = 400, b"x" * 20_000
@@ -45,7 +45,7 @@ def copied():
 
 @pytest.mark.parametrize("line", ["heal v.vol", "scrub v.vol", "balance v.vol", "drain v.vol a"])
 def test_sigint_stops_job_running_in_mount_process(line, tmp_path, monkeypatch):
-    need_fuse()
+    require_fuse()
     monkeypatch.chdir(tmp_path)
     top = MIRROR if line.startswith(("heal", "scrub")) else POOL
     write_spec(top.format("a"))

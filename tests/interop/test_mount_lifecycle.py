@@ -21,17 +21,17 @@ import pytest
 import volgraph as volgraph_library
 from tests.support.docs import code_blocks
 from tests.support.gluster.mounts import (
-    NEW,
-    PATIENCE,
+    NEW_MIRROR_MESSAGE,
+    TIMEOUT_SECONDS,
     VOLGRAPH,
     abort,
     afr_volume,
     bricks,
-    failed,
+    errno_of,
     mounted,
-    need_fuse,
-    prepared,
+    prepare_workdir,
     python,
+    require_fuse,
     served,
     volgraph,
     volume,
@@ -43,8 +43,8 @@ from tests.support.status import printed_commands
 
 @pytest.fixture
 def base(tmp_path: Path) -> Iterator[Path]:
-    need_fuse()
-    yield prepared(tmp_path)
+    require_fuse()
+    yield prepare_workdir(tmp_path)
     abort(tmp_path / "mnt")
 
 
@@ -52,7 +52,7 @@ def test_background_mount_runs_until_unmounted(base: Path) -> None:
     spec, directory = base / "mirror.vol", base / "mnt"
     for content in ("first", "second"):
         done = volgraph("mount", "--background", spec, directory)
-        assert (done.returncode, done.stderr.endswith(NEW)) == (0, content == "first")
+        assert (done.returncode, done.stderr.endswith(NEW_MIRROR_MESSAGE)) == (0, content == "first")
         (directory / "f").write_text(content)
         done = volgraph("unmount", directory)
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -70,7 +70,7 @@ def test_unmount_reports_that_mount_process_is_suspended(base: Path) -> None:
             finally:
                 mount.process.send_signal(signal.SIGCONT)
             assert stderr.endswith(f"kill -CONT {mount.process.pid}\n")
-            assert command.wait(PATIENCE) == 0
+            assert command.wait(TIMEOUT_SECONDS) == 0
 
 
 CRASHES_AT_STARTUP = """
@@ -108,9 +108,9 @@ def test_signal_stops_mount_cleanly_despite_open_file(base: Path, how: signal.Si
         file = os.open(mount.path / "f", os.O_WRONLY | os.O_CREAT)
         os.write(file, b"written")
         mount.process.send_signal(how)
-        assert mount.process.wait(PATIENCE) == 0
-        assert failed(os.write, file, b"lost") == errno.ENOTCONN
-        assert failed(os.close, file) == errno.ENOTCONN
+        assert mount.process.wait(TIMEOUT_SECONDS) == 0
+        assert errno_of(os.write, file, b"lost") == errno.ENOTCONN
+        assert errno_of(os.close, file) == errno.ENOTCONN
         assert os.listdir(mount.path) == []
     assert [(base / copy / "f").read_bytes() for copy in "ab"] == [b"written"] * 2
     assert volgraph("heal", "--info", base / "mirror.vol").stdout.startswith("0 healed, 0 pending")
@@ -121,7 +121,7 @@ def test_unmount_clears_killed_mount(base: Path) -> None:
         (mount.path / "f").write_text("kept")
         mount.process.kill()
         mount.process.wait()
-        assert failed(os.listdir, mount.path) == errno.ENOTCONN
+        assert errno_of(os.listdir, mount.path) == errno.ENOTCONN
         again = volgraph("mount", mount.spec, mount.path)
         assert again.returncode == 1
         assert f"volgraph unmount {mount.path}" in again.stderr
@@ -140,7 +140,7 @@ def test_busy_mount_is_unmounted_only_with_force(base: Path) -> None:
             assert f"sleep (pid {sleeping.pid})" in refused.stderr
             assert os.path.ismount(mount.path)
             assert volgraph("unmount", "--force", mount.path).returncode == 0
-            assert mount.process.wait(PATIENCE) == 0
+            assert mount.process.wait(TIMEOUT_SECONDS) == 0
         finally:
             sleeping.kill()
             sleeping.wait()
@@ -170,12 +170,12 @@ def test_read_only_mount_refuses_changes(base: Path) -> None:
         (mount.path / "f").write_text("text")
     with mounted(base, "--read-only") as mount:
         assert (mount.path / "f").read_text() == "text"
-        assert failed(os.unlink, mount.path / "f") == errno.EROFS
+        assert errno_of(os.unlink, mount.path / "f") == errno.EROFS
 
 
 def test_fstab_style_options_are_parsed_and_validated(base: Path) -> None:
     with mounted(base, "-o", "ro,noauto,_netdev,cache=0") as mount:
-        assert failed(os.mkdir, mount.path / "d") == errno.EROFS
+        assert errno_of(os.mkdir, mount.path / "d") == errno.EROFS
     assert "not a number of seconds" in volgraph("mount", "-o", "cache=x", base / "mirror.vol", base / "mnt").stderr
 
 
@@ -186,13 +186,13 @@ def test_mount_waits_for_server_that_starts_later(base: Path, free_tcp_port: int
     late = clients.replace(port_match[1], str(free_tcp_port)) + afr_volume("mirror", "ab")
     again = (base / "served.vol").read_text().replace("listen-port 0", f"listen-port {free_tcp_port}")
     (base / "served.vol").write_text(again)
-    (base / "mirror.vol").write_text(late.format(folder=base))
+    (base / "mirror.vol").write_text(late.format(workdir=base))
     words = [*VOLGRAPH, "mount", "--background", "-o", "wait=60", str(base / "mirror.vol"), str(base / "mnt")]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as mount:
         time.sleep(2)  # time to give up wrongly; the test does not depend on it
         assert mount.poll() is None
         with subprocess.Popen([*VOLGRAPH, "serve", str(base / "served.vol")], stdout=subprocess.PIPE) as server:
-            assert mount.wait(PATIENCE) == 0
+            assert mount.wait(TIMEOUT_SECONDS) == 0
             (base / "mnt/f").write_text("text")
             assert volgraph("unmount", base / "mnt").returncode == 0
             server.terminate()
@@ -234,11 +234,11 @@ def test_open_sync_volume_can_be_mounted_in_process(base: Path) -> None:
             assert where == str(directory)
             (directory / "f").write_text("text")
             assert volume.read_bytes("/f") == b"text"
-            done = subprocess.run(["cat", "f"], cwd=directory, capture_output=True, timeout=PATIENCE)
+            done = subprocess.run(["cat", "f"], cwd=directory, capture_output=True, timeout=TIMEOUT_SECONDS)
             assert done.stdout == b"text"
             child = os.fork()
             if not child:  # it must not keep the mount alive
-                time.sleep(PATIENCE)
+                time.sleep(TIMEOUT_SECONDS)
                 os._exit(0)
             assert "healthy" in volgraph("status", directory).stdout
         assert os.listdir(directory) == []
@@ -297,7 +297,7 @@ def test_status_accepts_mount_point(base: Path) -> None:
 
 def test_status_distinguishes_down_volume_from_killed_mount(base: Path) -> None:
     pool = bricks("abc") + volume("pool", "cluster/unify", {"namespace": "c"}, "a", "b")
-    with volgraph_library.open_sync(pool.format(folder=base)) as vol:
+    with volgraph_library.open_sync(pool.format(workdir=base)) as vol:
         vol.write_bytes("/f", b"text")
     shutil.rmtree(base / "c")
     with mounted(base, spec=pool) as mount:  # with an empty namespace brick
@@ -315,8 +315,8 @@ def test_conflicting_file_gives_eio_until_resolved(base: Path) -> None:
         (base / "a/f").write_text("an edit")
         (base / "b/f").write_text("another edit")
         assert os.listdir(mount.path) == ["f"]
-        assert failed(path.read_text) == errno.EIO
-        assert failed(path.unlink) == errno.EIO
+        assert errno_of(path.read_text) == errno.EIO
+        assert errno_of(path.unlink) == errno.EIO
         assert "1 conflict" in volgraph("status", mount.path).stdout
         assert [line.split()[3:] for line in mount.log.splitlines() if "differ" in line] == [
             ["/f:", "the", "copies", "differ:", "volgraph", "heal", "--info", str(mount.spec)]
@@ -333,11 +333,11 @@ def test_conflicting_file_gives_eio_until_resolved(base: Path) -> None:
 @pytest.fixture
 def user_base() -> Iterator[Path]:
     """A directory that uid 65534 owns and can reach."""
-    need_fuse()
+    require_fuse()
     if shutil.which("fusermount3") is None:
         pytest.skip("NOT RUN: fusermount3 (apt install fuse3)")
     base = Path(tempfile.mkdtemp(dir="/var/tmp"))
-    prepared(base)
+    prepare_workdir(base)
     for path in (base, *base.iterdir()):
         os.chown(path, 65534, 65534)
     yield base
@@ -353,7 +353,7 @@ READS_PYTHON = ("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"
 def as_nobody(*words: str | Path, **environment: str) -> subprocess.CompletedProcess[str]:
     command = [str(shutil.which(NOBODY[0])), *NOBODY[1:], *READS_PYTHON, *VOLGRAPH, *map(str, words)]
     return subprocess.run(
-        command, capture_output=True, text=True, timeout=PATIENCE, env={**os.environ, "HOME": "/", **environment}
+        command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, env={**os.environ, "HOME": "/", **environment}
     )
 
 
@@ -376,7 +376,7 @@ def test_unprivileged_user_can_mount_write_and_unmount(user_base: Path) -> None:
         pytest.skip("NOT RUN: a mount by an ordinary user, as /dev/fuse is closed to them here")
     assert (done.returncode, done.stderr.count("\n")) == (0, 2), "the notice of a new mirror, and its hint"
     script = f"cd {directory} && echo text > f && cat f && id -u"
-    done = subprocess.run([*NOBODY, "sh", "-c", script], capture_output=True, text=True, timeout=PATIENCE)
+    done = subprocess.run([*NOBODY, "sh", "-c", script], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     assert (done.stdout, done.stderr) == ("text\n65534\n", "")
     done = as_nobody("unmount", directory)
     assert (done.returncode, done.stderr) == (0, "")
@@ -393,14 +393,19 @@ def test_missing_fusermount_gives_install_hint(user_base: Path) -> None:
 
 
 def test_mount_guide_examples_run_as_documented(tmp_path: Path) -> None:
-    need_fuse()
+    require_fuse()
     blocks = dict(code_blocks("docs/guide/mount.md"))
     script = f"{blocks['sh']}python -c {shlex.quote(blocks['python'])}"
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     command = ["sh", "-ec", script]
     try:
         done = subprocess.run(
-            command, cwd=tmp_path, env={**os.environ, "PATH": path}, capture_output=True, text=True, timeout=PATIENCE
+            command,
+            cwd=tmp_path,
+            env={**os.environ, "PATH": path},
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
         )
     finally:
         abort(tmp_path / "photos")
@@ -424,8 +429,8 @@ def test_mount_helper_mounts_with_given_options(base: Path) -> None:
     script = mount_helper(base)
     words = [base / "mirror.vol", base / "mnt", "-n", "-o", "rw,ro,noauto,nofail,_netdev", "-t", "volgraph"]
     done = subprocess.run(["sh", "-c", script, "mount.volgraph", *words], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout, done.stderr.endswith(NEW)) == (0, "", True)
-    assert failed(os.mkdir, base / "mnt/d") == errno.EROFS
+    assert (done.returncode, done.stdout, done.stderr.endswith(NEW_MIRROR_MESSAGE)) == (0, "", True)
+    assert errno_of(os.mkdir, base / "mnt/d") == errno.EROFS
     assert volgraph("unmount", base / "mnt").returncode == 0
 
 
@@ -446,15 +451,15 @@ def test_example_fstab_line_mounts_volume(base: Path) -> None:
         umount "$1/mnt"
     """
     command = ["unshare", "--mount", "sh", "-c", script, "sh", str(base)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
-    assert (done.returncode, done.stderr.endswith(NEW)) == (0, True), done.stderr
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    assert (done.returncode, done.stderr.endswith(NEW_MIRROR_MESSAGE)) == (0, True), done.stderr
     assert [(base / name / "f").read_text() for name in "ab"] == ["hello\n"] * 2
 
 
 def test_mount_notifies_systemd_when_ready(base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(base / "notify"))
-        systemd.settimeout(PATIENCE)
+        systemd.settimeout(TIMEOUT_SECONDS)
         monkeypatch.setenv("NOTIFY_SOCKET", str(base / "notify"))
         with mounted(base):
             assert systemd.recv(100) == b"READY=1"

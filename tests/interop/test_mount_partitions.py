@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import VOLGRAPH, abort, mounted, need_fuse, python
+from tests.support.gluster.mounts import VOLGRAPH, abort, mounted, python, require_fuse
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.partitions.notifications import drop_notifications
@@ -137,7 +137,7 @@ with volgraph.open_sync(sys.argv[1], wait=60) as vol, vol.mounted(sys.argv[2]):
 @pytest.fixture(params=["root", "nobody"])
 def scene(request, cluster):
     """Yield another client, the mount's link to `c`, and a function that starts `COMMAND SPEC DIRECTORY`."""
-    need_fuse()
+    require_fuse()
     prefix = NOBODY.split() if request.param == "nobody" else []
     if prefix and not (shutil.which("fusermount3") and os.stat("/dev/fuse").st_mode & 0o002):
         pytest.skip("NOT RUN: a mount by an ordinary user, which needs fusermount3 and access to /dev/fuse")

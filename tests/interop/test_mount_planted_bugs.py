@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.support.gluster.mounts import abort, failed, need_fuse, prepared, wait_for_lock_request
+from tests.support.gluster.mounts import abort, errno_of, prepare_workdir, require_fuse, wait_for_lock_request
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.fuse.abi import Request
 from volgraph.fuse.channel import Device
@@ -43,9 +43,9 @@ def siblings_stay_usable(volume: VolumeSync, directory: Path, is_planted: bool) 
     (directory / "b").unlink()
     (directory / "c").unlink()
     try:
-        return not happens(lambda: failed(os.utime, held), expected=is_planted)  # the kernel sends FORGET later
+        return not happens(lambda: errno_of(os.utime, held), expected=is_planted)  # the kernel sends FORGET later
     finally:
-        failed(os.close, held)
+        errno_of(os.close, held)
 
 
 def lock_waiter_can_be_killed(volume: VolumeSync, directory: Path, is_planted: bool) -> bool:
@@ -101,8 +101,8 @@ PLANTED = {
 def test_planted_mount_bug_is_detected(
     tmp_path: Path, where: type, name: str, broken: Any, check: Callable[[VolumeSync, Path, bool], bool]
 ) -> None:
-    need_fuse()
-    directory = prepared(tmp_path) / "mnt"
+    require_fuse()
+    directory = prepare_workdir(tmp_path) / "mnt"
     with volgraph.open_sync(tmp_path / "mirror.vol") as volume:
         try:
             with volume.mounted(directory, cache=600):

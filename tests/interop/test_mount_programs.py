@@ -12,7 +12,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, coming_and_going, python, stack_mounted, volgraph
+from tests.support.gluster.mounts import (
+    STACKS,
+    TIMEOUT_SECONDS,
+    Mounted,
+    flapping_replica,
+    python,
+    stack_mounted,
+    volgraph,
+)
 
 SQLITE = """
 import os, sqlite3, sys
@@ -40,7 +48,7 @@ for mode in ("delete", "wal"):
 
 def run(*command: str | Path, where: Path) -> str:
     environment = {**os.environ, "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_SYSTEM": os.devnull}
-    done = subprocess.run(command, cwd=where, capture_output=True, text=True, timeout=PATIENCE, env=environment)
+    done = subprocess.run(command, cwd=where, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, env=environment)
     assert (done.returncode, done.stderr) == (0, ""), command
     return done.stdout
 
@@ -116,10 +124,10 @@ def mount(stack: str, tmp_path: Path) -> Iterator[Mounted]:
     """After the test, check that both replicas have ended up equal."""
     with stack_mounted(stack, tmp_path) as running:
         yield running
-        assert running.end() == 0
+        assert running.interrupt() == 0
         healed = volgraph("scrub", running.spec)
         assert healed.returncode == 0, healed.stdout + healed.stderr
-        assert differences(filecmp.dircmp(running.folder / "a", running.folder / "b", ignore=[".glusterfs"])) == []
+        assert differences(filecmp.dircmp(running.workdir / "a", running.workdir / "b", ignore=[".glusterfs"])) == []
 
 
 PROGRAMS = soak_except(
@@ -141,7 +149,7 @@ PROGRAMS = soak_except(
 def test_application_works_while_replica_flaps(mount: Mounted, program: Callable[[Path], None]) -> None:
     where = mount.path / program.__name__
     where.mkdir()
-    with coming_and_going(mount):
+    with flapping_replica(mount):
         program(where)
 
 
@@ -164,7 +172,7 @@ def test_cpython_test_modules_pass_on_mount(mount: Mounted, module: str) -> None
     command = [sys.executable, "-u", "-m", "test", "-v", module]
     environment = {**os.environ, "TMPDIR": str(where)}
     output, log = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}, ""
-    with coming_and_going(mount), subprocess.Popen(command, cwd=where, env=environment, **output) as tests:
+    with flapping_replica(mount), subprocess.Popen(command, cwd=where, env=environment, **output) as tests:
         for line in tests.stdout:  # one for each of hundreds of tests
             mount.steps += 1
             log += line

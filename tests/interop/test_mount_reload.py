@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.gluster.mounts import need_fuse
+from tests.support.gluster.mounts import require_fuse
 from tests.support.reloading import (
     BYPASS,
     RECIPES,
@@ -24,7 +24,7 @@ from volgraph.command import main
 
 @pytest.fixture
 def spec(tmp_path, monkeypatch):
-    need_fuse()
+    require_fuse()
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mount").mkdir()
     return write_photos_spec(tmp_path)

@@ -30,14 +30,14 @@ def test_cp_refuses_same_file_through_mount_and_spec(mount: Mounted, direction: 
     }
     done = volgraph("cp", *words[direction])
     assert (done.returncode, ITSELF in done.stderr) == (1, True), done.stderr
-    assert [(mount.folder / copy / "photo").read_bytes() for copy in "ab"] == [data, data]
+    assert [(mount.workdir / copy / "photo").read_bytes() for copy in "ab"] == [data, data]
 
 
 def test_cp_from_mount_overwrites_different_file(mount: Mounted) -> None:
     (mount.path / "one").write_bytes(b"one")
     (mount.path / "two").write_bytes(b"two")
     assert volgraph("cp", mount.path / "one", f"{mount.spec}:/two").returncode == 0
-    assert (mount.folder / "a/two").read_bytes() == b"one"
+    assert (mount.workdir / "a/two").read_bytes() == b"one"
 
 
 def test_cp_refuses_directory_into_itself_through_mount(mount: Mounted) -> None:

@@ -15,16 +15,16 @@ import pytest
 
 from tests.support.gluster.mounts import (
     MIRROR,
-    PATIENCE,
+    TIMEOUT_SECONDS,
     UNIFY,
     Mounted,
     abort,
     afr_volume,
-    failed,
+    errno_of,
     mounted,
-    need_fuse,
     open_to_all,
     python,
+    require_fuse,
     served,
     shell,
     volgraph,
@@ -118,7 +118,7 @@ def test_lock_is_held_until_its_process_exits(mount: Mounted, kind: str) -> None
     with path.open("r+") as file, locking(path, kind) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "has it\n"
-        assert failed(lock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+        assert errno_of(lock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         holder.kill()
         lock(file, fcntl.LOCK_EX)
 
@@ -132,7 +132,7 @@ def test_process_waiting_for_lock_can_be_killed(mount: Mounted, kind: str) -> No
         with locking(path, kind) as waiting:
             wait_for_lock_request(waiting.pid, mount.path)
             waiting.send_signal(signal.SIGTERM)
-            assert waiting.wait(PATIENCE) == -signal.SIGTERM
+            assert waiting.wait(TIMEOUT_SECONDS) == -signal.SIGTERM
         getattr(fcntl, kind)(file, fcntl.LOCK_UN)
         with locking(path, kind) as next_one:
             assert next_one.stdout is not None
@@ -151,7 +151,7 @@ def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None
         try:
             assert volgraph("mount", "--background", first.spec, second).returncode == 0
             assert (second / "f").read_text() == "TEXT"
-            assert first.end() == 0
+            assert first.interrupt() == 0
             (second / "g").write_text("the first one has ended")
             assert volgraph("unmount", second).returncode == 0
         finally:
@@ -165,7 +165,7 @@ def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None
 @pytest.fixture(scope="module")
 def two_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
     """The mounts of two machines that share two served directories."""
-    need_fuse()
+    require_fuse()
     directory = tmp_path_factory.mktemp("machines")
     with served(directory, "ab") as clients:
         spec = clients + afr_volume("mirror", "ab")
@@ -227,9 +227,9 @@ def test_taking_lock_reveals_remote_writes(two_machines: tuple[Path, Path]) -> N
 
 
 def test_glusterfs_bricks_invalidate_mount_cache(tmp_path: Path) -> None:
-    need_fuse()
+    require_fuse()
     with Gluster(tmp_path) as gluster:
-        bricks = [gluster.brick(name, tells_changes=True) for name in ("b0", "b1")]
+        bricks = [gluster.brick(name, cache_invalidation=True) for name in ("b0", "b1")]
         spec = replicate_volfile([brick.remote for brick in bricks])
         theirs = gluster.mount("theirs", spec).path
         with mounted(tmp_path, "--cache", "600", spec=spec) as ours:
@@ -246,7 +246,7 @@ def _text(path: Path) -> str:
 
 def test_mount_heals_change_made_with_outdated_spec(tmp_path: Path) -> None:
     """The writer's spec lacks the third replica, and the writer has exited."""
-    need_fuse()
+    require_fuse()
     with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + afr_volume("mirror", "abc")) as mount:
         (mount.path / "f").write_text("text")
         (tmp_path / "old.vol").write_text(clients + afr_volume("mirror", "ab"))
@@ -261,7 +261,7 @@ def test_locks_hold_between_machines(two_machines: tuple[Path, Path]) -> None:
     (one / "lock").touch()
     with (one / "lock").open("r+") as local, (two / "lock").open("r+") as remote:
         fcntl.lockf(local, fcntl.LOCK_EX)
-        assert failed(fcntl.lockf, remote, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+        assert errno_of(fcntl.lockf, remote, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         fcntl.lockf(local, fcntl.LOCK_UN)
         fcntl.lockf(remote, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
@@ -288,6 +288,6 @@ def test_concurrent_appends_from_two_machines_lose_nothing(two_machines: tuple[P
         subprocess.Popen([sys.executable, "-I", "-c", program, str(where / "log"), name])
         for where, name in zip(two_machines, ("one", "two"), strict=True)
     ]
-    assert [each.wait(PATIENCE) for each in running] == [0, 0]
+    assert [each.wait(TIMEOUT_SECONDS) for each in running] == [0, 0]
     lines = (two_machines[1] / "log").read_text().splitlines()
     assert sorted(lines) == [f"{name} {number:02}" for name in ("one", "two") for number in range(100)]

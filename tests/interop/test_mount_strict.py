@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.support.cases import soak
-from tests.support.gluster.mounts import failed, mounted
+from tests.support.gluster.mounts import errno_of, mounted
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.waiting import wait_until
@@ -70,7 +70,7 @@ def test_lock_excludes_other_mount_through_rolling_outages(clients):
             one.lose(ours)
             two.lose(theirs)
             held.write(ours.encode())
-            assert failed(fcntl.lockf, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+            assert errno_of(fcntl.lockf, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
             one.restore()
             os.fsync(held)  # this takes the lock again on the replica that has returned
         fcntl.lockf(held, fcntl.LOCK_UN)

@@ -11,7 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command, command_process
-from tests.support.gluster.mounts import MIRROR, bricks, mounted, need_fuse, python, served, shell
+from tests.support.gluster.mounts import MIRROR, bricks, mounted, python, require_fuse, served, shell
 from tests.support.gluster.volfiles import volume
 from tests.support.trash import ACCESS, DEFAULT, acl
 
@@ -126,7 +126,7 @@ def test_root_restores_a_project_that_a_user_removed(public_path, stack):
 
 
 def test_pool_filled_with_trash_accepts_new_files(tmp_path):
-    need_fuse()
+    require_fuse()
     with ExitStack() as stack:
         for disk in tmp_path / "a", tmp_path / "b":
             disk.mkdir()

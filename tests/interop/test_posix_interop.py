@@ -6,25 +6,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.real_gluster import Gluster, program
+from tests.support.gluster.real_gluster import Gluster, run_command
 from tests.support.gluster.volfiles import client_volume
-from tests.support.storage.bricks import Hand, running
+from tests.support.storage.bricks import PosixBench, running
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes
 
 pytestmark = pytest.mark.anyio
 
 
-async def check_handles(hand: Hand, gfid: Gfid = ROOT_GFID, path: Path | None = None) -> int:
+async def check_handles(bench: PosixBench, gfid: Gfid = ROOT_GFID, path: Path | None = None) -> int:
     """Assert that every object below has its handle, and return the number of entries."""
-    path = path or hand.directory
+    path = path or bench.directory
     count = 0
-    for entry in await hand.entries(gfid):
+    for entry in await bench.entries(gfid):
         inside = path / os.fsdecode(entry.name)
         assert entry.gfid is not None, inside
-        assert hand.handle(entry.gfid).stat(follow_symlinks=entry.kind == 4).st_ino == inside.lstat().st_ino
+        assert bench.handle(entry.gfid).stat(follow_symlinks=entry.kind == 4).st_ino == inside.lstat().st_ino
         count += 1
         if entry.kind == 4:
-            count += await check_handles(hand, entry.gfid, inside)
+            count += await check_handles(bench, entry.gfid, inside)
     return count
 
 
@@ -35,33 +35,39 @@ def handle_count(directory: Path) -> int:
 async def test_glusterfs_serves_and_modifies_posix_brick(tmp_path: Path) -> None:
     directory = tmp_path / "b0"
     directory.mkdir()
-    async with running(directory, "xattr") as hand:
-        dir_gfid = await hand.dir(b"d")
-        await hand.dir(b"inner", parent=dir_gfid)
-        file = await hand.file(b"f", b"filled here", parent=dir_gfid, mode=0o640)
-        await hand.brick.link(Call(), Loc(file), Loc(parent=ROOT_GFID, name=b"hard"))
-        await hand.symlink(b"l", b"d/f")
-        await hand.brick.mknod(hand.call(), Loc(parent=ROOT_GFID, name=b"p"), stat.S_IFIFO | 0o600, 0, 0)
-        await hand.brick.setattr(Call(), Loc(file), NewAttributes(uid=12, gid=34, mtime_ns=10**18))
-        await hand.brick.setxattr(Call(), Loc(file), {"user.mine": b"value"})
-        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"inner"), Loc(parent=ROOT_GFID, name=b"moved"))
+    async with running(directory, "xattr") as bench:
+        dir_gfid = await bench.dir(b"d")
+        await bench.dir(b"inner", parent=dir_gfid)
+        file = await bench.file(b"f", b"filled here", parent=dir_gfid, mode=0o640)
+        await bench.brick.link(Call(), Loc(file), Loc(parent=ROOT_GFID, name=b"hard"))
+        await bench.symlink(b"l", b"d/f")
+        await bench.brick.mknod(bench.call(), Loc(parent=ROOT_GFID, name=b"p"), stat.S_IFIFO | 0o600, 0, 0)
+        await bench.brick.setattr(Call(), Loc(file), NewAttributes(uid=12, gid=34, mtime_ns=10**18))
+        await bench.brick.setxattr(Call(), Loc(file), {"user.mine": b"value"})
+        await bench.brick.rename(Call(), Loc(parent=dir_gfid, name=b"inner"), Loc(parent=ROOT_GFID, name=b"moved"))
 
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("b0", directory)
         mount = gluster.mount("mnt", client_volume("client", *brick.remote)).path
-        assert program("ls", mount).split() == ["d", "hard", "l", "moved", "p"]
-        assert program("cat", mount / "l") == "filled here"
-        assert program("stat", "-c", "%h %u %g %a %Y", mount / "hard").split() == ["2", "12", "34", "640", "1000000000"]
-        assert program("stat", "-c", "%F", mount / "p") == "fifo\n"
-        assert "value" in program("getfattr", "-n", "user.mine", mount / "d/f")
-        program("sh", "-c", f"echo more >> {mount}/hard; mkdir -p {mount}/moved/a/b; touch {mount}/moved/a/b/c")
-        program("mv", mount / "moved", mount / "d/back")
-        program("rm", mount / "l", mount / "p")
+        assert run_command("ls", mount).split() == ["d", "hard", "l", "moved", "p"]
+        assert run_command("cat", mount / "l") == "filled here"
+        assert run_command("stat", "-c", "%h %u %g %a %Y", mount / "hard").split() == [
+            "2",
+            "12",
+            "34",
+            "640",
+            "1000000000",
+        ]
+        assert run_command("stat", "-c", "%F", mount / "p") == "fifo\n"
+        assert "value" in run_command("getfattr", "-n", "user.mine", mount / "d/f")
+        run_command("sh", "-c", f"echo more >> {mount}/hard; mkdir -p {mount}/moved/a/b; touch {mount}/moved/a/b/c")
+        run_command("mv", mount / "moved", mount / "d/back")
+        run_command("rm", mount / "l", mount / "p")
 
-    async with running(directory) as hand:
-        assert await hand.names() == [b"d", b"hard"]
-        assert await hand.read(file) == b"filled heremore\n"
-        assert await check_handles(hand) == 7
+    async with running(directory) as bench:
+        assert await bench.names() == [b"d", b"hard"]
+        assert await bench.read(file) == b"filled heremore\n"
+        assert await check_handles(bench) == 7
         assert handle_count(directory) == 6, "two names share one"
 
 
@@ -69,21 +75,21 @@ async def test_posix_serves_and_modifies_glusterfs_brick(tmp_path: Path) -> None
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("b0")
         mount = gluster.mount("mnt", client_volume("client", *brick.remote)).path
-        program("sh", "-c", f"cd {mount}; mkdir -p d/e; echo filled > d/f; ln d/f hard; ln -s d/f l; mkfifo d/e/p")
-        program("setfattr", "-n", "user.mine", "-v", "value", mount / "d/f")
+        run_command("sh", "-c", f"cd {mount}; mkdir -p d/e; echo filled > d/f; ln d/f hard; ln -s d/f l; mkfifo d/e/p")
+        run_command("setfattr", "-n", "user.mine", "-v", "value", mount / "d/f")
         directory = brick.directory
 
-    async with running(directory) as hand:
-        assert await hand.names() == [b"d", b"hard", b"l"]
-        dir_gfid, file = await hand.find(b"d"), await hand.find(b"hard")
-        assert await hand.read(file) == b"filled\n"
-        assert await hand.find(b"f", dir_gfid) == file
-        assert (await hand.brick.stat(Call(), Loc(file))).iatt.nlink == 2
-        assert (await hand.brick.getxattr(Call(), Loc(file), None)).values == {"user.mine": b"value"}
-        assert await check_handles(hand) == 6
-        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"e"), Loc(parent=ROOT_GFID, name=b"e"))
-        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
-        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"l"))
+    async with running(directory) as bench:
+        assert await bench.names() == [b"d", b"hard", b"l"]
+        dir_gfid, file = await bench.find(b"d"), await bench.find(b"hard")
+        assert await bench.read(file) == b"filled\n"
+        assert await bench.find(b"f", dir_gfid) == file
+        assert (await bench.brick.stat(Call(), Loc(file))).iatt.nlink == 2
+        assert (await bench.brick.getxattr(Call(), Loc(file), None)).values == {"user.mine": b"value"}
+        assert await check_handles(bench) == 6
+        await bench.brick.rename(Call(), Loc(parent=dir_gfid, name=b"e"), Loc(parent=ROOT_GFID, name=b"e"))
+        await bench.brick.rename(Call(), Loc(parent=dir_gfid, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
+        await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"l"))
         paths = {key: os.getxattr(directory / "g", key) for key in os.listxattr(directory / "g") if "gfid2path" in key}
         root = ROOT_GFID.text.encode()
         assert sorted(paths.values()) == [root + b"/g", root + b"/hard"]
@@ -91,7 +97,7 @@ async def test_posix_serves_and_modifies_glusterfs_brick(tmp_path: Path) -> None
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("b0", directory)
         mount = gluster.mount("mnt", client_volume("client", *brick.remote)).path
-        assert program("sh", "-c", f"cd {mount}; find . | sort").split() == [
+        assert run_command("sh", "-c", f"cd {mount}; find . | sort").split() == [
             ".",
             "./d",
             "./e",
@@ -99,6 +105,6 @@ async def test_posix_serves_and_modifies_glusterfs_brick(tmp_path: Path) -> None
             "./g",
             "./hard",
         ]
-        program("sh", "-c", f"cd {mount}; rm -r *")
-        assert program("ls", mount) == ""
+        run_command("sh", "-c", f"cd {mount}; rm -r *")
+        assert run_command("ls", mount) == ""
     assert handle_count(directory) == 0

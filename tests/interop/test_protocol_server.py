@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.gluster.gfapi import Gfapi, in_child, require_gfapi
-from tests.support.gluster.our_server import OurServer, ToldMount, our_server
-from tests.support.gluster.real_gluster import Gluster, Mount, program
+from tests.support.gluster.our_server import OurServer, VolfileServerMount, our_server
+from tests.support.gluster.real_gluster import Gluster, Mount, run_command
 from tests.support.gluster.volfiles import client_volume, replicate_volfile
 from tests.support.waiting import wait_until
 
 
 def shell(script: str, directory: Path) -> str:
-    return program("sh", "-ec", f"cd {directory}; {script}")
+    return run_command("sh", "-ec", f"cd {directory}; {script}")
 
 
 @pytest.fixture
@@ -38,16 +38,16 @@ def test_glusterfs_mount_lists_copies_moves_and_deletes_files(mount: Mount, serv
     source.write_bytes(os.urandom(3_000_001))
 
     assert shell("ls", mount.path) == ""
-    program("mkdir", mount.path / "d")
-    program("cp", source, mount.path / "d/copy")
+    run_command("mkdir", mount.path / "d")
+    run_command("cp", source, mount.path / "d/copy")
     assert (server.directory / "d/copy").read_bytes() == source.read_bytes()
-    program("cmp", source, mount.path / "d/copy")
+    run_command("cmp", source, mount.path / "d/copy")
 
-    program("mv", mount.path / "d/copy", mount.path / "moved")
+    run_command("mv", mount.path / "d/copy", mount.path / "moved")
     assert shell("ls -a", mount.path).split() == [".", "..", "d", "moved"]
-    assert shell("cat moved | cksum", mount.path) == program("sh", "-c", f"cat {source} | cksum")
+    assert shell("cat moved | cksum", mount.path) == run_command("sh", "-c", f"cat {source} | cksum")
 
-    program("rm", "-r", mount.path / "d", mount.path / "moved")
+    run_command("rm", "-r", mount.path / "d", mount.path / "moved")
     assert shell("ls", mount.path) == ""
     assert os.listdir(server.directory) == [".glusterfs"]
 
@@ -75,10 +75,10 @@ def test_glusterfs_mount_copies_and_removes_whole_tree(mount: Mount, tmp_path: P
         (directory / f"f{number}").write_bytes(os.urandom(number * 321))
     (tree / "link").symlink_to("d1/e1")
 
-    program("cp", "-a", tree, mount.path / "tree")
-    program("diff", "-r", tree, mount.path / "tree")
-    assert shell("find tree | wc -l", mount.path) == program("sh", "-c", f"find {tree} | wc -l")
-    program("rm", "-rf", mount.path / "tree")
+    run_command("cp", "-a", tree, mount.path / "tree")
+    run_command("diff", "-r", tree, mount.path / "tree")
+    assert shell("find tree | wc -l", mount.path) == run_command("sh", "-c", f"find {tree} | wc -l")
+    run_command("rm", "-rf", mount.path / "tree")
     assert shell("ls", mount.path) == ""
 
 
@@ -103,7 +103,7 @@ def test_large_directory_is_listed_completely(mount: Mount) -> None:
 def test_xattrs_round_trip_through_glusterfs_mount(mount: Mount) -> None:
     (mount.path / "f").write_text("x")
     script = "import os; os.setxattr('f', 'user.hue', b'red'); print(os.getxattr('f', 'user.hue'), os.listxattr('f'))"
-    assert program("sh", "-ec", f'cd {mount.path}; python3 -c "{script}"') == "b'red' ['user.hue']\n"
+    assert run_command("sh", "-ec", f'cd {mount.path}; python3 -c "{script}"') == "b'red' ['user.hue']\n"
 
 
 def test_glusterfs_mount_reconnects_after_server_restart(gluster: Gluster, tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_glusterfs_client_fetches_spec_from_server(gluster: Gluster, tmp_path: P
     spec = tmp_path / "told.vol"
     with our_server(tmp_path, spec_for_clients=spec) as server:
         spec.write_text(client_volume("client", *server.remote))
-        mount = ToldMount("mnt", tmp_path, tmp_path / "mnt", "", server.port)
+        mount = VolfileServerMount("mnt", tmp_path, tmp_path / "mnt", "", server.port)
         mount.start()
         try:
             assert shell("echo through > f; ls", mount.path) == "f\n"

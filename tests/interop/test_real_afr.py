@@ -19,9 +19,9 @@ import volgraph
 from tests.support.cases import soak_except
 from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Brick, Gluster, Mount
 from tests.support.gluster.volfiles import heal_daemon_volfile, replicate_volfile
-from tests.support.scenarios.brick_contents import contents, differences, marks, without_gfids, without_links
+from tests.support.scenarios.brick_contents import contents, differences, pending_heals, without_gfids, without_links
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.xdata import MISSED_KEY
@@ -46,7 +46,7 @@ def anyio_backend() -> str:
 class Pair:
     """Two bricks of one kind, and the tree as it must be on both."""
 
-    bricks: Sequence[Brick | Served]
+    bricks: Sequence[Brick | ServerProcess]
     remotes: list[tuple[int, str]]
     directory: Path
     tree: Path
@@ -68,7 +68,7 @@ class Pair:
         return [*differences(left, right), *differences(without_gfids(left), expected)]
 
     def marks(self) -> list[str]:
-        return [mark for name in ("b0", "b1") for mark in marks(self.directory / name)]
+        return [mark for name in ("b0", "b1") for mark in pending_heals(self.directory / name)]
 
     def counters_of_glusterfs(self) -> list[str]:
         """Return the counters that glustershd clears. It does not know volgraph's counters on moved objects."""
@@ -93,8 +93,8 @@ class Pair:
         await volume.graph.top.rest()  # directories stay dirty briefly
 
     async def change(self, volume: volgraph.Volume) -> None:
-        await self.plan.carry_out(volume, TREE)
-        await self.plan.carry_out(LocalFiles(self.tree), b"")
+        await self.plan.apply(volume, TREE)
+        await self.plan.apply(LocalFiles(self.tree), b"")
 
     async def fill_through(self, mount: Mount) -> None:
         self._through(mount, "fill")
@@ -103,7 +103,7 @@ class Pair:
 
     async def change_through(self, mount: Mount) -> None:
         self._through(mount, "change")
-        await self.plan.carry_out(LocalFiles(self.tree), b"")
+        await self.plan.apply(LocalFiles(self.tree), b"")
 
     def _through(self, mount: Mount, step: str) -> None:
         """Run the step in a process that can be killed, because a mount may hang."""
@@ -130,14 +130,14 @@ def pair(request: pytest.FixtureRequest, gluster: Gluster, tmp_path: Path) -> It
 @contextmanager
 def _bricks(
     kind: str, gluster: Gluster, directory: Path
-) -> Iterator[tuple[Sequence[Brick | Served], list[tuple[int, str]]]]:
+) -> Iterator[tuple[Sequence[Brick | ServerProcess], list[tuple[int, str]]]]:
     if kind == REAL:
         real = [gluster.brick(name) for name in ("b0", "b1")]
         yield real, [brick.remote for brick in real]
         return
     for name in ("b0", "b1"):
         (directory / name).mkdir()
-    with Served.brick(directory / "b0") as first, Served.brick(directory / "b1") as second:
+    with ServerProcess.brick(directory / "b0") as first, ServerProcess.brick(directory / "b1") as second:
         yield (first, second), [(server.port, "brick") for server in (first, second)]
 
 

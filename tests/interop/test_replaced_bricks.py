@@ -7,7 +7,7 @@ import signal
 import pytest
 
 import volgraph
-from tests.support.scenarios.histories import common
+from tests.support.scenarios.disk_mirrors import common_files
 from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.translators import Afr
@@ -49,7 +49,7 @@ def test_changes_on_empty_replacement_brick_destroy_no_old_data(cluster):
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)
         assert vol.heal().clean
-    found = common(*volume.bricks)
+    found = common_files(*volume.bricks)
     assert sorted(filter(None, found.values())) == sorted([*old.values(), b"new", b"new"])
     assert found["photos/2025/a"] == b"photos/2025/a"
 

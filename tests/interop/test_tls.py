@@ -27,8 +27,8 @@ def client(port: int, remote: str, options: dict[str, Option]) -> str:
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:
     authority = Authority(tmp_path)
-    authority.signed("server", "IP:127.0.0.1")
-    authority.signed("client")
+    authority.issue("server", "IP:127.0.0.1")
+    authority.issue("client")
     return authority
 
 

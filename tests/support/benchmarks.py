@@ -12,9 +12,9 @@ from tests.support.paths import ROOT
 Tables = dict[str, dict[str, Any]]
 
 
-def quick_run(folder: Path, *tables: str, path: str | None = None) -> tuple[str, Tables]:
+def quick_run(directory: Path, *tables: str, path: str | None = None) -> tuple[str, Tables]:
     """Return what a quick run of these tables prints, and its rows by table and name. `path` replaces `$PATH`."""
-    figures = folder / "figures.json"
+    figures = directory / "figures.json"
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks", "--quick", "--json", figures, *(f"--only={table}" for table in tables)],
         cwd=ROOT,

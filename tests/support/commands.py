@@ -28,9 +28,9 @@ VOLGRAPH = [sys.executable, "-m", "volgraph"]
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
     """A function that runs a command, and returns its exit status and its stdout followed by its stderr."""
 
-    def status_and_output(*words: str) -> tuple[int, str]:
+    def status_and_output(*argv: str) -> tuple[int, str]:
         capsys.readouterr()
-        status = main(list(words))
+        status = main(list(argv))
         return status, "".join(capsys.readouterr())
 
     return status_and_output
@@ -39,27 +39,27 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
 def runner(capture: pytest.CaptureFixture[str], *options: str) -> Runner:
     """Return a function that runs a command with `options`, and returns its exit status, stdout and stderr."""
 
-    def call(*words: str) -> tuple[int, str, str]:
-        return main([*words[:1], *options, *words[1:]]), *capture.readouterr()
+    def call(*argv: str) -> tuple[int, str, str]:
+        return main([*argv[:1], *options, *argv[1:]]), *capture.readouterr()
 
     return call
 
 
-def command(*words: str, cwd: Path | str = ".") -> subprocess.CompletedProcess[str]:
+def command(*argv: str, cwd: Path | str = ".") -> subprocess.CompletedProcess[str]:
     """Like `command_process`, but in this process."""
     streams = [io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2)]
     with chdir(cwd), redirect_stdout(streams[0]), redirect_stderr(streams[1]):  # noqa: SIM117
         with mock.patch.dict(os.environ, COLUMNS="200"):
-            status = main(words)
+            status = main(argv)
     for stream in streams:
         stream.seek(0)
-    return subprocess.CompletedProcess(words, status, *(stream.read() for stream in streams))
+    return subprocess.CompletedProcess(argv, status, *(stream.read() for stream in streams))
 
 
-def command_process(*words: str, cwd: Path | str = ".", **environment: str) -> subprocess.CompletedProcess[str]:
+def command_process(*argv: str, cwd: Path | str = ".", **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a command in a new process."""
     environment = {**os.environ, "COLUMNS": "200", **environment}
-    line = [*VOLGRAPH, *words]
+    line = [*VOLGRAPH, *argv]
     return subprocess.run(line, cwd=cwd, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
 
 
@@ -81,12 +81,12 @@ sys.exit(main())
 """
 
 
-def interrupted_command(*words: str, when: str, cwd: Path) -> subprocess.CompletedProcess[str]:
+def interrupted_command(*argv: str, when: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     """Run a command in a new process, and send it SIGINT at a fop that a `debug/delay-gen` delays.
 
     It is the first fop at which the Python expression `when` is true.
     """
-    line = [sys.executable, "-c", _INTERRUPTED.format(condition=when), *words]
+    line = [sys.executable, "-c", _INTERRUPTED.format(condition=when), *argv]
     return subprocess.run(line, cwd=cwd, capture_output=True, text=True, timeout=HANG_SECONDS)
 
 
@@ -95,8 +95,10 @@ def shell_environment() -> dict[str, str]:
     return {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
 
 
-def shell(script: str, folder: Path) -> str:
+def shell(script: str, directory: Path) -> str:
     """Run a shell script that must succeed, and return its stdout."""
-    done = subprocess.run(["bash", "-ec", script], cwd=folder, env=shell_environment(), capture_output=True, text=True)
+    done = subprocess.run(
+        ["bash", "-ec", script], cwd=directory, env=shell_environment(), capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -12,12 +12,12 @@ def code_blocks(page):
     return FENCE.findall((ROOT / page).read_text())
 
 
-def shown(excerpt, output):
+def contains_excerpt(excerpt, output):
     """Return whether `output` contains `excerpt`, in which a line `...` stands for any lines."""
     parts = [re.escape(part.strip("\n")) for part in re.split(r"^\.\.\.$", excerpt, flags=re.MULTILINE)]
     return re.search(".*".join(parts), output, re.DOTALL)
 
 
-def of_any_number(text):
+def without_contract_count(text):
     """Remove the number of contracts, so that a page need not change with each new one."""
     return re.sub(r"\d+ contracts", "contracts", text)

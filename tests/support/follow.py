@@ -26,9 +26,9 @@ class Link:
 
     def __init__(self):
         self.requests = Counter()
-        self.mend()
+        self.restore()
 
-    def mend(self):
+    def restore(self):
         self.cut_at, self.with_effect, self.seconds = None, False, 0.0
         self.requests.clear()
 
@@ -142,14 +142,14 @@ class Site:
 
     def __init__(self, kind="bucket", **options):
         self.kind, self.options, self.link = kind, options, Link()
-        self.bucket, self.far, self.disks = FakeBucket(self.link), MemoryStore(), new_disks()
+        self.bucket, self.target_store, self.disks = FakeBucket(self.link), MemoryStore(), new_disks()
         self._opened = 0
 
     def follow(self, child, **options):
         options = {"delay": NEVER, **self.options, **options}
         if self.kind == "bucket":
             return FollowToFake("offsite", [child], url="s3://bucket", bucket=self.bucket, **options)
-        target = Linked("link", [Memory("far", store=self.far)], link_to_child=self.link)
+        target = Linked("link", [Memory("far", store=self.target_store)], link_to_child=self.link)
         return Follow("offsite", [child], target=target, **options)
 
     def open_over(self, child, **options):
@@ -165,12 +165,14 @@ class Site:
         """Return the contents of every object on the target, by key."""
         if self.kind == "bucket":
             return self.bucket.files()
-        async with self.far_volume() as volume:
+        async with self.target_volume() as volume:
             return {path[1:]: each["data"] for path, each in (await tree_of(volume)).items() if "data" in each}
 
     @asynccontextmanager
-    async def far_volume(self):
-        async with volgraph.open(Memory("far", store=self.far), seams=simulated(0, f"far{self._opened}")) as volume:
+    async def target_volume(self):
+        async with volgraph.open(
+            Memory("far", store=self.target_store), seams=simulated(0, f"far{self._opened}")
+        ) as volume:
             yield volume
 
     async def files(self):

@@ -22,14 +22,14 @@ def snapshot():
     return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
 
 
-def succeeds(*words):
-    done = command(*words)
+def succeeds(*argv):
+    done = command(*argv)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def refused(*words, status=1):
-    before, done = snapshot(), command("init", *words)
+def refused(*argv, status=1):
+    before, done = snapshot(), command("init", *argv)
     assert (done.returncode, done.stdout) == (status, ""), done.stderr
     assert snapshot() == before
     return done.stderr

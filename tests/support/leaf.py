@@ -30,14 +30,14 @@ class Leaf(Translator):
     """Replies to stat immediately with `size`, and to fstat when `later` is settled."""
 
     size: int = 0
-    says: str = "up"
+    startup: str = "up"
     log: list[str] = attrs.field(factory=list)
     later: ReplyFuture[Attributes] = attrs.field(factory=ReplyFuture)
     children_allowed = (0, 0)
 
     async def start(self) -> None:
         self.log.append(f"start {self.name}")
-        if self.says == "fail":
+        if self.startup == "fail":
             raise OSError(5, "no disk")
         await anyio.lowlevel.checkpoint()
 
@@ -45,9 +45,9 @@ class Leaf(Translator):
         self.log.append(f"stop {self.name}")
 
     def notify(self, event: Event) -> None:
-        if isinstance(event, ParentUp) and self.says == "up":
+        if isinstance(event, ParentUp) and self.startup == "up":
             self.rise(ChildUp(self))
-        elif isinstance(event, ParentUp) and self.says == "down":
+        elif isinstance(event, ParentUp) and self.startup == "down":
             self.rise(ChildDown(self, "says so"))
 
     def stat(self, call: Call, loc: Loc) -> ReadyReply[Attributes]:
@@ -62,7 +62,7 @@ def attributes(size: int) -> Attributes:
 
 
 @attrs.define(eq=False)
-class Both(Translator):
+class Pair(Translator):
     """A node with two children that only forwards events."""
 
     children_allowed = (2, 2)

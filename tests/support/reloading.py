@@ -76,10 +76,10 @@ class Writer:
 
 
 @contextmanager
-def service(*words, cwd, before=(), **options):
+def service(*argv, cwd, before=(), **options):
     """Run a command without a terminal until the block ends. `process.line` is its first line of output."""
-    log = Path(cwd) / f"{words[0]}.log"
-    command = [*before, sys.executable, "-m", "volgraph", *map(str, words)]
+    log = Path(cwd) / f"{argv[0]}.log"
+    command = [*before, sys.executable, "-m", "volgraph", *map(str, argv)]
     options = {"stdin": subprocess.DEVNULL, "start_new_session": True, **options}
     with (
         log.open("ab") as errors,
@@ -98,29 +98,29 @@ def service(*words, cwd, before=(), **options):
     assert "Traceback" not in log.read_text()
 
 
-def write_photos_spec(folder: Path) -> Path:
+def write_photos_spec(workdir: Path) -> Path:
     (text,) = (text for _, text in code_blocks("docs/guide/operations.md") if text.startswith("# photos.vol\n"))
     for directory in ("a/photos", "b/photos", "c"):
-        (folder / directory).mkdir(parents=True)
-    (folder / "photos.vol").write_text(text.replace("/mnt", str(folder)))
-    return folder / "photos.vol"
+        (workdir / directory).mkdir(parents=True)
+    (workdir / "photos.vol").write_text(text.replace("/mnt", str(workdir)))
+    return workdir / "photos.vol"
 
 
-def follow_recipe(title: str, folder: Path, writer: Writer, capfd, name: str = "photos.vol") -> None:
-    """Apply a recipe's edits and run its commands in `folder`, which must be the current directory."""
+def follow_recipe(title: str, workdir: Path, writer: Writer, capfd, name: str = "photos.vol") -> None:
+    """Apply a recipe's edits and run its commands in `workdir`, which must be the current directory."""
 
     def run(line):
-        program, *words = shlex.split(line)
-        status = main(words) if program == "volgraph" else subprocess.run([program, *words]).returncode
+        program, *argv = shlex.split(line)
+        status = main(argv) if program == "volgraph" else subprocess.run([program, *argv]).returncode
         output = re.sub(r"pid \d+", "pid 4711", "".join(capfd.readouterr()))
         assert status == 0, f"$ {line}\n{output}"
         return output
 
-    section = re.search(rf"^## {title}\n(.*?)^## ", PAGE, re.MULTILINE | re.DOTALL)[1].replace("/mnt", str(folder))
+    section = re.search(rf"^## {title}\n(.*?)^## ", PAGE, re.MULTILINE | re.DOTALL)[1].replace("/mnt", str(workdir))
     for language, block in FENCE.findall(section):
         if language == "diff":
             old, new = ("".join(line[1:] for line in block.splitlines(True) if line[0] != other) for other in "+-")
-            edit(folder / "photos.vol", old, new)
+            edit(workdir / "photos.vol", old, new)
         for line, shown in COMMAND.findall(re.sub(r"(?<!/)photos\.vol", name, block)):
             while (output := run(line)).startswith("healing") and " status " in line:  # as just after a start
                 writer.advance()

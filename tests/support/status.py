@@ -14,9 +14,9 @@ async def health_of(graph, spec="SPEC", options=()):
     return judge(await admin_of(graph).status(), SpecWords(spec, options))
 
 
-def status(*words, cwd="."):
+def status(*argv, cwd="."):
     """Run `volgraph status` with these arguments, and return the health that it prints."""
-    done = command("status", "--format", "json", *map(str, words), cwd=cwd)
+    done = command("status", "--format", "json", *map(str, argv), cwd=cwd)
     assert done.stdout, done.stderr
     return Health.from_json(json.loads(done.stdout))
 

@@ -6,7 +6,7 @@ from typing import ClassVar
 import anyio
 import attrs
 
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from tests.support.protocol.wired import wired
 from tests.support.stack_matrix import Stack
 from tests.support.waiting import HANG_SECONDS
@@ -16,18 +16,18 @@ from volgraph.translators import Afr, Memory
 
 def strict_mirror(bricks, name="mirror", **options):
     """Return a mirror for `set_offline`. It does not heal on its own, so its replicas stay stale."""
-    switches = [Switch(f"to-{brick.name}", [brick]) for brick in bricks]
-    return Afr(name, switches, strict_writes=True, **{"self_heal_daemon": False, **options})
+    links = [FaultyLink(f"to-{brick.name}", [brick]) for brick in bricks]
+    return Afr(name, links, strict_writes=True, **{"self_heal_daemon": False, **options})
 
 
 async def set_offline(mirror, replica):
     """Bring all replicas online, and then take one offline, unless `replica` is None."""
-    for switch in mirror.children:
-        if not switch.on:
-            switch.turn(True)
+    for link in mirror.children:
+        if not link.reachable:
+            link.come_up()
     await all_online(mirror)
     if replica is not None and not mirror.tasks.closing:
-        mirror.children[replica].turn(False)
+        mirror.children[replica].go_down()
 
 
 async def all_online(mirror):
@@ -119,7 +119,7 @@ class StrictStack(Stack):
     async def roll(self):
         """Take a random replica of each mirror offline, in place of the previous one. Skip mirrors that are down."""
         for mirror in self.mirrors.values():
-            if any(switch.on for switch in mirror.children):
+            if any(link.reachable for link in mirror.children):
                 await set_offline(mirror, self._random.choice((0, 1, 2, None)))
 
     async def restore(self):

@@ -31,7 +31,7 @@ async def snapshot(vol, top="/"):
     return found
 
 
-async def kept(vol, path="/"):
+async def trashed_files(vol, path="/"):
     """Return the path and contents of each file in the trash, oldest first."""
     return [(each.path, await vol.read_bytes(each.location)) for each in await vol.list_trash(path) if not each.is_dir]
 

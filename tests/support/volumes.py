@@ -16,20 +16,20 @@ from volgraph.translators import Client, Memory, Posix, Server, Unify
 PORT = 24007
 
 
-def memory(folder: Path) -> Translator:
+def memory(workdir: Path) -> Translator:
     return Memory("m")
 
 
-def posix(folder: Path) -> Translator:
-    (folder / "brick").mkdir()
-    return Posix("p", directory=str(folder / "brick"))
+def posix(workdir: Path) -> Translator:
+    (workdir / "brick").mkdir()
+    return Posix("p", directory=str(workdir / "brick"))
 
 
-def unified(folder: Path) -> Translator:
+def unified(workdir: Path) -> Translator:
     return Unify("all", (Memory("a"), Memory("b")), namespace=Memory("names"))
 
 
-def remote(folder: Path) -> Translator:
+def remote(workdir: Path) -> Translator:
     return Client("far", remote_host="server", remote_port=PORT, remote_subvolume="brick")
 
 
@@ -71,7 +71,7 @@ end-volume
 
 
 @pytest.fixture
-def mirror_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def mirror_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current directory, with two bricks and their mirror `m.vol`, which needs `--set dir=DIRECTORY`."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import volgraph
-from tests.support.cluster.unify_bench import Disks, Gate, Plan
+from tests.support.cluster.unify_bench import Disks, FaultPlan, FaultyBrick
 from tests.support.commands import command
 from tests.support.status import commands, findings, status
 from tests.support.trash import snapshot
@@ -228,11 +228,13 @@ async def test_adoption_of_one_path_leaves_the_rest_unfinished():
 async def test_interrupted_adoption_is_reported_and_resumes_with_same_permissions():
     def opened(disks, plan):
         stores = zip("nab", (disks.namespace, *disks.children), strict=True)
-        namespace, *children = [Gate(name, [Memory(f"{name}-disk", store=store)], plan=plan) for name, store in stores]
+        namespace, *children = [
+            FaultyBrick(name, [Memory(f"{name}-disk", store=store)], plan=plan) for name, store in stores
+        ]
         return volgraph.open(Unify("pool", children, namespace=namespace))
 
     for fop in itertools.count():
-        disks, plan = Disks.blank(2), Plan(fop, "die", armed=False)
+        disks, plan = Disks.blank(2), FaultPlan(fop, "die", armed=False)
         async with volgraph.open(Memory("m", store=disks.children[1])) as vol:
             await vol.mkdir("/d")
             await vol.write_bytes("/d/f", b"x")
@@ -244,7 +246,7 @@ async def test_interrupted_adoption_is_reported_and_resumes_with_same_permission
             with suppress(OSError):
                 await vol.admin.check(adopt=True)
             plan.armed = False
-        async with opened(disks, Plan()) as vol:
+        async with opened(disks, FaultPlan()) as vol:
             if (await vol.health()).verdict != "healthy":
                 await vol.heal()
                 await vol.admin.check(adopt=True)

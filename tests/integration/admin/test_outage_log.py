@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Memory, Posix
@@ -28,24 +28,24 @@ def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_each_replica_state_change_logs_one_line(caplog: pytest.LogCaptureFixture) -> None:
-    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
     with caplog.at_level(logging.WARNING, "volgraph"):
         async with volgraph.open(Afr("mirror", (a, b))) as vol:
             assert caplog.messages == []
             for _ in range(2):
-                b.turn(False)
-                b.turn(False)
+                b.go_down()
+                b.go_down()
                 await vol.write_bytes("/f", b"x")
-                b.turn(True)
+                b.come_up()
     assert caplog.messages == ["mirror: replica b went offline: switched off", "mirror: replica b is back online"] * 2
 
 
 async def test_first_connection_is_logged_as_online_not_back_online(caplog: pytest.LogCaptureFixture) -> None:
-    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
-    b.on = False
+    a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    b.reachable = False
     async with Graph(Afr("mirror", (a, b))) as graph:
         await graph.heard_from_all(HANG_SECONDS)
-        b.turn(True)
+        b.come_up()
         await until(lambda: caplog.messages)
     assert caplog.messages == ["mirror: replica b is online"]
 
@@ -67,15 +67,15 @@ async def test_health_of_mirror_names_its_quarantined_replicas(tmp_path: Path) -
 
 
 async def test_enotconn_names_the_nodes_that_are_down() -> None:
-    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
     top = Afr("mirror", (a, b), quorum_type="fixed", quorum_count=2)
     async with volgraph.open(top) as vol, await vol.open("/f", "w") as file:
-        b.turn(False)
+        b.go_down()
         for call in (vol.read_bytes("/f"), vol.mkdir("/d"), file.write(b"x")):
             with pytest.raises(OSError, match=r"is not connected \(b: switched off; mirror: .*\)") as caught:
                 await call
             assert caught.value.errno == errno.ENOTCONN
-        b.turn(True)
+        b.come_up()
 
 
 @pytest.mark.both_loops

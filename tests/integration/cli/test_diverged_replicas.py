@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import pytest
 
 import volgraph
-from tests.support.sharing.scene import write_mirror_spec
+from tests.support.sharing.client_processes import write_mirror_spec
 from tests.support.status import printed_commands
 from volgraph.admin import admin_of
 from volgraph.command import main

@@ -10,7 +10,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.mirrors import memory_mirror
-from tests.support.sharing.scene import program, write_mirror_spec
+from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import wait_until
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
@@ -70,7 +70,7 @@ def test_eject_command_confirms_without_warnings(tmp_path: Path) -> None:
 
 def test_owner_releases_ejected_disk_and_keeps_serving_clients(tmp_path: Path) -> None:
     spec = write_mirror_spec(tmp_path)
-    with program(spec) as owner, volgraph.open_sync(spec) as vol:
+    with client_process(spec) as owner, volgraph.open_sync(spec) as vol:
         result = command("eject", spec, "a")
         assert result.stdout.startswith("a is ejected"), result
         assert f"volgraph eject --undo {spec} a" in result.stdout
@@ -82,7 +82,7 @@ def test_owner_releases_ejected_disk_and_keeps_serving_clients(tmp_path: Path) -
         wait_until(lambda: not (tmp_path / "a/.glusterfs/volgraph.sock").exists(), "the control socket to close")
 
         vol.write_bytes("/new", b"new")
-        assert owner.tell("vol.read_bytes('/new')") == "b'new'"
+        assert owner.evaluate("vol.read_bytes('/new')") == "b'new'"
         assert command("eject", "--undo", spec, "a").stdout == "a is in use again\n"
 
 
@@ -91,7 +91,7 @@ def test_read_from_ejected_pool_disk_reports_the_cause(tmp_path: Path) -> None:
     (tmp_path / "names").mkdir()
     names = "volume names\n  type storage/posix\n  option directory names\nend-volume\n"
     spec.write_text(names + spec.read_text().replace("cluster/afr", "cluster/unify\n  option namespace names"))
-    with program(str(spec)):
+    with client_process(str(spec)):
         disk = "a" if (tmp_path / "a/hello").exists() else "b"
         assert command("eject", str(spec), disk).returncode == 0
         result = command("cat", f"{spec}:/hello").stderr
@@ -102,13 +102,13 @@ def test_read_from_ejected_pool_disk_reports_the_cause(tmp_path: Path) -> None:
 def test_owner_reclaims_ejected_disk_that_a_command_wrote_to(tmp_path: Path) -> None:
     """With the other disk lost, commands cannot reach the owner, which would otherwise miss their writes."""
     spec = write_mirror_spec(tmp_path)
-    with program(spec) as owner:
-        owner.tell("vol.write_bytes('/f', b'old')")
+    with client_process(spec) as owner:
+        owner.evaluate("vol.write_bytes('/f', b'old')")
         assert command("eject", spec, "b").returncode == 0
         (tmp_path / "a").rename(tmp_path / "away")
         (tmp_path / "new").write_bytes(b"new")
 
         assert command("cp", str(tmp_path / "new"), f"{spec}:/f").returncode == 0
 
-        wait_until(lambda: owner.tell("vol.status().children[1].state") == "up", "b to come up")
-        assert owner.tell("vol.read_bytes('/f')") == "b'new'"
+        wait_until(lambda: owner.evaluate("vol.status().children[1].state") == "up", "b to come up")
+        assert owner.evaluate("vol.read_bytes('/f')") == "b'new'"

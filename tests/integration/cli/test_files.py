@@ -15,8 +15,8 @@ from volgraph.command import main
 
 
 @pytest.fixture
-def workdir(mirror_folder: Path) -> Path:
-    return mirror_folder
+def workdir(mirror_directory: Path) -> Path:
+    return mirror_directory
 
 
 @pytest.fixture

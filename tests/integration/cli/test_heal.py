@@ -26,8 +26,8 @@ from volgraph.graph.healing import HealProgress
 
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
-    return runner(capsys, "--set", f"dir={mirror_folder}")
+def run(mirror_directory: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_directory}")
 
 
 def put(directory: Path, files: dict[str, str]) -> None:
@@ -507,10 +507,10 @@ def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.Capture
     assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
 
 
-def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_folder: Path) -> None:
+def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_directory: Path) -> None:
     script = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
-    heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_folder}", "m.vol"]
-    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+    heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_directory}", "m.vol"]
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
         owner.write_bytes("/large", b"x" * (16 << 20))
         with subprocess.Popen(heal, stderr=subprocess.PIPE, text=True) as process:
             try:
@@ -567,13 +567,13 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_healer_exception_is_reported_without_traceback(run: Runner, mirror_folder: Path) -> None:
+def test_healer_exception_is_reported_without_traceback(run: Runner, mirror_directory: Path) -> None:
     run("mkdir", "m.vol:/d")
-    (mirror_folder / "b").rename(mirror_folder / "away")
-    (mirror_folder / "text").write_text("x" * 100_000)
+    (mirror_directory / "b").rename(mirror_directory / "away")
+    (mirror_directory / "text").write_text("x" * 100_000)
     assert run("cp", "text", "m.vol:/d/f")[0] == 0
-    (mirror_folder / "away").rename(mirror_folder / "b")
-    words = [sys.executable, "-c", BUGGY_HEALER, "heal", "--set", f"dir={mirror_folder}", "m.vol"]
+    (mirror_directory / "away").rename(mirror_directory / "b")
+    words = [sys.executable, "-c", BUGGY_HEALER, "heal", "--set", f"dir={mirror_directory}", "m.vol"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(words, env=environment, capture_output=True, text=True)
     assert done.returncode == 1

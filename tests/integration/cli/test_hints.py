@@ -14,7 +14,7 @@ from tests.support.commands import Runner, interrupted_command, runner
 from tests.support.status import findings, printed_commands
 from tests.support.status import status as status_of_spec
 from tests.support.storage.bricks import AS_ROOT
-from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
+from tests.support.storage.unprivileged import USER, run_unprivileged
 from volgraph.cli import heal
 from volgraph.cli.common import DirectoryCounts
 from volgraph.command import main
@@ -23,8 +23,8 @@ from volgraph.translators import Afr
 
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
-    return runner(capsys, "--set", f"dir={mirror_folder}")
+def run(mirror_directory: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_directory}")
 
 
 @pytest.fixture
@@ -174,12 +174,12 @@ def test_many_subdirectories_are_summarized_under_their_ancestor() -> None:
 
 
 @pytest.mark.skipif(not AS_ROOT, reason="NOT RUN: needs root, to make a file of root")
-def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_folder: Path) -> None:
+def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_directory: Path) -> None:
     assert run("scrub", "m.vol")[0] == 0  # loads what the ordinary user could not
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o755)
-        (directory / "m.vol").write_text((mirror_folder / "m.vol").read_text())
+        (directory / "m.vol").write_text((mirror_directory / "m.vol").read_text())
         for copy in ("a", "b"):
             (directory / copy).mkdir()
             os.chown(directory / copy, USER.pw_uid, USER.pw_gid)
@@ -189,31 +189,31 @@ def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_folde
                 status = main(["heal", "--set", f"dir={directory}", "--verify", f"{directory}/m.vol"])
             return f"{status}\n{output.getvalue()}"
 
-        assert in_a_process_of_its_own(healed_by_user)[0] == "0"
+        assert run_unprivileged(healed_by_user)[0] == "0"
         (directory / "a/f").write_text("made by root")
-        status, *lines = in_a_process_of_its_own(healed_by_user).splitlines()
+        status, *lines = run_unprivileged(healed_by_user).splitlines()
         (message,) = [line for line in lines if "belongs to root" in line]
         chown = message.partition(": sudo ")[2].partition(";")[0]
 
         assert status == "1"
         assert message == f"a: {directory}/a/f belongs to root: sudo {chown}; then heal again"
         subprocess.run(["sh", "-c", chown], check=True)
-        output = in_a_process_of_its_own(healed_by_user)
+        output = run_unprivileged(healed_by_user)
         assert output[0] == "0", output
         assert (directory / "b/f").read_text() == "made by root"
 
 
 @pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])
 def test_hint_names_spec_with_its_options(
-    run: Runner, mirror_folder: Path, caplog: pytest.LogCaptureFixture, words: str
+    run: Runner, mirror_directory: Path, caplog: pytest.LogCaptureFixture, words: str
 ) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0
-    (mirror_folder / "b").rename(mirror_folder / "unplugged")
-    (mirror_folder / "b").mkdir()
+    (mirror_directory / "b").rename(mirror_directory / "unplugged")
+    (mirror_directory / "b").mkdir()
 
     _, output, _ = run(*words.split())
 
     text = output if "json" in words else caplog.text
-    assert f"volgraph accept --set dir={mirror_folder} m.vol b" in text
+    assert f"volgraph accept --set dir={mirror_directory} m.vol b" in text
     assert "SPEC" not in text
     assert "{spec}" not in text

@@ -378,18 +378,18 @@ def test_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("command", [["cp", "file", "m.vol:/f"], ["ls", "m.vol:/"], ["df", "m.vol"]])
-def test_command_warns_once_about_unavailable_replica(mirror_folder: Path, command: list[str]) -> None:
+def test_command_warns_once_about_unavailable_replica(mirror_directory: Path, command: list[str]) -> None:
     """The disk of `b` is unmounted, which leaves an empty mount point."""
 
     def run(*args: str) -> str:
-        done = subprocess.run([*VOLGRAPH, *args, f"--set=dir={mirror_folder}"], capture_output=True, text=True)
+        done = subprocess.run([*VOLGRAPH, *args, f"--set=dir={mirror_directory}"], capture_output=True, text=True)
         assert done.returncode == 0
         return done.stderr
 
-    (mirror_folder / "file").write_bytes(b"text")
+    (mirror_directory / "file").write_bytes(b"text")
     run("cp", "file", "m.vol:/first")
-    (mirror_folder / "b").rename(mirror_folder / "unmounted")
-    (mirror_folder / "b").mkdir()
+    (mirror_directory / "b").rename(mirror_directory / "unmounted")
+    (mirror_directory / "b").mkdir()
 
     assert run(*command).count("mirror works without b: ") == 1
 

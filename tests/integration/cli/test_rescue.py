@@ -4,7 +4,7 @@ import errno
 import os
 
 import volgraph
-from tests.support.sharing.scene import write_mirror_spec
+from tests.support.sharing.client_processes import write_mirror_spec
 from volgraph.command import main
 
 

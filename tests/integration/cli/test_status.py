@@ -33,8 +33,8 @@ NEW = "new mirror"
 
 
 @pytest.fixture
-def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
-    return runner(capsys, "--set", f"dir={mirror_folder}")
+def run(mirror_directory: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capsys, "--set", f"dir={mirror_directory}")
 
 
 def status_by_name(run: Runner) -> dict[str, dict[str, Any]]:

@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.tiers import LimitedUplinks
 from tests.support.cases import soak_except
-from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, seconds, served, simulate, source_tree
+from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, elapsed, served, simulate, source_tree
 from tests.support.protocol.trees import new_site
 from tests.support.stack_matrix import KINDS, Stack
 from tests.support.storage.buckets import BucketBrick
@@ -85,9 +85,9 @@ def test_source_tree_is_copied_and_removed_in_few_round_trips(tmp_path):
 
     async def main():
         async with served([Memory("a"), Memory("b")]) as volume:
-            assert await seconds(volume.copy_in(source, "/t")) < 1.5
-            assert await seconds(volume.copy_out("/t", tmp_path / "back")) < 2
-            assert await seconds(volume.rmtree("/t")) < 2
+            assert await elapsed(volume.copy_in(source, "/t")) < 1.5
+            assert await elapsed(volume.copy_out("/t", tmp_path / "back")) < 2
+            assert await elapsed(volume.rmtree("/t")) < 2
             assert not await volume.exists("/t")
 
     simulate(main)
@@ -99,8 +99,8 @@ def test_large_file_is_copied_near_the_speed_of_the_link(tmp_path):
 
     async def main():
         async with served([Memory("a"), Memory("b")]) as volume:
-            assert 64 / await seconds(volume.copy_in(tmp_path / "f", "/f")) > 45
-            assert 64 / await seconds(volume.copy_out("/f", os.devnull)) > 70
+            assert 64 / await elapsed(volume.copy_in(tmp_path / "f", "/f")) > 45
+            assert 64 / await elapsed(volume.copy_out("/f", os.devnull)) > 70
 
     simulate(main)
 
@@ -112,7 +112,7 @@ def test_tree_of_16_receives_45_mib_per_second(tmp_path):
         async with new_site(LimitedUplinks()) as site, site.open(await site.tree("n", 4)) as volume:
             await volume.mkdir("/first")
             await anyio.sleep(5)
-            return 32 / await seconds(volume.copy_in(tmp_path / "f", "/f"))
+            return 32 / await elapsed(volume.copy_in(tmp_path / "f", "/f"))
 
     assert simulate(main) >= 45
 
@@ -249,7 +249,7 @@ def test_drain_overlaps_blocks():
         async with served(bricks, pool) as volume:
             await volume.write_bytes("/f", DATA * 6)
             assert "/f" in bricks[1].image()
-            assert await seconds(admin_of(volume.graph).drain("to-a")) < 200 * ROUND_TRIP
+            assert await elapsed(admin_of(volume.graph).drain("to-a")) < 200 * ROUND_TRIP
             assert "/f" not in bricks[1].image()
             assert await volume.read_bytes("/f") == DATA * 6
 

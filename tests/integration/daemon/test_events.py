@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.daemon.scene import PLAN, Program, Scene, program, scene
+from tests.support.daemon.kept_mirror import PLAN, MirrorClient, ServedMirror, mirror_client, served_mirror
 from tests.support.mirrors import disk_mirror
 from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
@@ -28,7 +28,7 @@ from volgraph.testing import run
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.heal import daemon, service
 
-Act = Callable[[Scene, Program], Awaitable[None]]
+Act = Callable[[ServedMirror, MirrorClient], Awaitable[None]]
 MessagesOf = Callable[[Act], list[str]]
 
 
@@ -38,7 +38,7 @@ def messages_of(caplog: pytest.LogCaptureFixture) -> MessagesOf:
 
     def run_scenario(act: Act) -> list[str]:
         async def main() -> None:
-            async with scene() as site, program(site.network, "keeper", PLAN) as keeper:
+            async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN) as keeper:
                 await site.user.volume.write_bytes("/f", b"old")
                 await anyio.sleep(10)
                 await act(site, keeper)
@@ -61,7 +61,7 @@ def refusing(code: int) -> Callable[[str, tuple[Any, ...]], OSError | None]:
 
 
 def test_healthy_mirror_emits_no_events(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for number in range(30):
             await site.user.volume.write_bytes(f"/{number % 3}", b"new")
             await anyio.sleep(1)
@@ -70,13 +70,13 @@ def test_healthy_mirror_emits_no_events(messages_of: MessagesOf) -> None:
 
 
 def test_outage_emits_offline_online_and_healed_events(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
-            each.b.turn(False)
+            each.b.go_down()
         await site.user.volume.write_bytes("/f", b"new")
         await anyio.sleep(30)
         for each in (keeper, site.user):
-            each.b.turn(True)
+            each.b.come_up()
 
     assert messages_of(act) == [
         "mirror: replica b went offline: switched off",
@@ -86,14 +86,14 @@ def test_outage_emits_offline_online_and_healed_events(messages_of: MessagesOf) 
 
 
 def test_healed_event_names_three_files_and_counts_the_rest(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
-            each.b.turn(False)
+            each.b.go_down()
         for number in range(6):
             await site.user.volume.write_bytes(f"/{number}", b"new")
         await site.user.volume.unlink("/3")
         for each in (keeper, site.user):
-            each.b.turn(True)
+            each.b.come_up()
 
     assert re.fullmatch(r"mirror has healed /\d?, /\d?, /\d? and \d more on b", messages_of(act)[-1])
 
@@ -103,19 +103,19 @@ def test_healed_event_counts_files_beyond_the_list_limit(
 ) -> None:
     monkeypatch.setattr(service, "HEALED_LISTED", 2)
 
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
-            each.b.turn(False)
+            each.b.go_down()
         for number in range(20):
             await site.user.volume.write_bytes(f"/{number}", b"new")
         for each in (keeper, site.user):
-            each.b.turn(True)
+            each.b.come_up()
 
     assert re.fullmatch(r"mirror has healed /\d+(, /\d+)? and 19 more on b", messages_of(act)[-1])
 
 
 def test_keeper_heals_write_missed_by_another_client(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         site.user.b.refuse = refusing(errno.EIO)
         await site.user.volume.write_bytes("/f", b"new")
 
@@ -135,7 +135,7 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
 
     async def main() -> list[bool]:
         healed = list[bool]()
-        async with scene() as site, program(site.network, "keeper", PLAN):
+        async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN):
             for number in range(4):
                 site.user.b.refuse = refusing(errno.EIO)
                 await site.user.volume.write_bytes("/f", bytes([number]))
@@ -148,7 +148,7 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
 
 
 def test_full_disk_is_reported_once_and_healed_after_freeing_space(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await site.user.volume.write_bytes("/ballast", bytes(1 << 20))
         keeper.b.refuse = site.user.b.refuse = refusing(errno.ENOSPC)
         await site.user.volume.write_bytes("/f", b"new")
@@ -162,18 +162,18 @@ def test_full_disk_is_reported_once_and_healed_after_freeing_space(messages_of: 
     ]
 
 
-async def cause_split_brain(site: Scene) -> None:
-    site.user.b.turn(False)
+async def cause_split_brain(site: ServedMirror) -> None:
+    site.user.b.go_down()
     await site.user.volume.write_bytes("/f", b"of a")
-    site.user.a.turn(False)
-    site.user.b.turn(True)  # the client cannot know that b is stale
+    site.user.a.go_down()
+    site.user.b.come_up()  # the client cannot know that b is stale
     await anyio.sleep(3)  # too short for the keeper to heal
     await site.user.volume.write_bytes("/f", b"for b")
-    site.user.a.turn(True)
+    site.user.a.come_up()
 
 
 def test_conflict_is_reported_once_with_hint(messages_of: MessagesOf) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await cause_split_brain(site)
         await anyio.sleep(700)
         await keeper.volume.heal("/f", resolve="source=a", discard=True)
@@ -186,7 +186,7 @@ def test_conflict_is_reported_once_with_hint(messages_of: MessagesOf) -> None:
 
 
 def test_saved_conflict_copy_is_reported_once(messages_of: MessagesOf, caplog: pytest.LogCaptureFixture) -> None:
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await cause_split_brain(site)
         await anyio.sleep(60)
         await keeper.volume.heal("/f", resolve="source=a")
@@ -200,14 +200,14 @@ def test_saved_conflict_copy_is_reported_once(messages_of: MessagesOf, caplog: p
 
 
 def test_second_conflict_in_same_directory_is_also_reported(messages_of: MessagesOf) -> None:
-    async def put(site: Scene, name: str) -> None:
+    async def put(site: ServedMirror, name: str) -> None:
         """Create a directory on one brick and a file on the other, out of band."""
         place = Loc(parent=ROOT_GFID, name=name.encode())
         directory, file = (Call(xdata={"gfid-req": Gfid(f"{name}{disk}".encode() * 8)}) for disk in "ab")
         await site.user.a.mkdir(directory, place, 0o755, 0)
         await site.user.b.mknod(file, place, stat.S_IFREG | 0o644, 0, 0)
 
-    async def act(site: Scene, keeper: Program) -> None:
+    async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await put(site, "x")
         with pytest.raises(OSError, match="heal --info"):
             await keeper.volume.read_bytes("/x")
@@ -223,7 +223,7 @@ def test_second_conflict_in_same_directory_is_also_reported(messages_of: Message
 
 def test_continuously_written_file_does_not_keep_healer_busy() -> None:
     async def main() -> int:
-        async with scene() as site, program(site.network, "keeper", PLAN) as keeper:
+        async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN) as keeper:
             heals = list[object]()
             keeper.volume.graph.find(Afr)[0].crawler.listeners.append(lambda *heal: heals.append(heal))
             async with site.user.volume.open("/f", "wb") as file:

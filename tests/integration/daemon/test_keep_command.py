@@ -69,11 +69,11 @@ class Keep:
 
 
 @pytest.fixture
-def keep(mirror_folder: Path) -> Iterator[Start]:
+def keep(mirror_directory: Path) -> Iterator[Start]:
     started = list[Keep]()
 
     def start(*words: str, **options: str) -> Keep:
-        started.append(Keep(mirror_folder, *words, **options))
+        started.append(Keep(mirror_directory, *words, **options))
         return started[-1]
 
     yield start
@@ -91,50 +91,50 @@ def write(directory: Path, name: str, text: str) -> None:
     assert main(["cp", f"--set=dir={directory}", "text", f"m.vol:/{name}"]) == 0
 
 
-def test_keeper_reports_heal_to_log_and_event_command(mirror_folder: Path, keep: Start) -> None:
+def test_keeper_reports_heal_to_log_and_event_command(mirror_directory: Path, keep: Start) -> None:
     odd = "odd\n$(touch hacked)\x1b[2J"
-    write(mirror_folder, "first", "old")
-    (mirror_folder / "b").rename(mirror_folder / "away")
-    write(mirror_folder, odd, "new")
+    write(mirror_directory, "first", "old")
+    (mirror_directory / "b").rename(mirror_directory / "away")
+    write(mirror_directory, odd, "new")
     process = keep("--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
     lost = process.read_until("b is offline")
-    (mirror_folder / "away").rename(mirror_folder / "b")
+    (mirror_directory / "away").rename(mirror_directory / "b")
     healed = process.read_until("healed")
 
     assert process.stop() == 0
-    assert [f"{mirror_folder}/b" in line for line in lost] == [True]
+    assert [f"{mirror_directory}/b" in line for line in lost] == [True]
     assert healed == ["mirror: replica b is back online", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
-    assert (mirror_folder / "b" / odd).read_text() == "new"
-    events = [eval(line) for line in (mirror_folder / "events").read_text().splitlines()]
+    assert (mirror_directory / "b" / odd).read_text() == "new"
+    events = [eval(line) for line in (mirror_directory / "events").read_text().splitlines()]
     assert [each["VOLGRAPH_EVENT"] for each in events] == ["lost", "back", "healed"]
     assert [each["VOLGRAPH_TEXT"] for each in events] == [*lost, *healed]
     assert {each["VOLGRAPH_SPEC"] for each in events} == {"m.vol"}
     assert events[0]["VOLGRAPH_COPY"] == "b"
-    assert not (mirror_folder / "hacked").exists()
+    assert not (mirror_directory / "hacked").exists()
 
 
-def test_serve_heals_the_mirror_it_exports(mirror_folder: Path, keep: Start) -> None:
-    write(mirror_folder, "first", "old")
-    (mirror_folder / "b").rename(mirror_folder / "away")
-    write(mirror_folder, "first", "new")
-    (mirror_folder / "served.vol").write_text(
+def test_serve_heals_the_mirror_it_exports(mirror_directory: Path, keep: Start) -> None:
+    write(mirror_directory, "first", "old")
+    (mirror_directory / "b").rename(mirror_directory / "away")
+    write(mirror_directory, "first", "new")
+    (mirror_directory / "served.vol").write_text(
         MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
     )
     process = keep("served.vol", command="serve")
     process.read_until("b is offline")
-    (mirror_folder / "away").rename(mirror_folder / "b")
+    (mirror_directory / "away").rename(mirror_directory / "b")
 
     assert process.read_until("healed") == ["mirror: replica b is back online", "mirror has healed /first on b"]
     assert process.stop() == 0
 
 
-def test_keeper_notifies_systemd_of_its_state(mirror_folder: Path, keep: Start) -> None:
-    write(mirror_folder, "first", "old")
-    (mirror_folder / "b").rename(mirror_folder / "away")
+def test_keeper_notifies_systemd_of_its_state(mirror_directory: Path, keep: Start) -> None:
+    write(mirror_directory, "first", "old")
+    (mirror_directory / "b").rename(mirror_directory / "away")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.bind(str(mirror_folder / "notify"))
+        manager.bind(str(mirror_directory / "notify"))
         manager.settimeout(30)
-        process = keep("m.vol", NOTIFY_SOCKET=str(mirror_folder / "notify"))
+        process = keep("m.vol", NOTIFY_SOCKET=str(mirror_directory / "notify"))
 
         def next_message() -> str:
             return manager.recv(1000).decode()
@@ -145,7 +145,7 @@ def test_keeper_notifies_systemd_of_its_state(mirror_folder: Path, keep: Start) 
         assert process.process.wait(30) == 0
 
 
-def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_folder: Path, keep: Start) -> None:
+def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_directory: Path, keep: Start) -> None:
     began = time.monotonic()
     process = keep("--until-idle", "1", "-", spec=MIRROR)
 
@@ -168,7 +168,7 @@ def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_folder: Path, k
     ],
 )
 def test_invalid_keep_arguments_print_the_reason(
-    mirror_folder: Path,
+    mirror_directory: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     words: list[str],
@@ -177,11 +177,11 @@ def test_invalid_keep_arguments_print_the_reason(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(spec.encode())))
 
-    assert main(["keep", f"--set=dir={mirror_folder}", *words]) in (1, 2)
+    assert main(["keep", f"--set=dir={mirror_directory}", *words]) in (1, 2)
     assert message in capsys.readouterr().err
 
 
-def test_second_keeper_waits_and_takes_over(mirror_folder: Path, keep: Start) -> None:
+def test_second_keeper_waits_and_takes_over(mirror_directory: Path, keep: Start) -> None:
     first = keep("m.vol")
     assert first.process.stdout is not None
     assert first.process.stdout.readline() == "keeping mirror\n"
@@ -196,8 +196,8 @@ def test_second_keeper_waits_and_takes_over(mirror_folder: Path, keep: Start) ->
     assert second.process.stdout.readline() == "keeping mirror\n"
 
 
-def test_serve_names_the_owner_it_waits_for(mirror_folder: Path, keep: Start) -> None:
-    (mirror_folder / "served.vol").write_text(
+def test_serve_names_the_owner_it_waits_for(mirror_directory: Path, keep: Start) -> None:
+    (mirror_directory / "served.vol").write_text(
         MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
     )
     first = keep("m.vol")
@@ -212,11 +212,11 @@ def test_serve_names_the_owner_it_waits_for(mirror_folder: Path, keep: Start) ->
     assert second.process.stdout.readline().startswith("serving mirror on ")
 
 
-def test_serve_hints_how_to_resume_stopped_owner(mirror_folder: Path, keep: Start) -> None:
+def test_serve_hints_how_to_resume_stopped_owner(mirror_directory: Path, keep: Start) -> None:
     first = keep("m.vol").process
     assert first.stdout is not None
     assert first.stdout.readline() == "keeping mirror\n"
-    (mirror_folder / "served.vol").write_text(
+    (mirror_directory / "served.vol").write_text(
         MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
     )
     first.send_signal(signal.SIGSTOP)
@@ -246,8 +246,8 @@ def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
 # --- beside another owner of the bricks ------------------------------------------------------------------------------
 
 
-def test_standby_serves_page_and_events_before_and_after_takeover(mirror_folder: Path, keep: Start) -> None:
-    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+def test_standby_serves_page_and_events_before_and_after_takeover(mirror_directory: Path, keep: Start) -> None:
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
         process = keep("--http", "0", "--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
         assert process.process.stdout is not None
         url = process.process.stdout.readline().split()[-1]
@@ -258,19 +258,19 @@ def test_standby_serves_page_and_events_before_and_after_takeover(mirror_folder:
 
         assert health()["verdict"] == "healthy"
         owner.write_text("/first", "old")
-        (mirror_folder / "b").rename(mirror_folder / "away")
+        (mirror_directory / "b").rename(mirror_directory / "away")
         process.read_until("b is offline")
         assert health()["replicas"] == {"good": 1, "total": 2}
-        (mirror_folder / "away").rename(mirror_folder / "b")
+        (mirror_directory / "away").rename(mirror_directory / "b")
         process.read_until("b is back online")
     assert process.process.stdout.readline() == "keeping mirror\n"
-    (mirror_folder / "a").rename(mirror_folder / "away")
-    assert main(["status", "--check", f"--set=dir={mirror_folder}", "m.vol"]) == 1  # the owner checks its disks
+    (mirror_directory / "a").rename(mirror_directory / "away")
+    assert main(["status", "--check", f"--set=dir={mirror_directory}", "m.vol"]) == 1  # the owner checks its disks
     process.read_until("replica a")
 
     assert [event["event"] for event in health()["events"] if event["event"] != "healed"] == ["lost", "back", "lost"]
     assert process.stop() == 0
-    events = [eval(line) for line in (mirror_folder / "events").read_text().splitlines()]
+    events = [eval(line) for line in (mirror_directory / "events").read_text().splitlines()]
     assert [(each["VOLGRAPH_EVENT"], each["VOLGRAPH_COPY"]) for each in events if "VOLGRAPH_COPY" in each] == [
         ("lost", "b"),
         ("back", "b"),
@@ -278,11 +278,11 @@ def test_standby_serves_page_and_events_before_and_after_takeover(mirror_folder:
     ]
 
 
-def test_standby_scrub_reports_conflict(mirror_folder: Path, keep: Start) -> None:
-    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+def test_standby_scrub_reports_conflict(mirror_directory: Path, keep: Start) -> None:
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
         owner.write_text("/f", "text")
         for name in "ab":
-            (mirror_folder / name / "f").write_text(f"edited on {name}")
+            (mirror_directory / name / "f").write_text(f"edited on {name}")
         process = keep("--verify-every", "30d", "m.vol")
 
         assert "1 in conflict" in process.read_until("has compared all files")[-1]

@@ -11,7 +11,7 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.daemon.scene import PLAN, Scene, program, scene
+from tests.support.daemon.kept_mirror import PLAN, ServedMirror, mirror_client, served_mirror
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND
@@ -24,11 +24,11 @@ EVERY = 600.0
 PLANNED = attrs.evolve(PLAN, verify_every=EVERY)
 
 
-def event_kinds(caplog: pytest.LogCaptureFixture, act: Callable[[Scene], Awaitable[None]]) -> list[str]:
+def event_kinds(caplog: pytest.LogCaptureFixture, act: Callable[[ServedMirror], Awaitable[None]]) -> list[str]:
     """Run a scenario on a mirror with equal files, and return the sorted kinds of its events."""
 
     async def main() -> None:
-        async with scene() as site:
+        async with served_mirror() as site:
             for number in range(20):
                 await site.user.volume.write_bytes(f"/{number}", b"text" * 100)
             await anyio.sleep(10)
@@ -46,8 +46,8 @@ async def edit(disk: Memory, name: bytes) -> None:
 
 
 def test_scheduled_scrub_finds_edit_within_its_interval(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(site: Scene) -> None:
-        async with program(site.network, "keeper", PLANNED):
+    async def act(site: ServedMirror) -> None:
+        async with mirror_client(site.network, "keeper", PLANNED):
             await anyio.sleep(100)
             await edit(site.b, b"7")
             await anyio.sleep(EVERY)
@@ -56,23 +56,23 @@ def test_scheduled_scrub_finds_edit_within_its_interval(caplog: pytest.LogCaptur
 
 
 def test_scrub_schedule_survives_keeper_restarts(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(site: Scene) -> None:
+    async def act(site: ServedMirror) -> None:
         for _ in range(5):
-            async with program(site.network, "keeper", PLANNED):
+            async with mirror_client(site.network, "keeper", PLANNED):
                 await anyio.sleep(EVERY / 3)
 
     assert event_kinds(caplog, act) == ["verified", "verified"]
 
 
 def test_scheduled_scrub_waits_for_offline_replica(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(site: Scene) -> None:
-        async with program(site.network, "keeper", PLANNED) as keeper:
-            for switch in (keeper.b, site.user.b):
-                switch.turn(False)
+    async def act(site: ServedMirror) -> None:
+        async with mirror_client(site.network, "keeper", PLANNED) as keeper:
+            for link in (keeper.b, site.user.b):
+                link.go_down()
             await site.user.volume.write_bytes("/7", b"new")
             await anyio.sleep(EVERY)
-            for switch in (keeper.b, site.user.b):
-                switch.turn(True)
+            for link in (keeper.b, site.user.b):
+                link.come_up()
             await anyio.sleep(100)
             assert site.equal
 
@@ -85,8 +85,8 @@ class SlowThrottle(Throttle):
 
 
 def test_throttled_scrub_does_not_delay_heals(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(site: Scene) -> None:
-        async with program(site.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
+    async def act(site: ServedMirror) -> None:
+        async with mirror_client(site.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
             afr = keeper.volume.graph.find(Afr)[0]
             group.start_soon(partial(afr.crawler.heal, None, True, pace=SlowThrottle()))
             await anyio.sleep(30)

@@ -18,9 +18,9 @@ import attrs
 import pytest
 from anyio.to_thread import run_sync
 
-from tests.support.cluster.bench import Gate, Switch
+from tests.support.cluster.bench import FaultyLink, ReplyGate
 from tests.support.daemon.browser import CHROMIUM, browser
-from tests.support.daemon.scene import PLAN
+from tests.support.daemon.kept_mirror import PLAN
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import kept
@@ -44,8 +44,8 @@ def anyio_backend() -> str:
 @attrs.define
 class StatusPage:
     volume: Volume
-    a: Switch
-    b: Switch
+    a: FaultyLink
+    b: FaultyLink
     url: str
 
     async def request(self, path: str, method: str = "GET", **headers: str) -> tuple[int, str, dict[str, str]]:
@@ -62,13 +62,13 @@ class StatusPage:
 
 @asynccontextmanager
 async def status_page(**options: Any) -> AsyncIterator[StatusPage]:
-    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
     async with Graph(Afr("photos", (a, b), **options)) as graph, kept(graph, HTTP_PLAN) as url:
         await graph.heard_from_all(HANG_SECONDS)
         yield StatusPage(Volume(graph), a, b, url)
 
 
-async def edit_out_of_band(replica: Switch, *names: bytes) -> None:
+async def edit_out_of_band(replica: FaultyLink, *names: bytes) -> None:
     """Write a file on one replica only."""
     gfid = ROOT_GFID
     for name in names:
@@ -91,13 +91,13 @@ async def test_browser_shows_outage_heal_and_conflict_with_escaped_names(tmp_pat
 
             await in_thread(tab.open, page.url)
             await in_thread(tab.wait_for, sentence("photos: healthy"))
-            page.b.turn(False)
+            page.b.go_down()
             await page.volume.write_bytes("/<b>x</b>", b"new")
             await in_thread(tab.wait_for, sentence("replica b is offline"))
             of_b = "[...document.querySelectorAll('svg g')].find(box => box.querySelector('.name').textContent === 'b')"
             assert await in_thread(tab.evaluate, f"{of_b}.className.baseVal.trim()") == "down"
-            gate = Gate(page.b, "writev")
-            page.b.turn(True)
+            gate = ReplyGate(page.b, "writev")
+            page.b.come_up()
             await in_thread(
                 tab.wait_for, r"/^\s*\d+ of \d+ healed/.test(document.querySelector('#progress').innerText)"
             )
@@ -120,7 +120,7 @@ async def test_browser_shows_outage_heal_and_conflict_with_escaped_names(tmp_pat
 
 async def test_json_and_metrics_report_degraded_mirror() -> None:
     async with status_page() as page:
-        page.b.turn(False)
+        page.b.go_down()
         await page.volume.write_bytes("/f", b"new")
         status, text, headers = await page.request("/health.json")
         health = json.loads(text)
@@ -142,9 +142,9 @@ async def test_first_request_after_state_change_reflects_it() -> None:
             return health["verdict"], re.search(r'volgraph_up\{node="b",.*\} 1\n', text) is not None
 
         assert await poll() == ("healthy", True)
-        page.b.turn(False)
+        page.b.go_down()
         assert await poll() == ("degraded", False)
-        page.b.turn(True)
+        page.b.come_up()
         assert await poll() == ("healthy", True)
 
 
@@ -152,8 +152,8 @@ async def test_first_request_after_state_change_reflects_it() -> None:
 async def test_health_request_does_not_wait_for_hung_replica() -> None:
     async with status_page() as page:
         await page.request("/health.json")
-        gate = Gate(page.b, "lookup", "getxattr", "xattrop")
-        page.a.turn(False)  # this event triggers a new probe
+        gate = ReplyGate(page.b, "lookup", "getxattr", "xattrop")
+        page.a.go_down()  # this event triggers a new probe
         with anyio.fail_after(HANG_SECONDS):
             health = json.loads((await page.request("/health.json"))[1])
         assert gate.count
@@ -164,7 +164,7 @@ async def test_health_request_does_not_wait_for_hung_replica() -> None:
 @pytest.mark.parametrize("self_heals", [True, False])
 async def test_page_suggests_heal_only_without_self_heal_daemon(self_heals: bool) -> None:
     async with status_page(self_heal_daemon=self_heals) as page:
-        page.b.turn(False)
+        page.b.go_down()
         await page.volume.write_bytes("/f", b"new")
         health = json.loads((await page.request("/health.json"))[1])
 

@@ -1,14 +1,14 @@
 """The examples of the pages on encryption and on block transforms print what the pages show."""
 
 from tests.support.commands import shell
-from tests.support.docs import code_blocks, shown
+from tests.support.docs import code_blocks, contains_excerpt
 
 
 def test_encryption_guide_example_encrypts_one_replica(tmp_path):
     blocks = dict(code_blocks("docs/guide/encryption.md"))
     (tmp_path / "vault.vol").write_text(blocks["volfile"])
 
-    assert shown(blocks["text"], output := shell(blocks["sh"], tmp_path))
+    assert contains_excerpt(blocks["text"], output := shell(blocks["sh"], tmp_path))
     assert "usb/note" not in output
 
 

@@ -18,8 +18,8 @@ from benchmarks import tiers
 from tests.support.cases import soak
 from tests.support.commands import command as run_command
 from tests.support.commands import shell_environment
-from tests.support.docs import FENCE, code_blocks, shown
-from tests.support.gluster.mounts import need_fuse
+from tests.support.docs import FENCE, code_blocks, contains_excerpt
+from tests.support.gluster.mounts import require_fuse
 from tests.support.paths import ROOT
 
 BUILDING, FAILURES = (ROOT / "docs/guide/stacks.md").read_text().split("\n## Failures in a tree\n")
@@ -61,7 +61,7 @@ class Reader:
                 for step in re.split(r"^\$ ", text.replace("\\\n", ""), flags=re.MULTILINE)[1:]:
                     command, _, expected = step.partition("\n")
                     output = self.run(command).replace(str(self.directory), "/tmp/demo")
-                    assert shown(expected, output), f"{command}\n{output}"
+                    assert contains_excerpt(expected, output), f"{command}\n{output}"
 
     def run(self, command: str) -> str:
         """Return a command's output. A foreground command first waits for the servers that are starting."""
@@ -101,7 +101,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_quickstart_runs_as_documented(reader: Reader) -> None:
-    need_fuse()
+    require_fuse()
     page = (ROOT / "docs/guide/quickstart.md").read_text()
     try:
         reader.follow(page)

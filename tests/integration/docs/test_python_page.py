@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.support.docs import code_blocks
-from tests.support.gluster.glusterd import lives
+from tests.support.gluster.glusterd import is_alive
 from tests.support.sharing.stacks import owner_pid, stop_successor
 from tests.support.waiting import HANG_SECONDS, wait_until
 
@@ -54,7 +54,7 @@ def test_web_workers_continue_after_the_owner_exits(workers, tmp_path, how):
     assert request(workers.pop(owner), "PUT", "/1", b"before")[0] == 204
 
     os.kill(owner, how)
-    wait_until(lambda: not lives(owner), "the owner to exit")
+    wait_until(lambda: not is_alive(owner), "the owner to exit")
 
     one, other = workers.values()
     assert request(one, "GET", "/1") == (200, b"before")

@@ -9,7 +9,7 @@ import pytest
 
 from examples.plugin_mirror import Backup
 from examples.quota import Quota
-from tests.support.docs import code_blocks, of_any_number, shown
+from tests.support.docs import code_blocks, contains_excerpt, without_contract_count
 from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
@@ -56,7 +56,9 @@ def test_conformance_reports_the_stale_cache(load):
     with pytest.raises(testing.CheckFailed) as caught:
         testing.check_conformance(load(STALE_CACHE)["over_child"])
 
-    assert shown(of_any_number(block("contracts are violated")), of_any_number(str(caught.value)))
+    assert contains_excerpt(
+        without_contract_count(block("contracts are violated")), without_contract_count(str(caught.value))
+    )
 
 
 def replayed(report, arguments, names):
@@ -90,7 +92,7 @@ def test_buggy_examples_fail_with_documented_reports(program, output):
     with pytest.raises(testing.CheckFailed) as caught:
         exec(block(program), {"__name__": "page"})
 
-    assert shown(block(output), str(caught.value))
+    assert contains_excerpt(block(output), str(caught.value))
 
 
 def test_scratch_example_skips_only_its_declared_contract():

@@ -53,7 +53,7 @@ def opened(site, **options):
 
 
 def limited(site, size_limit, seed, **options):
-    far = Memory("far", store=site.far, size_limit=size_limit)
+    far = Memory("far", store=site.target_store, size_limit=size_limit)
     top = Follow("offsite", [Memory("m", store=site.disks[0])], target=far, delay=NEVER, **site.options, **options)
     return volgraph.open(top, seams=simulated(seed))
 
@@ -218,7 +218,7 @@ async def test_full_target_keeps_its_history_until_keep_is_lowered(site, has_spa
     async with opened(site) as volume:
         before = await send(volume, old=old)
         await send(volume, old=None)
-    limit = site.far.pages * 4 * KIB + has_space_for_index * 100 * KIB
+    limit = site.target_store.pages * 4 * KIB + has_space_for_index * 100 * KIB
     await anyio.sleep(2 * DAY)
     async with limited(site, limit, 100) as volume:
         await volume.write_bytes("/new", new)
@@ -240,7 +240,7 @@ async def test_full_target_keeps_its_history_until_keep_is_lowered(site, has_spa
 async def test_removal_frees_a_full_target_that_keeps_no_history(site):
     async with opened(site, keep=0) as volume:
         await send(volume, large=noise(1, 300 * KIB), a=b"x")
-    async with limited(site, site.far.pages * 4 * KIB, 100, keep=0) as volume:
+    async with limited(site, site.target_store.pages * 4 * KIB, 100, keep=0) as volume:
         await volume.rename("/a", "/b")
         await send(volume, large=None, new=b"y")
 
@@ -255,7 +255,7 @@ async def test_full_target_is_taken_over_after_keep_is_lowered(site, keep):
     async with opened(site) as volume:
         before = await send(volume, f=old)
         await send(volume, f=b"new")
-    site.disks, limit = new_disks(), site.far.pages * 4 * KIB
+    site.disks, limit = new_disks(), site.target_store.pages * 4 * KIB
     await anyio.sleep(2 * DAY)
     async with limited(site, limit, 100) as volume:
         with pytest.raises(OSError, match=r"(?s)too full to be taken over.*restore --list.*option keep"):
@@ -460,7 +460,7 @@ async def test_moved_target_keeps_history_and_gets_only_changes(site, uploads):
         before = await send(volume, same=b"1", edited=b"2", removed=b"3", removed_later=b"4")
         await send(volume, removed=None)
     objects = await site.objects()
-    async with site.far_volume() as far:
+    async with site.target_volume() as far:
         for key, data in objects.items():
             await far.unlink(key)
             await far.write_bytes(key, data)

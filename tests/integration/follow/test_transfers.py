@@ -9,9 +9,9 @@ import pytest
 
 import volgraph
 from tests.support.follow import NEVER
-from tests.support.protocol import distance
-from tests.support.protocol.distance import FarHosts
-from tests.support.protocol.round_trips import rounds
+from tests.support.protocol import fixed_latency
+from tests.support.protocol.fixed_latency import FixedLatencyNetwork
+from tests.support.protocol.round_trips import count_round_trips
 from volgraph import Graph, Translator
 from volgraph.graph import fail
 from volgraph.testing.runtime.network import simulated
@@ -35,7 +35,7 @@ class FailsSecondPiece(Translator):
 async def with_distant_target(export):
     """Open a volume whose target is one second away."""
     near, far = simulated(1), simulated(2)
-    near.network = far.network = FarHosts()
+    near.network = far.network = FixedLatencyNetwork()
     client = Client("far", remote_host="far", remote_port=7000, remote_subvolume=export.name)
     async with (
         Graph(Server("server", [export], listen_port=7000, auth={export.name: "*"}), far),
@@ -55,13 +55,13 @@ async def test_500_small_files_take_few_more_round_trips_than_one():
     for count in (1, 500):
         async with with_distant_target(Memory("far")) as vol:
             await write_small_files(vol, count)
-            trips[count] = await rounds(vol.heal())
+            trips[count] = await count_round_trips(vol.heal())
     assert trips[500] - trips[1] < 10
 
 
 @pytest.mark.virtual_time
 async def test_pieces_of_a_large_file_overlap(monkeypatch):
-    monkeypatch.setattr(distance, "ONE_WAY_SECONDS", 0.03)  # a second for each piece would mean a slow link
+    monkeypatch.setattr(fixed_latency, "ONE_WAY_SECONDS", 0.03)  # a second for each piece would mean a slow link
     limit = len(PIECES) / 2 * 0.06
     pieces, received = iter(PIECES), []
 
@@ -74,8 +74,8 @@ async def test_pieces_of_a_large_file_overlap(monkeypatch):
     async with with_distant_target(Memory("far")) as vol:
         target = vol.graph.node("offsite").open_target()
         await target.list("", {}.__setitem__)
-        assert await rounds(target.put("f", source, len(PIECES) * PIECE_BYTES, {})) < limit
-        assert await rounds(target.get("f", sink)) < limit
+        assert await count_round_trips(target.put("f", source, len(PIECES) * PIECE_BYTES, {})) < limit
+        assert await count_round_trips(target.get("f", sink)) < limit
     assert received == PIECES
 
 

@@ -38,7 +38,7 @@ from fsspec.tests.abstract import (
 from upath import UPath
 
 import volgraph
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 from tests.support.volumes import MIRROR
 from tests.support.waiting import until, wait_until
 from volgraph.fsspec.files import PendingWrite
@@ -68,10 +68,10 @@ def fs() -> Iterator[VolumeFileSystem]:
 
 
 @pytest.fixture
-def url(mirror_folder: Path) -> Iterator[str]:
+def url(mirror_directory: Path) -> Iterator[str]:
     """`volgraph://SPEC:` of a mirror of two directories."""
-    spec = mirror_folder / "mirror.vol"
-    spec.write_text((mirror_folder / "m.vol").read_text().replace("${dir}", str(mirror_folder)))
+    spec = mirror_directory / "mirror.vol"
+    spec.write_text((mirror_directory / "m.vol").read_text().replace("${dir}", str(mirror_directory)))
     yield f"volgraph://{spec}:"
     for volume in _volumes.values():
         volume.close()
@@ -357,7 +357,7 @@ def test_options_can_be_passed_positionally() -> None:
 
 def test_gluster_url_fetches_spec_from_server(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
-    server = Served.brick(tmp_path / "brick")
+    server = ServerProcess.brick(tmp_path / "brick")
     server.spec = server.spec.replace("  subvolumes", f"  option volume-filename {tmp_path}/client.vol\n  subvolumes")
     with server:
         options = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}

@@ -22,7 +22,7 @@ import zarr.api.asynchronous
 import zarr.storage
 
 from tests.support.paths import ROOT
-from tests.support.scenarios.serving import Served, mirror_of
+from tests.support.scenarios.serving import ServerProcess, mirror_of
 from volgraph.fsspec.filesystem import _volumes
 
 FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "size": range(1000)})
@@ -31,7 +31,7 @@ FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "siz
 class Mirror:
     """A served mirror whose root is at `url`."""
 
-    def __init__(self, directory: Path, servers: list[Served]) -> None:
+    def __init__(self, directory: Path, servers: list[ServerProcess]) -> None:
         self.directory = directory
         self.servers = servers
         spec = directory / "mirror.vol"
@@ -47,7 +47,7 @@ class Mirror:
 def mirror(tmp_path: Path) -> Iterator[Mirror]:
     for name in "ab":
         (tmp_path / name).mkdir()
-    with Served.brick(tmp_path / "a") as a, Served.brick(tmp_path / "b") as b:
+    with ServerProcess.brick(tmp_path / "a") as a, ServerProcess.brick(tmp_path / "b") as b:
         yield Mirror(tmp_path, [a, b])
         for volume in _volumes.values():
             volume.close()

@@ -12,7 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.partitions.cluster import MIRROR, Cluster, mirror_spec, volume_block
-from tests.support.sharing.scene import program, write_mirror_spec
+from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 
 LEASE = 2
@@ -44,11 +44,11 @@ def append_locked(vol, data):
 
 def test_suspended_client_does_not_block_a_directory(cluster):
     vol = cluster.client()
-    with ThreadPoolExecutor() as pool, program(mirror_spec(cluster.ports, EAGER, ping=LEASE)) as other:
-        other.tell("vol.write_bytes('/one', b'1')")
+    with ThreadPoolExecutor() as pool, client_process(mirror_spec(cluster.ports, EAGER, ping=LEASE)) as other:
+        other.evaluate("vol.write_bytes('/one', b'1')")
         with suspended(other.process):
             pool.submit(vol.write_bytes, "/two", b"2").result(HANG_SECONDS)
-        assert other.tell("vol.read_bytes('/two')") == "b'2'"
+        assert other.evaluate("vol.read_bytes('/two')") == "b'2'"
     assert (vol.read_bytes("/one"), vol.read_bytes("/two")) == (b"1", b"2")
 
 
@@ -150,11 +150,11 @@ async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluste
 def test_suspended_process_loses_contended_lock_on_shared_volume(tmp_path):
     spec = write_mirror_spec(tmp_path)
     shorten_lease = "from volgraph.translators.protocol.client import client; client.LEASE_SECONDS = 1"
-    with ThreadPoolExecutor() as pool, volgraph.open_sync(spec) as owner, program(spec, shorten_lease) as other:
+    with ThreadPoolExecutor() as pool, volgraph.open_sync(spec) as owner, client_process(spec, shorten_lease) as other:
         (control_server,) = owner.graph.top.parents
         control_server.lock_grace = 1
-        other.tell("(lock := (file := vol.open('/log', 'ab')).lock()).__enter__()")
+        other.evaluate("(lock := (file := vol.open('/log', 'ab')).lock()).__enter__()")
         with suspended(other.process):
             pool.submit(append_locked, owner, b"owner").result(HANG_SECONDS)
-        assert other.tell("vol.read_bytes('/log')") == "b'owner'"
+        assert other.evaluate("vol.read_bytes('/log')") == "b'owner'"
         other.kill()

@@ -12,7 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command_process
-from tests.support.sharing.scene import SPEC, write_mirror_spec
+from tests.support.sharing.client_processes import SPEC, write_mirror_spec
 from tests.support.waiting import until
 from volgraph import reloading
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail

@@ -23,7 +23,7 @@ from tests.support.reloading import (
     service,
     write_photos_spec,
 )
-from tests.support.sharing.scene import STRANGER, program
+from tests.support.sharing.client_processes import AS_OTHER_USER, client_process
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 from volgraph.daemon.reloads import runners_of
@@ -121,17 +121,17 @@ def test_reload_finds_parameterized_spec_behind_relative_symlink(spec, tmp_path,
 
 
 def test_successor_inherits_spec_reloaded_by_attached_process(spec, tmp_path):
-    with service("keep", "photos.vol", cwd=tmp_path) as keeper, program(str(spec)) as bystander:
+    with service("keep", "photos.vol", cwd=tmp_path) as keeper, client_process(str(spec)) as bystander:
         with volgraph.open_sync(spec, reloadable=True) as vol:
             with pytest.raises(OSError, match="not up"):
                 vol.reconfigure(spec.read_text().replace("/photos", "/typo"), anyway=True)
             spec.write_text(f"{spec.read_text()}volume top\n type features/locks\n subvolumes mirror\nend-volume\n")
             vol.reconfigure()
-        assert bystander.tell("vol.probe().name") == "top"
+        assert bystander.evaluate("vol.probe().name") == "top"
         keeper.terminate()
         keeper.wait(HANG_SECONDS)
-        assert bystander.tell("vol.read_bytes('/hello'), vol.probe().name") == "(b'hello', 'top')"
-        successor = int(bystander.tell("vol.graph.top.client.pid"))
+        assert bystander.evaluate("vol.read_bytes('/hello'), vol.probe().name") == "(b'hello', 'top')"
+        successor = int(bystander.evaluate("vol.graph.top.client.pid"))
     os.kill(successor, signal.SIGTERM)
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
@@ -164,7 +164,7 @@ def test_keeper_that_takes_over_warns_of_edit(spec, tmp_path):
 
 
 def test_non_reloadable_owner_refuses_reload(spec):
-    with program(str(spec)), volgraph.open_sync(spec, reloadable=True) as vol:
+    with client_process(str(spec)), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(OSError, match="reloadable") as caught:
             vol.reconfigure(spec.read_text().replace(*OPTION))
         assert caught.value.errno == errno.EOPNOTSUPP
@@ -172,7 +172,7 @@ def test_non_reloadable_owner_refuses_reload(spec):
 
 def test_owner_refuses_spec_from_another_user(spec):
     reloadable = "import functools\nvolgraph.open_sync = functools.partial(volgraph.open_sync, reloadable=True)"
-    with program(str(spec), STRANGER + reloadable), volgraph.open_sync(spec, reloadable=True) as vol:
+    with client_process(str(spec), AS_OTHER_USER + reloadable), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(PermissionError, match="another user"):
             vol.reconfigure(spec.read_text().replace(*OPTION))
         assert vol.probe().is_up

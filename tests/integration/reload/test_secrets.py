@@ -54,8 +54,8 @@ async def stack(request, tmp_path):
                 yield near + volume("top", "features/follow", "near", **options), Path(options["credentials_file"])
             case "tls":
                 authority = Authority(tmp_path)
-                authority.signed("server", "IP:127.0.0.1")
-                authority.signed("client")
+                authority.issue("server", "IP:127.0.0.1")
+                authority.issue("client")
                 options = {"listen_port": 0, "auth.addr.far.allow": "127.0.0.1", **tls(authority.options("server"))}
                 server = await servers.enter_async_context(
                     volgraph.open(far + volume("server", "protocol/server", "far", **options))

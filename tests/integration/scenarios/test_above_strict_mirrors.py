@@ -28,7 +28,7 @@ def new_mirror(name="m", **brick_options):
 
 def files_on(mirror):
     """Return the paths of the regular files on any replica."""
-    images = [switch.child.image() for switch in mirror.children]
+    images = [link.child.image() for link in mirror.children]
     return {path for image in images for path, item in image.items() if item.kind == "file"}
 
 
@@ -221,7 +221,7 @@ async def test_outer_mirror_repairs_strict_child_after_power_loss(crashed):
         await vol.mkdir("d")
         await vol.write_bytes("d/f", DATA)
         await anyio.sleep(5)
-        bricks = [switch.child for switch in inner.children]
+        bricks = [link.child for link in inner.children]
         for brick in bricks[:crashed]:
             brick.crash("synced")
         for brick in bricks[:crashed]:

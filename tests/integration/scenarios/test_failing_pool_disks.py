@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.support.scenarios.damaged_disk import DamagedDisk
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import Space

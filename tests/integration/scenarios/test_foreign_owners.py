@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.bricks import AS_ROOT
-from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import USER, run_unprivileged, user_directory
 from volgraph.command import main
 
 pytestmark = pytest.mark.skipif(not AS_ROOT, reason="only root can create another user's files")
@@ -23,7 +23,7 @@ MIRROR += "volume top\n type cluster/afr\n subvolumes a b\nend-volume\n"
 
 @pytest.fixture(autouse=True)
 def disks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    with users_folder() as directory:
+    with user_directory() as directory:
         monkeypatch.chdir(directory)
         os.makedirs("a/d")
         os.mkdir("b")
@@ -43,7 +43,7 @@ def run(*words: str) -> tuple[int, str]:
             logging.getLogger("volgraph").addHandler(logging.StreamHandler(output))
             return f"{main(list(words))} {output.getvalue()}"
 
-    code, _, output = in_a_process_of_its_own(work).partition(" ")
+    code, _, output = run_unprivileged(work).partition(" ")
     return int(code), output
 
 

@@ -49,9 +49,9 @@ def counters(bench: Bench, child: int, gfid: Gfid) -> dict[str, tuple[int, ...]]
 
 def set_online(bench: Bench, **children: bool) -> None:
     """Set children online or offline by name, as in `set_online(bench, b0=False)`."""
-    for switch in bench.switches:
-        if switch.name in children:
-            switch.turn(children[switch.name])
+    for link in bench.links:
+        if link.name in children:
+            link.set_reachable(children[link.name])
 
 
 # --- metadata ---------------------------------------------------------------------------------------------------------
@@ -65,7 +65,7 @@ async def test_replica_refusing_setxattr_is_blamed_only_by_others() -> None:
         set_online(bench, b2=False)
         await bench.top.setattr(bench.call, loc, NewAttributes(uid=7))
         set_online(bench, b2=True)
-        bench.switches[2].refuse = lambda name, args: fail(errno.EPERM) if name == "setxattr" else None
+        bench.links[2].refuse = lambda name, args: fail(errno.EPERM) if name == "setxattr" else None
         await bench.top.setxattr(bench.call, loc, {"user.note": b"x"})
 
         for child in (0, 1):
@@ -94,7 +94,7 @@ async def test_gfid_mismatch_without_blame_fails_lookup() -> None:
         await bench.write("f", b"x")
         place = await bench.loc("f")
         await bench.bricks[1].unlink(Call(), place)
-        made = await bench.bricks[1].mknod(bench.requesting(), place, stat.S_IFREG | 0o644, 0, 0)
+        made = await bench.bricks[1].mknod(bench.call_with_gfid(), place, stat.S_IFREG | 0o644, 0, 0)
         await bench.bricks[1].writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid), b"y", 0)
 
         assert await errno_of(bench.find("f")) == errno.EIO
@@ -127,7 +127,7 @@ async def test_deleted_file_is_not_found_on_stale_replica() -> None:
 async def test_missed_mknod_blames_data_only_for_regular_files(mode: int, pending: tuple[int, ...]) -> None:
     async with mirror(2) as bench:
         set_online(bench, b0=False)
-        made = await bench.top.mknod(bench.requesting(), await bench.loc("new"), mode | 0o600, 0, 0)
+        made = await bench.top.mknod(bench.call_with_gfid(), await bench.loc("new"), mode | 0o600, 0, 0)
 
         assert counters(bench, 1, made.iatt.gfid) == {"trusted.afr.b0": pending}
 
@@ -141,10 +141,10 @@ async def test_data_split_brain_fails_open_for_append() -> None:
         await bench.write("f", b"x")
         fd = await bench.open("f")
         for offline in (0, 1):
-            bench.switches[offline].turn(False)
+            bench.links[offline].go_down()
             await bench.top.writev(bench.call, fd, b"only on one", 0)
             await bench.top.flush(bench.call, fd)
-            bench.switches[offline].turn(True)
+            bench.links[offline].come_up()
 
         assert await errno_of(bench.open("f", os.O_WRONLY | os.O_APPEND)) == errno.EIO
 
@@ -167,7 +167,7 @@ async def test_fixed_quorum_of_two_refuses_io_with_one_replica() -> None:
 async def test_auto_quorum_of_two_requires_first_replica(quorum: str, offline: int, code: int) -> None:
     async with mirror(2, quorum_type=quorum) as bench:
         fd = await bench.create("f")
-        bench.switches[offline].turn(False)
+        bench.links[offline].go_down()
 
         assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
         assert await errno_of(bench.top.readv(bench.call, fd, 1, 0)) == code
@@ -185,8 +185,8 @@ async def test_auto_quorum_of_two_requires_first_replica(quorum: str, offline: i
 async def test_three_replicas_serve_io_only_with_quorum(options: dict[str, Any], offline: int, code: int) -> None:
     async with mirror(3, **options) as bench:
         fd = await bench.create("f")
-        for switch in bench.switches[:offline]:
-            switch.turn(False)
+        for link in bench.links[:offline]:
+            link.go_down()
 
         assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
         assert await errno_of(bench.top.readv(bench.call, fd, 1, 0)) == code
@@ -200,7 +200,7 @@ async def test_posix_lock_requires_quorum(count: int, offline: list[int], code: 
     async with mirror(2, quorum_type="fixed", quorum_count=count) as bench:
         fd = await bench.create("f")
         for child in offline:
-            bench.switches[child].turn(False)
+            bench.links[child].go_down()
 
         assert await errno_of(bench.top.lk(bench.call, fd, LockCommand.SET, Flock())) == code
 
@@ -210,11 +210,11 @@ async def test_posix_lock_requires_quorum(count: int, offline: list[int], code: 
 async def test_rename_without_quorum_changes_no_replica(how: str) -> None:
     async with mirror(3) as bench:
         await bench.write("old", b"x")
-        for switch in bench.switches[1:]:
+        for link in bench.links[1:]:
             if how == "known to be down":
-                switch.turn(False)
+                link.go_down()
             else:
-                switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "entrylk" else None
+                link.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "entrylk" else None
 
         assert await errno_of(bench.rename("old", "new")) == errno.ENOTCONN
         for brick_below in bench.bricks:
@@ -230,9 +230,9 @@ async def test_rename_without_quorum_changes_no_replica(how: str) -> None:
 async def test_readdirp_never_reports_size_from_stale_replica(stale: int) -> None:
     async with mirror(2, read_subvolume="b1") as bench:
         await bench.write("f", bytes(1 << 10))
-        bench.switches[stale].turn(False)
+        bench.links[stale].go_down()
         await bench.write("f", bytes(10 << 10))
-        bench.switches[stale].turn(True)
+        bench.links[stale].come_up()
         listing = Fd(ROOT_GFID, is_dir=True)
         await bench.top.opendir(bench.call, Loc(ROOT_GFID), listing)
         (entry,) = (await bench.top.readdirp(bench.call, listing, 1 << 16, 0)).entries
@@ -268,7 +268,7 @@ async def test_fd_opened_during_outage_writes_to_returned_replica() -> None:
 
         assert bytes((await bench.top.readv(bench.call, fd, 100, 0)).data) == b"one two"
         assert bench.bricks[0].image()["/f"].content == b"one two"
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 def test_two_writing_fds_do_not_wait_for_post_op_delay() -> None:
@@ -294,7 +294,7 @@ async def test_fsync_or_flush_clears_all_pending_counters(end: str) -> None:
         await bench.top.writev(bench.call, fd, b"x", 3)
         await getattr(bench.top, end)(bench.call, fd)
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 @in_both_loops
@@ -305,7 +305,7 @@ async def test_appending_causes_no_fsync() -> None:
             await bench.top.writev(bench.call, fd, bytes(100), 100 * number)
         await bench.top.flush(bench.call, fd)
 
-        assert not [name for switch in bench.switches for name in switch.seen if name == "fsync"]
+        assert not [name for link in bench.links for name in link.received if name == "fsync"]
 
 
 @in_both_loops

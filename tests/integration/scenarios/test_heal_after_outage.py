@@ -4,13 +4,13 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import served_tree
-from tests.support.models.by_hand import tree as tree_on_disk
-from tests.support.scenarios.serving import Served, client
+from tests.support.models.out_of_band import tree as tree_on_disk
+from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.waiting import until
 from volgraph.testing import run
 from volgraph.translators import Afr
 
-AFTER_THE_CHANGES = {"written": b"new", "created": b"created", "new": "folder", "new/moved": b"moved"}
+AFTER_THE_CHANGES = {"written": b"new", "created": b"created", "new": "directory", "new/moved": b"moved"}
 
 
 async def fill(vol):
@@ -36,7 +36,7 @@ async def test_killed_server_is_healed_after_its_restart(tmp_path):
     for brick in bricks:
         brick.mkdir()
 
-    with Served.brick(bricks[0]) as a, Served.brick(bricks[1]) as b:
+    with ServerProcess.brick(bricks[0]) as a, ServerProcess.brick(bricks[1]) as b:
         top = Afr("mirror", [client("a", a), client("b", b)], self_heal_daemon=False)
         async with volgraph.open(top, wait=60) as vol:
             await until(lambda: len(top.replicas.up) == 2, "both replicas")
@@ -69,6 +69,6 @@ def test_tiered_tree_heals_both_levels():
             return [tree.nodes[leaf].image() for leaf in ("n00", "n01", "n10", "n11")]
 
     for image in run(main, seed=1).value:
-        found = {path[1:]: bytes(item.content) if item.kind == "file" else "folder" for path, item in image.items()}
-        assert found == {"": "folder", **AFTER_THE_CHANGES}
+        found = {path[1:]: bytes(item.content) if item.kind == "file" else "directory" for path, item in image.items()}
+        assert found == {"": "directory", **AFTER_THE_CHANGES}
         assert image["/written"].mode & 0o777 == 0o600

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import volgraph
-from tests.support.scenarios.serving import Served, mirror_of
+from tests.support.scenarios.serving import ServerProcess, mirror_of
 from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Afr, Posix
 
@@ -36,7 +36,7 @@ async def test_heal_through_servers_needs_at_most_1024_open_files(tmp_path):
     source = make_tree(tmp_path / "source", 70, [10] * 15 + [70_000])
     for name in "ab":
         (tmp_path / name).mkdir()
-    with Served.brick(tmp_path / "a") as a, Served.brick(tmp_path / "b") as b:
+    with ServerProcess.brick(tmp_path / "a") as a, ServerProcess.brick(tmp_path / "b") as b:
         spec = tmp_path / "mirror.vol"
         spec.write_text(mirror_of(a, b))
         async with volgraph.open(spec) as volume:

@@ -18,7 +18,7 @@ import pytest
 
 import volgraph
 from tests.support.scenarios.brick_contents import contents
-from tests.support.scenarios.serving import Served, client, mirror_of
+from tests.support.scenarios.serving import ServerProcess, client, mirror_of
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators import Afr
 
@@ -28,7 +28,7 @@ EVENT = re.compile(r"^\S+ \S+ (?:INFO|WARNING) (.*)$", re.MULTILINE)
 class Workload(threading.Thread):
     """Makes, writes, renames and removes small files. It heals nothing."""
 
-    def __init__(self, a: Served, b: Served) -> None:
+    def __init__(self, a: ServerProcess, b: ServerProcess) -> None:
         super().__init__()
         self._top = Afr("mirror", (client("a", a), client("b", b)), self_heal_daemon=False)
         self._random = random.Random(7)
@@ -60,7 +60,7 @@ class Workload(threading.Thread):
 
 
 @contextmanager
-def working(a: Served, b: Served) -> Iterator[Workload]:
+def working(a: ServerProcess, b: ServerProcess) -> Iterator[Workload]:
     workload = Workload(a, b)
     workload.start()
     try:
@@ -83,7 +83,7 @@ class Log:
         return [text for text in EVENT.findall(self.file.read_text()) if any(word in text for word in words)]
 
 
-def restart_server(b: Served, gracefully: bool, workload: Workload, log: Log) -> None:
+def restart_server(b: ServerProcess, gracefully: bool, workload: Workload, log: Log) -> None:
     """Stop a server under the workload, restart it, and wait until it is healed.
 
     A write that the stop interrupts has an unknown outcome on b. The heal may then pick either source, and name a.
@@ -104,7 +104,11 @@ def assert_keeper_heals(directory: Path, rounds: int) -> None:
     for name in "ab":
         (directory / name).mkdir()
     log = Log(directory / "log")
-    with Served.brick(directory / "a") as a, Served.brick(directory / "b") as b, log.file.open("w") as stderr:
+    with (
+        ServerProcess.brick(directory / "a") as a,
+        ServerProcess.brick(directory / "b") as b,
+        log.file.open("w") as stderr,
+    ):
         (directory / "mirror.vol").write_text(mirror_of(a, b))
         keep = subprocess.Popen(
             [sys.executable, "-m", "volgraph", "keep", "mirror.vol"],

@@ -22,9 +22,9 @@ import pytest
 
 from tests.support.commands import command, command_process
 from tests.support.paths import ROOT
-from tests.support.scenarios.brick_contents import contents, differences, marks
-from tests.support.scenarios.storm_writer import COUNT, LOG, Promised
-from tests.support.sharing.scene import program, write_mirror_spec
+from tests.support.scenarios.brick_contents import contents, differences, pending_heals
+from tests.support.scenarios.storm_writer import COUNT, LOG, Acknowledged
+from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 WRITERS = 4
@@ -58,12 +58,12 @@ def wait_while_writing(condition: Callable[[], int], writers: Iterable[subproces
     return wait_until(checked, what)
 
 
-def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
+def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Acknowledged], str]:
     """Kill or terminate successive owners. Return each writer's acknowledged changes, and the spec."""
     rng, spec = random.Random(seed), write_mirror_spec(directory)
     with ExitStack() as stack:
-        first = stack.enter_context(program(spec))
-        first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")
+        first = stack.enter_context(client_process(spec))
+        first.evaluate(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")
         owner = first.pid
         line = [sys.executable, "-m", "tests.support.scenarios.storm_writer", spec]
         writers = [
@@ -88,17 +88,17 @@ def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Promised],
                 status = command_process("status", spec)
                 assert status.returncode == 0, status
             owner = wait_while_writing(partial(next_owner, directory / "a", owner), writers, "the next owner")
-        acknowledged = [Promised(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
+        acknowledged = [Acknowledged(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
         os.kill(owner, signal.SIGTERM)  # it would wait for more clients
     return acknowledged, spec
 
 
-def assert_nothing_lost(directory: Path, spec: str, acknowledged: list[Promised]) -> None:
+def assert_nothing_lost(directory: Path, spec: str, acknowledged: list[Acknowledged]) -> None:
     healed = command("heal", spec)
     assert healed.returncode == 0, healed
     a, b = directory / "a", directory / "b"
     assert differences(contents(a), contents(b)) == []
-    assert marks(a) + marks(b) == []
+    assert pending_heals(a) + pending_heals(b) == []
 
     found = Counter((a / LOG[1:]).read_text().splitlines())
     appended = {line for each in acknowledged for line in each.appended}

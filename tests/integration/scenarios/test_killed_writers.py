@@ -16,7 +16,7 @@ import volgraph
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, without_links
 from tests.support.scenarios.killed_writer import BLOCK, block, mirror_at_ports
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
 
@@ -90,7 +90,7 @@ async def kill_writers(directory: Path, rounds: int, seed: int) -> int:
     for brick in bricks:
         brick.mkdir()
     files: Files = {}
-    with Served.brick(bricks[0]) as one, Served.brick(bricks[1]) as two:
+    with ServerProcess.brick(bricks[0]) as one, ServerProcess.brick(bricks[1]) as two:
         ports = [one.port, two.port]
         for number in range(rounds):
             output = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, directory / "writer.log")

@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.brick_contents import contents, differences
-from tests.support.scenarios.serving import Served, client, client_mirror, until_state
+from tests.support.scenarios.serving import ServerProcess, client, client_mirror, until_state
 from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.admin import without_self_heal
@@ -33,7 +33,7 @@ Only the server that a test freezes gets it. The unit tests of the client measur
 """
 NEVER = 1000.0
 """A timeout that no test can wait out."""
-Serve = Callable[[str], Served]
+Serve = Callable[[str], ServerProcess]
 
 
 @pytest.fixture(scope="module")
@@ -47,9 +47,9 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
     """A function that starts a server on a new directory. The servers stop with the test."""
     with ExitStack() as servers:
 
-        def start(name: str) -> Served:
+        def start(name: str) -> ServerProcess:
             (tmp_path / name).mkdir()
-            return servers.enter_context(Served.brick(tmp_path / name))
+            return servers.enter_context(ServerProcess.brick(tmp_path / name))
 
         yield start
 

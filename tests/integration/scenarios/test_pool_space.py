@@ -10,7 +10,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import SickDisk
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
 from volgraph.command import main
 from volgraph.translators.storage.posix.disk import recovery
 

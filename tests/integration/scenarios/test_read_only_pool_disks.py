@@ -15,7 +15,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings, health_of
-from tests.support.storage.sick import seams_with, told
+from tests.support.storage.disk_faults import seams_with, wait_for_state
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State, Translator
 from volgraph.translators import Afr, Locks, Posix, Unify
@@ -228,7 +228,7 @@ def test_erofs_during_rename_takes_disk_down_and_drain_succeeds() -> None:
         vol.unlink(f"/d/{on_a}")
         disk.refuses = True
         vol.rename(f"/d/{on_b}", "/d/0")  # the old file cannot be removed
-        vol._portal.call(told, top.children[0], State.DOWN)
+        vol._portal.call(wait_for_state, top.children[0], State.DOWN)
     with failing() as vol:
         assert drain_a(vol) == {}
     assert_clean_after_repair(FILES | {"/d/0": b"new"})

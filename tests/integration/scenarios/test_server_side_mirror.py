@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.scenarios.brick_contents import contents, differences
-from tests.support.scenarios.serving import Served, client
+from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.waiting import HANG_SECONDS, until
 
 pytestmark = pytest.mark.anyio
@@ -56,15 +56,15 @@ def free_port() -> int:
         return port
 
 
-def pool(directory: Path, own: str, port: int, other: str, there: int) -> Served:
+def pool(directory: Path, own: str, port: int, other: str, there: int) -> ServerProcess:
     """A server that keeps the brick `own`, mirrors it with that of the other server, and exports both."""
     (directory / own).mkdir()
     volumes = {own: f"type storage/posix\n  option directory {directory / own}"}
     volumes[other] = f"{ELSEWHERE.format(there=there)} {other}"
-    return Served(directory, own, POOL.format(port="{port}", own=own, **volumes), port)
+    return ServerProcess(directory, own, POOL.format(port="{port}", own=own, **volumes), port)
 
 
-async def wait_for_mirror(server: Served) -> None:
+async def wait_for_mirror(server: ServerProcess) -> None:
     """Wait until the server's mirror is up. A new mirror needs both servers to be connected."""
     with anyio.fail_after(HANG_SECONDS):
         while True:

@@ -13,7 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command, command_process
-from tests.support.scenarios.serving import Served, client
+from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
@@ -27,7 +27,7 @@ def volume(name: str, kind: str, children: str = "", **options: object) -> str:
     return "\n".join([*lines, *([f"subvolumes {children}"] if children else []), "end-volume\n"])
 
 
-def remote(name: str, server: Served, export: str = "brick", ping_timeout: int = 42) -> str:
+def remote(name: str, server: ServerProcess, export: str = "brick", ping_timeout: int = 42) -> str:
     where = {"remote_host": f"127.0.0.1:{server.port}", "remote_subvolume": export}
     return volume(name, "protocol/client", **where, reconnect_interval=0.1, ping_timeout=ping_timeout)
 
@@ -41,18 +41,18 @@ def server_of(*exports: str) -> str:
 class Site:
     directory: Path
     stack: ExitStack
-    servers: dict[str, Served] = attrs.field(factory=dict)
+    servers: dict[str, ServerProcess] = attrs.field(factory=dict)
 
-    def serve(self, name: str, spec: str) -> Served:
-        self.servers[name] = served = self.stack.enter_context(Served(self.directory, name, spec))
+    def serve(self, name: str, spec: str) -> ServerProcess:
+        self.servers[name] = served = self.stack.enter_context(ServerProcess(self.directory, name, spec))
         (self.directory / f"{name}.vol").write_text(spec.replace("{port}", str(served.port)))
         return served
 
-    def leaf(self, name: str) -> Served:
+    def leaf(self, name: str) -> ServerProcess:
         (self.directory / name).mkdir()
         return self.serve(name, volume("brick", "storage/posix", directory=name) + server_of("brick"))
 
-    def inner(self, name: str = "east", ping_timeout: int = 42) -> Served:
+    def inner(self, name: str = "east", ping_timeout: int = 42) -> ServerProcess:
         """Serve `east`, a mirror of the two leaves."""
         leaves = [remote(leaf, self.servers.get(leaf) or self.leaf(leaf), ping_timeout=ping_timeout) for leaf in LEAVES]
         return self.serve(name, "".join(leaves) + volume("east", "cluster/afr", "one two") + server_of("east"))

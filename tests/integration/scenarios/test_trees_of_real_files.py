@@ -9,8 +9,8 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
-from tests.support.scenarios.serving import Served, client, until_state
-from tests.support.scenarios.shapes import SHAPES, Shape
+from tests.support.scenarios.serving import ServerProcess, client, until_state
+from tests.support.scenarios.topologies import TOPOLOGIES, Topology
 from volgraph.graph import State, Translator
 from volgraph.opening import loop_options
 from volgraph.translators import Afr, Posix
@@ -45,14 +45,14 @@ class Expected:
         await self.plan.prepare(LocalFiles(self.tree), b"")
 
     async def change(self, volume: volgraph.Volume) -> None:
-        await self.plan.carry_out(volume, TREE)
-        await self.plan.carry_out(LocalFiles(self.tree), b"")
+        await self.plan.apply(volume, TREE)
+        await self.plan.apply(LocalFiles(self.tree), b"")
 
-    def wrong(self, shape: Shape, directory: Path) -> list[str]:
-        return shape.wrong(directory, contents(self.directory, is_brick=False))
+    def wrong(self, shape: Topology, directory: Path) -> list[str]:
+        return shape.violations(directory, contents(self.directory, is_brick=False))
 
 
-def make_bricks(directory: Path, shape: Shape) -> None:
+def make_bricks(directory: Path, shape: Topology) -> None:
     for name in shape.bricks:
         (directory / name).mkdir()
 
@@ -71,11 +71,11 @@ async def wait_until_idle(afrs: list[Afr]) -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", [CLI_BACKEND])
-@pytest.mark.parametrize("kind", SHAPES)
+@pytest.mark.parametrize("kind", TOPOLOGIES)
 async def test_file_tree_heals_after_brick_server_is_killed(kind: str, tmp_path: Path) -> None:
-    shape, expected, lost = SHAPES[kind], Expected(tmp_path / "expected", FILES.get(kind, SOME_FILES)), "a"
+    shape, expected, lost = TOPOLOGIES[kind], Expected(tmp_path / "expected", FILES.get(kind, SOME_FILES)), "a"
     make_bricks(tmp_path, shape)
-    with Served.brick(tmp_path / lost) as server:
+    with ServerProcess.brick(tmp_path / lost) as server:
         bricks = local(tmp_path, shape.bricks) | {lost: client(lost, server)}
         async with volgraph.open(shape.build(bricks)) as volume:
             await expected.fill(volume)
@@ -113,7 +113,7 @@ LOST = [
 @pytest.mark.parametrize(("kind", "lost"), LOST)
 async def test_file_tree_heals_after_brick_directories_return(kind: str, lost: str, tmp_path: Path) -> None:
     """The volume is opened without them, as with unmounted disks."""
-    shape, expected = SHAPES[kind], Expected(tmp_path / "expected", FEW_FILES)
+    shape, expected = TOPOLOGIES[kind], Expected(tmp_path / "expected", FEW_FILES)
     make_bricks(tmp_path, shape)
     async with volgraph.open(shape.build(local(tmp_path, shape.bricks))) as volume:
         await expected.fill(volume)

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.scenarios.serving import Served, client
+from tests.support.scenarios.serving import ServerProcess, client
 from volgraph.translators import Unify
 
 DISKS = ("a", "b", "c")
@@ -76,7 +76,7 @@ class Writer:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_drain_by_another_client_loses_no_concurrent_write(root: Path) -> None:
-    served = Served(root, "bricks", SERVER.replace("{root}", str(root)))
+    served = ServerProcess(root, "bricks", SERVER.replace("{root}", str(root)))
     with served:
 
         def pool() -> Unify:

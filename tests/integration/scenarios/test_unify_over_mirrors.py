@@ -14,7 +14,7 @@ import volgraph
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
 from tests.support.scenarios.file_clock import advance_file_clock
-from tests.support.sharing.scene import program
+from tests.support.sharing.client_processes import client_process
 from volgraph.command import main
 
 DISKS = ("red", "blue", "black", "white", "names")
@@ -264,7 +264,7 @@ def test_accept_lists_files_rolled_back_by_restored_disk(run: Run) -> None:
 def test_heal_through_owner_reports_offline_disk(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
     put(a_txt=b"a")
     os.rename("black", "black.offline")
-    with program(f"{tmp_path}/home.vol"):
+    with client_process(f"{tmp_path}/home.vol"):
         status, output = run(*words, "home.vol")
     assert status == 1
     assert "black is offline" in output

@@ -15,7 +15,7 @@ from tests.support.commands import command_process
 from tests.support.paths import ROOT
 from tests.support.reloading import service
 from tests.support.sharing import stacks
-from tests.support.sharing.scene import program
+from tests.support.sharing.client_processes import client_process
 from tests.support.sharing.stacks import built_by, owner_pid, stop_successor
 from tests.support.waiting import wait_until
 from volgraph.translators import Posix, Server
@@ -32,7 +32,7 @@ def root(tmp_path):
 
 
 def owner(root, factory):
-    return program(str(root), built_by(factory))
+    return client_process(str(root), built_by(factory))
 
 
 def stored(root, name):
@@ -108,7 +108,7 @@ def test_ownership_passes_from_client_to_client(root):
         running = {each.pid: each for each in (first, second, third)}
         while running:
             for each in running.values():
-                assert each.tell("vol.read_text('/hello')") == "HELLO"
+                assert each.evaluate("vol.read_text('/hello')") == "HELLO"
             running.pop(owner_pid(root / "a")).kill()
 
 
@@ -204,7 +204,7 @@ def test_class_in_the_main_script_matches_only_the_same_code(root):
 def test_saved_spec_serves_commands_while_stack_is_open(root, factory, options):
     spec = str(root / "saved.vol")
     with owner(root, factory) as first, volgraph.open_sync(factory(root)) as vol:
-        first.tell(f"volgraph.to_spec(source).save({spec!r})")
+        first.evaluate(f"volgraph.to_spec(source).save({spec!r})")
         assert command_process("status", "--check", spec, *options, cwd=ROOT).returncode == 0
 
         (root / "b/hello").unlink()
@@ -213,7 +213,7 @@ def test_saved_spec_serves_commands_while_stack_is_open(root, factory, options):
 
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         with service("keep", spec, "--http", "0", *options, cwd=root, env=environment) as keep:
-            first.end()
+            first.finish()
             vol.write_bytes("/f", b"1")
             assert owner_pid(root / "a") == keep.pid
             vol.close()
@@ -234,7 +234,7 @@ def test_password_appears_only_in_private_spec_file(root, caplog, monkeypatch):
         stack = stacks.with_password(root)
         with owner(root, stacks.with_password) as first, volgraph.open_sync(stack) as vol:
             volgraph.to_spec(stack).save(root / "saved.vol")
-            first.end()
+            first.finish()
             vol.write_bytes("/f", b"one")
             wait_until(lambda: vol.health().verdict == "healthy", "the successor to log in")
             assert stored(root, "f") == {b"one"}

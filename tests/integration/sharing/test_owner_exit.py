@@ -11,8 +11,8 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
-from tests.support.gluster.glusterd import lives
-from tests.support.sharing.scene import STRANGER, Program, program, write_mirror_spec
+from tests.support.gluster.glusterd import is_alive
+from tests.support.sharing.client_processes import AS_OTHER_USER, ClientProcess, client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
 from volgraph.sharing import client, successor
@@ -37,19 +37,19 @@ class NextOwner:
 
     def __init__(self, spec: str, before: str = "") -> None:
         self._spec, self._before = spec, before
-        self._program: Program | None = None
+        self._program: ClientProcess | None = None
 
-    def _start(self, first: Program) -> None:
+    def _start(self, first: ClientProcess) -> None:
         first.process.wait(HANG_SECONDS)
-        self._program = Program(self._spec, self._before)
+        self._program = ClientProcess(self._spec, self._before)
 
-    def after(self, first: Program) -> None:
+    def after(self, first: ClientProcess) -> None:
         """Start it when the first owner has exited. Return immediately."""
         self._thread = threading.Thread(target=self._start, args=(first,))
         self._thread.start()
 
     @property
-    def program(self) -> Program:
+    def program(self) -> ClientProcess:
         self._thread.join()
         assert self._program is not None
         return self._program
@@ -62,23 +62,23 @@ def next_owner(spec: str, before: str = "") -> Iterator[NextOwner]:
     try:
         yield owner
     finally:
-        owner.program.leave()
+        owner.program.cleanup()
 
 
 @pytest.mark.parametrize("killed", [True, False])
 def test_calls_and_open_files_survive_owner_change(spec: str, killed: bool) -> None:
     with (
         next_owner(spec) as second,
-        program(spec) as first,
+        client_process(spec) as first,
         volgraph.open_sync(spec) as vol,
         vol.open("/f", "w+b") as file,
     ):
         file.write(b"abc")
-        (first.kill if killed else first.end)()
+        (first.kill if killed else first.finish)()
         second.after(first)
         assert vol.listdir("/") == ["f", "hello"]
         file.write(b"def")
-        assert second.program.tell("vol.read_bytes('/f')") == "b'abcdef'"
+        assert second.program.evaluate("vol.read_bytes('/f')") == "b'abcdef'"
 
 
 NO_BACKGROUND_HEAL = """
@@ -89,12 +89,12 @@ HealDaemon.wake = lambda self: None
 
 def test_heal_after_owner_crash_changes_nothing_clients_have_read(spec: str, tmp_path: Path) -> None:
     """The owner is killed when it has written to one copy only."""
-    with program(spec) as first:
-        first.tell("globals().update(file=vol.open('/f', 'wb', buffering=0)) or file.write(b'old')")
+    with client_process(spec) as first:
+        first.evaluate("globals().update(file=vol.open('/f', 'wb', buffering=0)) or file.write(b'old')")
         first.kill()
     with (tmp_path / "a/f").open("r+b") as copy:
         copy.write(b"new")
-    with program(spec, NO_BACKGROUND_HEAL), volgraph.open_sync(spec) as vol:
+    with client_process(spec, NO_BACKGROUND_HEAL), volgraph.open_sync(spec) as vol:
         seen = vol.read_bytes("/f")
         vol.heal()
         assert vol.read_bytes("/f") == seen
@@ -112,7 +112,7 @@ Afr.statfs = statfs
 
 def test_call_refused_by_exiting_owner_waits_for_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
-    with next_owner(spec) as second, program(spec, EXITS_IN_STATFS) as first, volgraph.open_sync(spec) as vol:
+    with next_owner(spec) as second, client_process(spec, EXITS_IN_STATFS) as first, volgraph.open_sync(spec) as vol:
         second.after(first)
         assert vol.statvfs("/").f_blocks > 0
 
@@ -122,25 +122,25 @@ def test_volgraph_keep_takes_over_disks_returning_after_owner_exit(spec, tmp_pat
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
     checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
     Path(spec).write_text(Path(spec).read_text().replace("storage/posix", checked))
-    with program(spec) as first, volgraph.open_sync(spec) as vol:
+    with client_process(spec) as first, volgraph.open_sync(spec) as vol:
         for name in "ab":
             (tmp_path / name).rename(tmp_path / f"{name}.away")
         if not noticed:
             first.kill()
         wait_until(lambda: vol.graph.top.state is State.DOWN, "the volume is down")
         if noticed:
-            first.end()
+            first.finish()
         for name in "ab":
             (tmp_path / f"{name}.away").rename(tmp_path / name)
         wait_until(lambda: vol.graph.top.state is State.UP, "the volume is back")
         assert vol.listdir("/") == ["hello"]
         keeper = vol.graph.top.client.pid
-    wait_until(lambda: not lives(keeper), "the keeper has ended")
+    wait_until(lambda: not is_alive(keeper), "the keeper has ended")
 
 
 def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path) -> None:
     record = tmp_path / "a/.glusterfs/volgraph.owner"
-    with program(spec) as first:
+    with client_process(spec) as first:
         with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
             first.kill()
             file.write(b"text")
@@ -155,7 +155,7 @@ def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path)
 def test_closing_client_starts_no_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     started = list[successor.Successor]()
     monkeypatch.setattr(successor.Successor, "start", started.append)
-    with program(spec):
+    with client_process(spec):
         with volgraph.open_sync(spec) as vol:
             assert vol.listdir("/") == ["hello"]
         assert started == []
@@ -165,13 +165,13 @@ def test_missing_successor_gives_enotconn_with_hint_until_one_starts(
     spec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
-    with next_owner(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+    with next_owner(spec) as second, client_process(spec) as first, volgraph.open_sync(spec) as vol:
         first.kill()
         with pytest.raises(OSError, match="open the volume again") as caught:
             vol.listdir("/")
         assert caught.value.errno == errno.ENOTCONN
         second.after(first)
-        assert second.program.tell("vol.listdir('/')") == "['hello']"
+        assert second.program.evaluate("vol.listdir('/')") == "['hello']"
         wait_until(lambda: vol.status().state == "up", "the volume to come up")
         assert vol.read_bytes("/hello") == b"hello"  # it is back without being opened again
 
@@ -179,8 +179,8 @@ def test_missing_successor_gives_enotconn_with_hint_until_one_starts(
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
 def test_open_file_made_read_only_stays_writable_after_failover(spec: str) -> None:
     """git does this with each object. The unprivileged client must be able to reopen it on the next owner."""
-    with next_owner(spec, STRANGER) as second, program(spec, STRANGER) as first:
-        first.tell("vol.chmod('/', 0o777)")
+    with next_owner(spec, AS_OTHER_USER) as second, client_process(spec, AS_OTHER_USER) as first:
+        first.evaluate("vol.chmod('/', 0o777)")
         with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
             vol.chmod("/f", 0o444)
             first.kill()
@@ -226,15 +226,15 @@ def test_call_with_lost_reply_takes_effect_once(spec: str, fop: str) -> None:
     """The owner applies the call and dies before replying. Only an append reports an unknown outcome."""
     change, took_effect = INTERRUPTED_CALLS[fop]
     with next_owner(spec, "volgraph.VolumeSync.write_bytes = lambda *ignored: None") as second:
-        first = Program(spec, DIES_BEFORE_REPLY.format(fop=fop))
-        first.tell("vol.setxattr('/hello', 'user.x', b'')")
+        first = ClientProcess(spec, DIES_BEFORE_REPLY.format(fop=fop))
+        first.evaluate("vol.setxattr('/hello', 'user.x', b'')")
         with volgraph.open_sync(spec) as vol:
             second.after(first)
             change(vol)
             assert first.process.wait() == 9
             assert took_effect(vol)
             assert vol.heal().clean
-        first.leave()
+        first.cleanup()
 
 
 def swap_in_the_stale_disk(directory: Path) -> None:
@@ -249,12 +249,12 @@ def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Pa
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/f", b"old")
     (tmp_path / "b").rename(tmp_path / "b.away")
-    with program(spec) as first, volgraph.open_sync(spec) as vol:
+    with client_process(spec) as first, volgraph.open_sync(spec) as vol:
         if killed:
             vol.write_bytes("/f", b"new")
         else:  # the client is idle, and still has to learn of it
-            first.tell("vol.write_bytes('/f', b'new')")
-        (first.kill if killed else first.end)()
+            first.evaluate("vol.write_bytes('/f', b'new')")
+        (first.kill if killed else first.finish)()
         swap_in_the_stale_disk(tmp_path)
         with pytest.raises(OSError, match="b: it lacks changes that a has") as caught:
             # The next owner may have opened a before the swap. It serves that brick until its next health check.
@@ -269,8 +269,8 @@ def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Pa
 
 
 def test_client_warns_when_successor_lacks_replica(spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with next_owner(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
-        first.end()
+    with next_owner(spec) as second, client_process(spec) as first, volgraph.open_sync(spec) as vol:
+        first.finish()
         (tmp_path / "a").rename(tmp_path / "a.away")
         second.after(first)
         assert vol.read_bytes("/hello") == b"hello"

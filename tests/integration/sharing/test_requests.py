@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.support.sharing.scene import SPEC, Program, program, write_mirror_spec
+from tests.support.sharing.client_processes import SPEC, ClientProcess, client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.admin.encoding import report_as_json, report_from_json
@@ -36,20 +36,20 @@ def spec(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def owner(spec: str, tmp_path: Path) -> Iterator[Program]:
+def owner(spec: str, tmp_path: Path) -> Iterator[ClientProcess]:
     """An owner whose replica `b` has missed three files, and which replies in small parts."""
-    with program(spec):
+    with client_process(spec):
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
     with volgraph.open_sync(spec) as vol:
         for number in range(3):
             vol.write_bytes(f"/{number}", b"text")
     os.rename(tmp_path / "away", tmp_path / "b")
-    with program(spec, SMALL_PARTS) as started:
+    with client_process(spec, SMALL_PARTS) as started:
         yield started
 
 
-def test_owner_streams_heal_progress_to_client(spec: str, owner: Program) -> None:
+def test_owner_streams_heal_progress_to_client(spec: str, owner: ClientProcess) -> None:
     steps: list[HealReport] = []
     with volgraph.open_sync(spec) as vol:
         assert {str(item.path) for item in vol.pending().pending} >= {"/0", "/1", "/2"}
@@ -60,7 +60,7 @@ def test_owner_streams_heal_progress_to_client(spec: str, owner: Program) -> Non
     assert sum(len(step.healed) for step in steps) == len(report.healed)
 
 
-def test_progress_callback_error_aborts_heal(spec: str, owner: Program) -> None:
+def test_progress_callback_error_aborts_heal(spec: str, owner: ClientProcess) -> None:
     def failing_callback(report: HealReport) -> None:
         raise ZeroDivisionError
 
@@ -70,7 +70,7 @@ def test_progress_callback_error_aborts_heal(spec: str, owner: Program) -> None:
         assert vol.heal().clean
 
 
-def test_owner_errors_propagate_to_client(spec: str, owner: Program) -> None:
+def test_owner_errors_propagate_to_client(spec: str, owner: ClientProcess) -> None:
     with volgraph.open_sync(spec) as vol:
         with pytest.raises(OSError, match="source=") as caught:
             vol.heal(resolve="wrong")
@@ -82,7 +82,7 @@ def test_owner_errors_propagate_to_client(spec: str, owner: Program) -> None:
         assert ["a, b" in remedy.purpose for remedy in remedies_of(caught.value)] == [True]
 
 
-def test_owner_survives_malformed_control_requests(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_survives_malformed_control_requests(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     path = os.path.relpath(tmp_path / "a/.glusterfs/volgraph.sock")
     for request in (b"", b"[]", b'{"question": "?"}', b'{"question": "heal", "arguments": {"x": 1}}', b"[" * 10000):
         words = struct.pack(">IIIIIIIIII", 5, 0, 2, 0x766F6C67, 1, 1, 0, 0, 0, 0)
@@ -91,7 +91,7 @@ def test_owner_survives_malformed_control_requests(spec: str, owner: Program, tm
             control.sendall(struct.pack(">I", 1 << 31 | len(words) + len(request)) + words + request)
             control.settimeout(HANG_SECONDS)
             assert control.recv(1 << 16), request
-    assert owner.tell("vol.listdir('/')") == "['0', '1', '2', 'hello']"
+    assert owner.evaluate("vol.listdir('/')") == "['0', '1', '2', 'hello']"
 
 
 def test_heal_report_round_trips_through_json() -> None:

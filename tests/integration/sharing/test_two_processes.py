@@ -19,7 +19,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command, command_process
-from tests.support.sharing.scene import SPEC, STRANGER, Program, program, write_mirror_spec
+from tests.support.sharing.client_processes import AS_OTHER_USER, SPEC, ClientProcess, client_process, write_mirror_spec
 from tests.support.status import findings
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import until, wait_until
@@ -35,12 +35,12 @@ def spec(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def owner(spec: str) -> Iterator[Program]:
-    with program(spec) as started:
+def owner(spec: str) -> Iterator[ClientProcess]:
+    with client_process(spec) as started:
         yield started
 
 
-def test_attached_client_reports_current_brick_state(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_attached_client_reports_current_brick_state(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "up")]
         os.rename(tmp_path / "b", tmp_path / "away")
@@ -50,24 +50,24 @@ def test_attached_client_reports_current_brick_state(spec: str, owner: Program, 
         assert (health.verdict, findings(health)) == ("degraded", [("offline", "b")])
 
 
-def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/mine", b"mine")
 
         assert vol.read_bytes("/hello") == b"hello"
-        assert owner.tell("vol.read_bytes('/mine')") == "b'mine'"
+        assert owner.evaluate("vol.read_bytes('/mine')") == "b'mine'"
         with vol.open("/log", "ab") as file:
-            owner.tell("vol.write_bytes('/log', b'theirs,')")
+            owner.evaluate("vol.write_bytes('/log', b'theirs,')")
             file.write(b"mine")
-        assert owner.tell("vol.read_bytes('/log')") == "b'theirs,mine'"
-    assert owner.end() == 0
+        assert owner.evaluate("vol.read_bytes('/log')") == "b'theirs,mine'"
+    assert owner.finish() == 0
     for copy in "ab":
         assert (tmp_path / copy / "log").read_bytes() == b"theirs,mine"
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_client_attaches_from_any_event_loop(spec: str, owner: Program, anyio_backend: str) -> None:
+async def test_client_attaches_from_any_event_loop(spec: str, owner: ClientProcess, anyio_backend: str) -> None:
     async with volgraph.open(spec) as vol:
         assert await vol.read_bytes("/hello") == b"hello"
     vol = await volgraph.connect(spec)
@@ -116,17 +116,17 @@ def test_control_socket_is_removed_cleanly_despite_fd_reuse(
     assert not list(tmp_path.glob("*/.glusterfs/volgraph.sock"))
 
 
-def test_file_lock_of_owner_excludes_client(spec: str, owner: Program) -> None:
-    owner.tell('exec(\'held = vol.open("/hello", "r+b").lock(); held.__enter__()\', globals())')
+def test_file_lock_of_owner_excludes_client(spec: str, owner: ClientProcess) -> None:
+    owner.evaluate('exec(\'held = vol.open("/hello", "r+b").lock(); held.__enter__()\', globals())')
     with volgraph.open_sync(spec) as vol, vol.open("/hello", "r+b") as file:
         with pytest.raises(BlockingIOError), file.lock(wait=False):
             pass
-        owner.tell("held.__exit__(None, None, None)")
+        owner.evaluate("held.__exit__(None, None, None)")
         with file.lock(wait=False):
             pass
 
 
-def test_commands_work_while_another_process_owns_bricks(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_commands_work_while_another_process_owns_bricks(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "new").write_bytes(b"new")
 
     assert command("cp", str(tmp_path / "new"), f"{spec}:/").returncode == 0
@@ -138,7 +138,7 @@ def test_commands_work_while_another_process_owns_bricks(spec: str, owner: Progr
     assert command("df", spec).returncode == 0
 
 
-def test_attached_command_warns_about_offline_replica(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_attached_command_warns_about_offline_replica(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "b").rename(tmp_path / "away")
     result = command_process("cat", f"{spec}:/hello")
     assert result.stdout == "hello"
@@ -158,7 +158,7 @@ def test_client_waits_for_late_control_socket(spec: str, tmp_path: Path, monkeyp
         return await attach(graph, busy, seconds) if len(tries) > 2 else None
 
     monkeypatch.setattr(acquire, "attach", late)
-    with program(spec), volgraph.open_sync(spec) as vol:
+    with client_process(spec), volgraph.open_sync(spec) as vol:
         vol.write_bytes("/from here", b"x")
         assert len(tries) > 2
 
@@ -168,7 +168,7 @@ def test_worker_mode_mirror_is_shared_through_fallback_socket(spec: str, tmp_pat
         SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
     )
     socket_directory = Path(runtime_dir_of(os.geteuid()))
-    with program(spec):
+    with client_process(spec):
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/hello") == b"hello"
@@ -190,7 +190,7 @@ def test_describing_brick_that_may_hang_does_not_stat_it(tmp_path: Path, monkeyp
     assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]
 
 
-def test_attached_status_shows_graph_of_owner(spec: str, owner: Program) -> None:
+def test_attached_status_shows_graph_of_owner(spec: str, owner: ClientProcess) -> None:
     with volgraph.open_sync(spec) as vol:
         assert vol.status().state == "up"
         assert [child.name for child in vol.probe().children] == ["a", "b"]
@@ -198,7 +198,7 @@ def test_attached_status_shows_graph_of_owner(spec: str, owner: Program) -> None
 
 
 def test_owner_runs_heal_commands_for_clients(spec: str, tmp_path: Path) -> None:
-    with program(spec):
+    with client_process(spec):
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
     with volgraph.open_sync(spec) as vol:
@@ -206,7 +206,7 @@ def test_owner_runs_heal_commands_for_clients(spec: str, tmp_path: Path) -> None
     silent = SPEC.replace("subvolumes a b", "option self-heal-daemon off\n  subvolumes a b")
     (tmp_path / "mirror.vol").write_text(silent)
     os.rename(tmp_path / "away", tmp_path / "b")
-    with program(spec):
+    with client_process(spec):
         info = command("heal", "--info", spec)
         assert "/missed" in info.stdout, info
         assert info.returncode == 1
@@ -220,7 +220,7 @@ def test_owner_runs_heal_commands_for_clients(spec: str, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("replaced", [False, True])
 def test_removed_disk_is_detected_immediately_on_attach(
-    spec: str, owner: Program, tmp_path: Path, replaced: bool
+    spec: str, owner: ClientProcess, tmp_path: Path, replaced: bool
 ) -> None:
     """The owner has the old directory open, and would otherwise use it until its next health check."""
     (tmp_path / "b").rename(tmp_path / "away")
@@ -234,7 +234,7 @@ def test_removed_disk_is_detected_immediately_on_attach(
     assert not (tmp_path / "away/new").exists()
 
 
-def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     """It must fill the directory now at that path, not the old one that the owner has open."""
     (tmp_path / "b").rename(tmp_path / "away")
     (tmp_path / "b").mkdir()
@@ -244,7 +244,7 @@ def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: Program
     assert command("status", spec).stdout.startswith("healthy")
 
 
-def test_attached_client_cannot_remove_conflicting_versions(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_attached_client_cannot_remove_conflicting_versions(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "a/x").write_text("edited on a")
     (tmp_path / "b/x").write_text("by hand")
     with volgraph.open_sync(spec) as vol:
@@ -258,7 +258,7 @@ def test_attached_client_cannot_remove_conflicting_versions(spec: str, owner: Pr
     assert (tmp_path / "b/x").read_text() == "by hand"
 
 
-def test_different_spec_is_refused_with_the_difference(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_different_spec_is_refused_with_the_difference(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     other = tmp_path / "other.vol"
     for old, new, difference in (
         ("volume mirror", "volume m", "top volume is mirror in that spec, but m in"),
@@ -272,7 +272,7 @@ def test_different_spec_is_refused_with_the_difference(spec: str, owner: Program
         assert f"is in use by pid {owner.pid} (" in str(caught.value)
 
 
-def test_single_replica_opens_read_only_while_mirror_is_owned(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_single_replica_opens_read_only_while_mirror_is_owned(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     """This is how the operator inspects the versions of a conflict."""
     (tmp_path / "b/hello").write_bytes(b"by hand")
 
@@ -285,7 +285,7 @@ def test_single_replica_opens_read_only_while_mirror_is_owned(spec: str, owner: 
         assert caught.value.errno == errno.EROFS
 
 
-def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     """The spec may contain only that replica, so the user may not know about the mirror."""
     part = tmp_path / "a.vol"
     part.write_text(SPEC[: SPEC.index("end-volume")] + "end-volume\n")
@@ -300,7 +300,7 @@ def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: Pr
         whole.unlink("/hello")
 
 
-def test_cp_refuses_destination_inside_brick(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_cp_refuses_destination_inside_brick(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     into = command("cp", f"{spec}:/hello", str(tmp_path / "a/again"))
     assert "brick" in into.stderr
     assert not (tmp_path / "a/again").exists()
@@ -312,18 +312,18 @@ def test_refused_process_leaves_unowned_brick_untouched(tmp_path: Path) -> None:
     The owner imports its server on demand, which on a busy machine may outlast the default wait of `open`.
     """
     spec = write_mirror_spec(tmp_path)
-    with program(spec):
+    with client_process(spec):
         pass
     only_b = tmp_path / "b.vol"
     only_b.write_text(SPEC[: SPEC.index("volume mirror")].partition("end-volume\n")[2])
     record = (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
-    with program(str(only_b)):
+    with client_process(str(only_b)):
         with pytest.raises(OSError, match="is b in that spec, but mirror"), volgraph.open_sync(spec, wait=60):
             pass
         assert (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes() == record
 
 
-def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     owner.kill()
     socket_path = tmp_path / "a/.glusterfs/volgraph.sock"
     assert stat.S_ISSOCK(socket_path.stat().st_mode)
@@ -335,7 +335,7 @@ def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: Prog
 
 
 @contextmanager
-def stopped(owner: Program, directory: Path) -> Iterator[str]:
+def stopped(owner: ClientProcess, directory: Path) -> Iterator[str]:
     os.kill(owner.pid, signal.SIGSTOP)
     try:
         yield f"it is suspended; to resume it, run: kill -CONT {owner.pid}"
@@ -344,10 +344,10 @@ def stopped(owner: Program, directory: Path) -> Iterator[str]:
 
 
 @contextmanager
-def busy(owner: Program, directory: Path) -> Iterator[str]:
+def busy(owner: ClientProcess, directory: Path) -> Iterator[str]:
     """Block the owner's event loop, as a computation in a notebook does."""
     began, done = directory / "began", directory / "done"
-    computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
+    computing = threading.Thread(target=owner.evaluate, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
     computing.start()
     wait_until(began.exists)
     try:
@@ -370,7 +370,7 @@ async def compute(began, done):
 def test_unresponsive_owner_is_reported_with_pid_and_hint(
     spec: str,
     tmp_path: Path,
-    silent: Callable[[Program, Path], AbstractContextManager[str]],
+    silent: Callable[[ClientProcess, Path], AbstractContextManager[str]],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -379,7 +379,7 @@ def test_unresponsive_owner_is_reported_with_pid_and_hint(
             pass
 
     monkeypatch.setattr(client, "SILENT_SECONDS", 0.05)
-    with program(spec, COMPUTES) as owner, volgraph.open_sync(spec) as vol, ThreadPoolExecutor() as threads:
+    with client_process(spec, COMPUTES) as owner, volgraph.open_sync(spec) as vol, ThreadPoolExecutor() as threads:
         with silent(owner, tmp_path) as why:
             listed = threads.submit(vol.listdir, "/")
             with pytest.raises(OSError, match=f"pid {owner.pid} .*\nhint: {why}"):
@@ -394,7 +394,7 @@ def test_commands_report_down_volume_through_its_owner(tmp_path: Path) -> None:
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  subvolumes", "  option quorum-type fixed\n  option quorum-count 2\n  subvolumes")
     )
-    with program(spec):
+    with client_process(spec):
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
     line = [sys.executable, "-c", DOWN, spec]
@@ -430,7 +430,7 @@ def test_long_running_command_accepts_clients(spec: str) -> None:
         assert long.poll() is None
 
 
-def test_owner_without_control_socket_is_reported_with_hint(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_without_control_socket_is_reported_with_hint(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     for name in "ab":
         record = tmp_path / name / ".glusterfs/volgraph.owner"
         lines = record.read_text().splitlines(keepends=True)
@@ -443,7 +443,7 @@ def test_owner_without_control_socket_is_reported_with_hint(spec: str, owner: Pr
 def test_brick_with_long_path_can_be_shared(tmp_path: Path) -> None:
     """The path of a socket has 107 bytes at most."""
     spec = write_mirror_spec(tmp_path / ("long" * 30))
-    with program(spec), volgraph.open_sync(spec) as vol:
+    with client_process(spec), volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
 
 
@@ -485,9 +485,9 @@ anyio.run(main)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
 def test_owner_enforces_peer_credentials_from_kernel(spec: str) -> None:
     """The client claims to be root, while the owner is patched to get another uid from the kernel."""
-    with program(spec, STRANGER) as owner:
-        owner.tell("vol.chmod('/', 0o777)")
-        owner.tell("vol.chmod('/hello', 0o600)")
+    with client_process(spec, AS_OTHER_USER) as owner:
+        owner.evaluate("vol.chmod('/', 0o777)")
+        owner.evaluate("vol.chmod('/hello', 0o600)")
         with volgraph.open_sync(spec) as vol:
             vol.write_bytes("/mine", b"")
             assert vol.stat("/mine").st_uid == 4321

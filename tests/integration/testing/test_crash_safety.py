@@ -20,7 +20,7 @@ import numpy
 import pandas
 import pytest
 
-from tests.support.kit import programs, recipes
+from tests.support.kit import applications, recipes
 from tests.support.paths import ROOT
 from volgraph.testing import CheckFailed, check_crash_safety
 from volgraph.testing.crash import interception
@@ -37,14 +37,14 @@ def failure_of(work, check, **options):
 
 
 def test_correct_journal_is_crash_safe():
-    stats = check_crash_safety(*programs.journal())
+    stats = check_crash_safety(*applications.journal())
 
     assert (stats.calls, stats.promises, stats.failures) == (15, 3, 30)
     assert stats.losses > 15
 
 
 def test_report_names_lost_call_and_missing_fsync():
-    error = failure_of(*programs.journal(without="fsync of the folder"))
+    error = failure_of(*applications.journal(without="fsync of the directory"))
 
     report = re.sub(r" *programs\.py:\d+$", "", error.report, flags=re.MULTILINE)
     _, _, report = report.partition("\n")  # the first line is pytest's rendering of the assert
@@ -71,7 +71,7 @@ def test_report_names_lost_call_and_missing_fsync():
     ],
 )
 def test_report_explains_missing_file_fsync_and_in_place_write(without, expected):
-    assert expected in failure_of(*programs.journal(without=without)).report
+    assert expected in failure_of(*applications.journal(without=without)).report
 
 
 def test_retrying_failed_fsync_is_detected():
@@ -83,7 +83,7 @@ def test_retrying_failed_fsync_is_detected():
                 os.fsync(file.fileno())
             except OSError:
                 os.fsync(file.fileno())
-        programs.fsync(directory)
+        applications.fsync(directory)
 
     def check(directory, promised):
         assert not promised or (directory / "a").read_text() == "text"
@@ -100,7 +100,7 @@ def test_ignored_short_write_on_full_disk_is_detected():
         os.write(fd, b"text")
         os.fsync(fd)
         os.close(fd)
-        programs.fsync(directory)
+        applications.fsync(directory)
 
     def check(directory, promised):
         assert not promised or (directory / "a").read_text() == "text"
@@ -124,7 +124,7 @@ def test_ext4_rename_does_not_recover_data_of_failed_fsync(renames_first):
                 os.fsync(file)
         if not renames_first:
             os.replace(file.name, path)
-        programs.fsync(path.parent)
+        applications.fsync(path.parent)
 
     def check(directory, promised):
         assert len(promised) < 2 or b"\0" not in (directory / "settings").read_bytes()
@@ -136,7 +136,7 @@ def test_ext4_rename_does_not_recover_data_of_failed_fsync(renames_first):
 
 
 def test_report_advises_fsync_before_rename():
-    report = failure_of(recipes.saving(recipes.rename_and_fsync_the_file), recipes.is_whole, disk="ext4").report
+    report = failure_of(recipes.saving(recipes.rename_and_fsync_the_file), recipes.check_atomic, disk="ext4").report
 
     assert "write a new file, and rename it only after its fsync" in report
 
@@ -188,12 +188,12 @@ def test_page_can_be_lost_until_write_is_durable():
 
 def test_cache_needs_atomic_rename_but_no_directory_fsync():
     def work(directory, **options):
-        cache = programs.Cache(directory, **options)
+        cache = applications.Cache(directory, **options)
         for value in ([1], [1, 2]):
             cache.put("key", value)
 
     def check(directory, promised):
-        assert programs.Cache(directory).get("key") in (None, [1], [1, 2])
+        assert applications.Cache(directory).get("key") in (None, [1], [1, 2])
 
     check_crash_safety(work, check)
 
@@ -202,14 +202,14 @@ def test_cache_needs_atomic_rename_but_no_directory_fsync():
 
 def test_file_queue_needs_fsync_of_target_directory():
     def work(directory, **options):
-        queue = programs.Queue(directory, **options)
+        queue = applications.Queue(directory, **options)
         for name in ("a", "b"):
             queue.put(name)
             yield name
         queue.finish("a")
 
     def check(directory, promised):
-        assert programs.Queue(directory).messages() >= set(promised)
+        assert applications.Queue(directory).messages() >= set(promised)
 
     check_crash_safety(work, check)
 
@@ -220,7 +220,7 @@ def test_file_queue_needs_fsync_of_target_directory():
 
 def test_sqlite_writes_are_rejected_as_untraceable():
     def work(directory):
-        store = programs.Store(directory)
+        store = applications.Store(directory)
         store.put("a", 1)
         store.close()
 
@@ -272,7 +272,7 @@ def test_documented_recipe_table_matches_crash_check():
         return "no"
 
     rows = [
-        f"| {name} | {verdict(recipe, recipes.is_whole)} | {verdict(recipe, recipes.is_kept)} |"
+        f"| {name} | {verdict(recipe, recipes.check_atomic)} | {verdict(recipe, recipes.check_durable)} |"
         for name, recipe in recipes.RECIPES.items()
     ]
 
@@ -280,7 +280,7 @@ def test_documented_recipe_table_matches_crash_check():
 
 
 def test_report_notes_loss_that_ext4_rules_out():
-    report = failure_of(recipes.saving(recipes.rename), recipes.is_whole).report
+    report = failure_of(recipes.saving(recipes.rename), recipes.check_atomic).report
 
     assert "POSIX allows this loss, ext4 does not: pass disk='ext4'" in report
 
@@ -326,21 +326,21 @@ def test_mutated_promise_warns_and_keeps_original_value():
 
 
 def test_replay_reproduces_report():
-    work, check = programs.journal(without="fsync of the new file")
+    work, check = applications.journal(without="fsync of the new file")
     first = failure_of(work, check)
 
     assert failure_of(work, check, replay=first.replay).report == first.report
-    assert check_crash_safety(*programs.journal(), replay="power 5 without 4").losses == 1
+    assert check_crash_safety(*applications.journal(), replay="power 5 without 4").losses == 1
 
 
 def test_replay_that_drops_an_fsync_is_rejected():
     with pytest.raises(ValueError, match=r"call 3 is now 'fsync journal\.new': run without the replay"):
-        check_crash_safety(*programs.journal(without="fsync of the folder"), replay="power 3 without 3")
+        check_crash_safety(*applications.journal(without="fsync of the directory"), replay="power 3 without 3")
 
 
 def test_truncated_search_reports_remaining_cases():
-    assert "to try the remaining cases" in str(check_crash_safety(*programs.journal(), examples=10))
-    assert "to try the remaining cases" not in str(check_crash_safety(*programs.journal()))
+    assert "to try the remaining cases" in str(check_crash_safety(*applications.journal(), examples=10))
+    assert "to try the remaining cases" not in str(check_crash_safety(*applications.journal()))
 
 
 def test_program_that_retries_forever_is_stopped():
@@ -462,10 +462,10 @@ def test_cross_directory_rename_needs_fsync_of_target():
         for name in ("new", "doing"):
             (directory / name).mkdir()
         (directory / "new/job").touch()
-        programs.fsync(directory / "new")
-        programs.fsync(directory)
+        applications.fsync(directory / "new")
+        applications.fsync(directory)
         os.rename(directory / "new/job", directory / "doing/job")
-        programs.fsync(directory / synced)
+        applications.fsync(directory / synced)
 
     def check(directory, promised):
         assert not promised or (directory / "doing/job").exists()
@@ -482,7 +482,7 @@ def test_report_advises_flush_before_fsync():
         with open(directory / "a", "w") as file:
             file.write("text")
             os.fsync(file.fileno())
-        programs.fsync(directory)
+        applications.fsync(directory)
 
     def check(directory, promised):
         assert not promised or (directory / "a").read_text() == "text"
@@ -495,7 +495,7 @@ def test_write_after_fsync_needs_another_fsync():
         with open(directory / "a", "wb", buffering=0) as file:
             file.write(b"one")
             os.fsync(file)
-            programs.fsync(directory)
+            applications.fsync(directory)
             file.write(b"two")
 
     def check(directory, promised):
@@ -509,7 +509,7 @@ def writing(write):
 
     def work(directory):
         with open(directory / "a", "w+b", buffering=0) as file:
-            programs.fsync(directory)
+            applications.fsync(directory)
             write(file)
 
     def check(directory, promised):

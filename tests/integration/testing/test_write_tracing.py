@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.kit import ways
+from tests.support.kit import write_patterns
 from volgraph.testing import check_crash_safety
 from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
 from volgraph.testing.crash.interception import Watch, standing_in
@@ -62,7 +62,7 @@ def run_until_killed(watch, way, directory, last):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # a worker of pytest-xdist has a second thread
-@pytest.mark.parametrize("way", ways.FOLLOWED, ids=lambda way: way.__name__)
+@pytest.mark.parametrize("way", write_patterns.INTERCEPTED, ids=lambda way: way.__name__)
 def test_call_log_predicts_disk_state_after_each_kill(way, tmp_path):
     watch = SelfKillingWatch()
     with standing_in(watch.stand_ins()):
@@ -85,12 +85,12 @@ def timestamps_only(directory):
     assert (directory / "a").stat().st_mtime_ns == 7
 
 
-@pytest.mark.parametrize("way", [*ways.FOLLOWED, timestamps_only], ids=lambda way: way.__name__)
+@pytest.mark.parametrize("way", [*write_patterns.INTERCEPTED, timestamps_only], ids=lambda way: way.__name__)
 def test_traced_write_is_not_reported_as_untraced(way):
     assert check_crash_safety(way, lambda directory, promised: None, replay="kill 1").calls > 1
 
 
-@pytest.mark.parametrize("way", ways.NOTICED, ids=lambda way: way.__name__)
+@pytest.mark.parametrize("way", write_patterns.BYPASSING, ids=lambda way: way.__name__)
 def test_write_that_bypasses_python_is_detected(way):
     with pytest.raises(ValueError, match=r"^a: changed without Python's file functions"):
         check_crash_safety(way, lambda directory, promised: None)

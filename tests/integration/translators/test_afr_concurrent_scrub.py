@@ -5,7 +5,7 @@ import os
 import anyio
 import pytest
 
-from tests.support.protocol.distant_mirror import MIB, mirror, seconds, served, simulate, source_tree
+from tests.support.protocol.distant_mirror import MIB, elapsed, mirror, served, simulate, source_tree
 from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
 from volgraph.graph import State, Translator
@@ -44,7 +44,7 @@ def test_source_tree_is_scrubbed_in_few_round_trips(tmp_path, top):
         async with served([Memory("a"), Memory("b")], top) as volume:
             await volume.copy_in(source_tree(tmp_path), "/t")
             await anyio.sleep(5)
-            assert await seconds(volume.heal(verify=True)) < 4
+            assert await elapsed(volume.heal(verify=True)) < 4
 
     simulate(main)
 

@@ -179,10 +179,10 @@ async def test_background_heal_logs_paths(disks, caplog):
 async def test_disabled_level_costs_no_fop(caplog):
     caplog.set_level(logging.INFO, "volgraph.afr")
     async with mirror() as bench:
-        afr, moment = afr_of(bench), bench.moment()
+        afr, moment = afr_of(bench), bench.fop_counts()
         afr.heal_log.record(Step.FILL_DATA, Loc(afr.seams.new_gfid()), [1], [0], "rule")
         await afr.heal_log.flush()
-        assert bench.asked_since(moment) == [[], []]
+        assert bench.fops_since(moment) == [[], []]
 
 
 @pytest.mark.parametrize("closes_first", [False, True])

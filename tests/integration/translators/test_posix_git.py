@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
@@ -91,5 +91,5 @@ async def preload_modules(directory: Path) -> None:
 def test_git_repository_stays_intact_through_copy_and_rename(backend: str, tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
     anyio.run(preload_modules, tmp_path / "in", backend=backend)
-    with users_folder() as directory:
-        in_a_process_of_its_own(lambda: str(anyio.run(scenario, directory, backend=backend)))
+    with user_directory() as directory:
+        run_unprivileged(lambda: str(anyio.run(scenario, directory, backend=backend)))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.storage.bricks import running
-from tests.support.storage.sick import TIMEOUT, seams_with, timing_out, told
+from tests.support.storage.disk_faults import TIMEOUT, seams_with, timing_out, wait_for_state
 from volgraph.graph import State
 from volgraph.translators.storage.posix.disk.health import ON_DEMAND_SECONDS
 
@@ -24,7 +24,7 @@ async def test_repeated_checks_do_not_each_wait_for_a_hanging_disk(tmp_path: Pat
     ) as driver:
         await driver.names()
         async with timing_out(disk, "fdatasync"):
-            await told(driver.brick, State.DOWN)
+            await wait_for_state(driver.brick, State.DOWN)
             with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
                 for _ in range(int(2 * TIMEOUT / ON_DEMAND_SECONDS)):
                     await driver.brick.check_now()

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.graph import Call
 from volgraph.graph.features import PathQuery, resolve_cached
 from volgraph.translators import Posix
@@ -88,5 +88,5 @@ def test_cached_path_still_checks_ancestor_permissions():
             await vol.chmod("/a", 0o700)
         return "refused"
 
-    with users_folder() as directory:
-        assert in_a_process_of_its_own(lambda: anyio.run(main, directory)) == "refused"
+    with user_directory() as directory:
+        assert run_unprivileged(lambda: anyio.run(main, directory)) == "refused"

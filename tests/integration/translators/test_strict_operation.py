@@ -12,7 +12,7 @@ import volgraph
 from tests.support.commands import VOLGRAPH, command
 from tests.support.mirrors import mirror_volfile
 from tests.support.partitions.cluster import active_replicas, mirror_spec
-from tests.support.scenarios.serving import BRICK, Served, client
+from tests.support.scenarios.serving import BRICK, ServerProcess, client
 from tests.support.waiting import wait_until
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
@@ -30,7 +30,9 @@ def servers(tmp_path, monkeypatch):
     with ExitStack() as stack:
         for name in "abc":
             os.mkdir(name)
-        servers = {name: stack.enter_context(Served(tmp_path, name, brick_spec(tmp_path / name))) for name in "abc"}
+        servers = {
+            name: stack.enter_context(ServerProcess(tmp_path, name, brick_spec(tmp_path / name))) for name in "abc"
+        }
         ports = {name: server.port for name, server in servers.items()}
         (tmp_path / SPEC).write_text(mirror_spec(ports, "strict-writes on", "self-heal-daemon off"))
         with volgraph.open_sync(SPEC) as vol:

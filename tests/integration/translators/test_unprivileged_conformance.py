@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.protocol.wired import wired
-from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from volgraph.graph import Translator
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance.catalog import contracts
@@ -51,20 +51,20 @@ async def always_fails(bench: object) -> None:
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("stack", STACKS)
 def test_unprivileged_brick_passes_every_contract(stack: str, backend: str, record_property: RecordProperty) -> None:
-    with users_folder(None if (stack, backend) == ON_DISK else IN_MEMORY) as directory:
+    with user_directory(None if (stack, backend) == ON_DISK else IN_MEMORY) as directory:
         preload_modules(STACKS[stack], directory, backend)
 
         def work() -> str:
             check_conformance(lambda child: child, brick=lambda: STACKS[stack](directory), backend=backend)
             return f"{len(contracts())} contracts"
 
-        summary = in_a_process_of_its_own(work)
+        summary = run_unprivileged(work)
 
     record_property("conformance as an ordinary user", f"{stack}, {backend}: {summary}")
 
 
 def test_contract_violation_in_child_process_fails_the_test() -> None:
-    with users_folder() as directory:
+    with user_directory() as directory:
         preload_modules(STACKS["posix"], directory, "asyncio")
 
         def work() -> str:
@@ -72,4 +72,4 @@ def test_contract_violation_in_child_process_fails_the_test() -> None:
             return "kept"
 
         with pytest.raises(AssertionError, match="1 of 1 contracts are violated"):
-            in_a_process_of_its_own(work)
+            run_unprivileged(work)

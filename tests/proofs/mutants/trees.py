@@ -79,55 +79,55 @@ TREES = (
         "L65",
         "an fd is released before the unlock that goes through it",
         replacing(Assembly, "_release_after", release_immediately),
-        by_test("bounded-time", scenarios.a_release_does_not_overtake_an_unlock_on_an_older_server),
+        by_test("bounded-time", scenarios.release_does_not_overtake_unlock_on_older_server),
     ),
     Mutant(
         "L66",
         "an inner mirror replaces the caller's expectation with its own",
         replacing(dir_write, "expected_by", lambda _: None),
-        by_test("differences-recorded", scenarios.a_subtree_that_missed_a_replacement_does_not_move_the_old_file),
+        by_test("differences-recorded", scenarios.stale_subtree_does_not_rename_replaced_file),
     ),
     Mutant(
         "L67",
         "a write that a server executed late is taken for an out-of-band edit",
         replacing(journal, "stamp_rules_out_edit", stamp_never_counts),
-        by_test("differences-recorded", scenarios.a_server_that_was_slow_once_brings_nothing_back, 1, scenarios.remove),
+        by_test("differences-recorded", scenarios.slow_server_does_not_resurrect_old_data, 1, scenarios.remove),
     ),
     Mutant(
         "L68",
         "a stamp that reports drift counts as proof, too",
         replacing(journal, "stamp_rules_out_edit", any_stamp_counts),
-        by_test("differences-recorded", scenarios.an_edit_on_an_offline_replica_survives_the_removal),
+        by_test("differences-recorded", scenarios.edit_on_offline_replica_survives_unlink),
     ),
     Mutant(
         "L69",
         "the journal of a rolled-back brick overwrites a later stamped write",
         replacing(journal, "stamp_rules_out_edit", stamp_counts_after_a_rollback),
-        by_test("differences-recorded", scenarios.a_stamped_write_that_is_newer_than_its_accuser_is_kept),
+        by_test("differences-recorded", scenarios.stamped_write_newer_than_its_blame_is_kept),
     ),
     Mutant(
         "L70",
         "an inner mirror returns the drift of one replica",
         replacing(afr, "with_agreed_drift", lambda xdata, _: xdata),
-        by_test("differences-recorded", scenarios.an_inner_mirror_vouches_only_if_all_its_replicas_do, "n01"),
+        by_test("differences-recorded", scenarios.inner_mirror_reports_unchanged_only_if_all_replicas_do, "n01"),
     ),
     Mutant(
         "L71",
         "a replica that misses a dirty flag from above is not blamed",
         replacing(inode_write, "_change_flags", first_success_counts),
-        by_test("differences-recorded", scenarios.a_replica_that_misses_a_change_of_a_flag_is_healed, 1),
+        by_test("differences-recorded", scenarios.replica_that_missed_flag_update_is_healed, 1),
     ),
     Mutant(
         "L72",
         "a lookup returns the dirty flag of one replica",
         replacing(lookup, "highest", lambda _: {}),
-        by_test("heal-converges", scenarios.a_surplus_flag_on_one_replica_is_shown_and_can_be_removed, 0),
+        by_test("heal-converges", scenarios.surplus_flag_is_reported_and_removable, 0),
     ),
     Mutant(
         "L73",
         "a served mirror shows an empty heal index",
         replacing(JoinedIndices, "open", open_empty_index),
-        by_test("heal-converges", scenarios.a_heal_finds_missed_writes_through_the_index_of_a_served_mirror),
+        by_test("heal-converges", scenarios.heal_finds_missed_writes_in_served_mirror_index),
     ),
     Mutant(
         "L74",
@@ -135,7 +135,7 @@ TREES = (
         replacing(afr, "lookup_settled", lookup.lookup),
         by_test(
             "differences-recorded",
-            scenarios.an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals,
+            scenarios.inner_mirror_settles_interrupted_write_before_outer_heal,
             "n00",
         ),
     ),
@@ -143,9 +143,7 @@ TREES = (
         "L75",
         "a served mirror forgets its power loss before the mirror above has healed it",
         replacing(SuspectReplicas, "report_to_mirror_above", do_nothing),
-        by_test(
-            "differences-recorded", scenarios.what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]
-        ),
+        by_test("differences-recorded", scenarios.outer_mirror_heals_power_loss_of_served_mirror, ["n0"]),
     ),
     Mutant(
         "L76",
@@ -153,14 +151,14 @@ TREES = (
         replacing(resync, "UNRECONCILED", None),
         by_test(
             "differences-recorded",
-            scenarios.served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself,
+            scenarios.inner_mirrors_heal_first_after_total_power_loss,
         ),
     ),
     Mutant(
         "L77",
         "a split-brain below loses the generation numbers of the mirror above",
         replacing(data, "keep_keys_from_above", do_nothing),
-        by_test("heal-converges", scenarios.a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
+        by_test("heal-converges", scenarios.diverged_pair_is_not_mistaken_for_restored_backup, True, 0),
     ),
     Mutant(
         "L78",
@@ -168,7 +166,7 @@ TREES = (
         replacing(transaction, "BYPASS_KEY", "volgraph.ignored"),
         by_test(
             "differences-recorded",
-            scenarios.a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit,
+            scenarios.write_bypassing_outer_mirror_counts_as_edit,
             "its server",
             False,
         ),
@@ -179,7 +177,7 @@ TREES = (
         replacing(reconfigure, "report_possible_loss", lambda *_, on: do_nothing()),
         by_test(
             "differences-recorded",
-            scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site,
+            scenarios.changes_on_lost_leaf_are_restored_from_another_site,
             "auto",
             "accept",
         ),

@@ -15,17 +15,17 @@ import pytest
 
 from tests.support.cluster.bench import (
     Bench,
-    Gate,
-    Switch,
+    FaultyLink,
+    ReplyGate,
     afr_of,
     clients,
-    healed,
+    heal_and_check,
     kill_heal_at,
-    locks_left,
+    lock_count,
     mirror,
 )
-from tests.support.cluster.identity_bench import disks, mirror_of_stores
-from tests.support.cluster.lock_play import in_virtual_time
+from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
+from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import OUT_OF_BAND
@@ -50,7 +50,7 @@ async def make_stale(bench: Bench, before: bytes = OLD) -> None:
     """Leave the last replica with old contents in all files, or without the files if `before` is empty."""
     if before:
         await write_all(bench, before)
-    with bench.without(len(bench.switches) - 1):
+    with bench.offline(len(bench.links) - 1):
         await write_all(bench, NEW)
     await anyio.wait_all_tasks_blocked()  # until the replica is recorded as stale
 
@@ -60,7 +60,7 @@ def contents(bench: Bench, brick: int) -> set[bytes]:
 
 
 def costs(bench: Bench, moment: list[int]) -> Counter[str]:
-    return Counter(fop for seen in bench.asked_since(moment) for fop in seen)
+    return Counter(fop for seen in bench.fops_since(moment) for fop in seen)
 
 
 # --- cost -------------------------------------------------------------------------------------------------------------
@@ -79,18 +79,18 @@ def costs(bench: Bench, moment: list[int]) -> Counter[str]:
 async def test_batch_heal_uses_fixed_number_of_fops_per_file(
     monkeypatch: pytest.MonkeyPatch, before: bytes, whole: bool, per_file: str
 ) -> None:
-    monkeypatch.setattr(Switch, "makes_whole", whole)
+    monkeypatch.setattr(FaultyLink, "inline_contents", whole)
     cost = list[Counter[str]]()
     for count in (10, 20):
         async with mirror() as bench:
             names = [f"n{number}" for number in range(count)]
             if before:
                 await write_all(bench, before, names)
-            with bench.without(1):
+            with bench.offline(1):
                 await write_all(bench, NEW, names)
             await anyio.wait_all_tasks_blocked()  # until the replica is recorded as stale
-            began = bench.moment()
-            await healed(bench)
+            began = bench.fop_counts()
+            await heal_and_check(bench)
             cost.append(costs(bench, began))
 
     words = per_file.split()
@@ -100,8 +100,8 @@ async def test_batch_heal_uses_fixed_number_of_fops_per_file(
 async def test_heal_skips_write_when_sink_has_same_contents() -> None:
     async with mirror() as bench:
         await make_stale(bench, NEW)
-        began = bench.moment()
-        await healed(bench)
+        began = bench.fop_counts()
+        await heal_and_check(bench)
 
         assert "writev" not in costs(bench, began)
 
@@ -111,10 +111,10 @@ async def test_heal_skips_write_when_sink_has_same_contents() -> None:
 async def test_each_batch_step_is_pipelined_across_all_files(fop: str) -> None:
     async with mirror() as bench:
         await make_stale(bench)
-        gate = Gate(bench.switches[1 if fop != "xattrop" else 0], fop)
+        gate = ReplyGate(bench.links[1 if fop != "xattrop" else 0], fop)
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             held = gate.count
             gate.open()
 
@@ -127,9 +127,9 @@ async def test_heal_of_large_directory_pauses_only_for_active_writers(
     monkeypatch: pytest.MonkeyPatch, writes: bool, pauses: list[float]
 ) -> None:
     """Here each new file takes a millisecond, and nothing else takes any time."""
-    monkeypatch.setattr(Switch, "makes_whole", True)
+    monkeypatch.setattr(FaultyLink, "inline_contents", True)
     async with mirror() as bench:
-        with bench.without(1):
+        with bench.offline(1):
             await write_all(bench, NEW, [f"n{number}" for number in range(96)])
         await anyio.wait_all_tasks_blocked()
         monkeypatch.setattr(type(afr_of(bench).transactions), "any_open", writes)
@@ -139,7 +139,7 @@ async def test_heal_of_large_directory_pauses_only_for_active_writers(
             await (anyio.lowlevel.checkpoint() if seconds < 0.5 else sleep(clock, seconds))
             slept.extend([seconds] * (seconds < 0.5))
 
-        monkeypatch.setattr(Clock, "monotonic", lambda _: began + bench.switches[1].seen.count("mknod") / 1000)
+        monkeypatch.setattr(Clock, "monotonic", lambda _: began + bench.links[1].received.count("mknod") / 1000)
         monkeypatch.setattr(Clock, "sleep", recording_sleep)
         await afr_of(bench).heal()
 
@@ -151,7 +151,7 @@ async def test_heal_of_large_directory_pauses_only_for_active_writers(
 
 @pytest.mark.parametrize("before", [OLD, b""], ids=["overwritten", "missing"])
 @pytest.mark.parametrize("copies", [2, 3])
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 async def test_blame_is_cleared_only_after_sink_data_is_durable(copies: int, before: bytes) -> None:
     async with mirror(copies) as bench:
         await make_stale(bench, before)
@@ -168,9 +168,9 @@ async def test_blame_is_cleared_only_after_sink_data_is_durable(copies: int, bef
                     held = store.inodes[gfid].durable.contents.read(0, 99)
                     violations.extend([fop] if bytes(held) != NEW else [])
 
-        for switch in bench.switches:
-            switch.refuse = check_durability  # type: ignore[assignment]
-        await healed(bench)
+        for link in bench.links:
+            link.refuse = check_durability  # type: ignore[assignment]
+        await heal_and_check(bench)
 
         assert checks > 20 * len(NAMES)
         assert not violations
@@ -188,17 +188,17 @@ def no_exit_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_cancelled_batch_heal_leaves_no_lock(fop: str) -> None:
     async with mirror() as bench:
         await make_stale(bench)
-        gate = Gate(bench.switches[1 if fop != "xattrop" else 0], fop)
+        gate = ReplyGate(bench.links[1 if fop != "xattrop" else 0], fop)
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         gate.open()
         for _ in range(9):  # a graph task releases locks that are granted late
             await anyio.lowlevel.checkpoint()
 
-        assert not locks_left(bench)
-        await healed(bench)
+        assert not lock_count(bench)
+        await heal_and_check(bench)
 
         assert contents(bench, 1) == {NEW}
 
@@ -206,14 +206,14 @@ async def test_cancelled_batch_heal_leaves_no_lock(fop: str) -> None:
 @pytest.mark.both_loops
 @pytest.mark.parametrize("before", [OLD, b"", NEW], ids=["overwritten", "missing", "equal"])
 @pytest.mark.parametrize("fop", ["setattr", "fsync"])
-@pytest.mark.usefixtures("no_exit_delay", "made_whole")
+@pytest.mark.usefixtures("no_exit_delay", "inline_contents")
 async def test_killed_heal_leftovers_create_no_conflict_copy(fop: str, before: bytes) -> None:
     async with mirror() as bench:
         await make_stale(bench, before)
         await kill_heal_at(bench, fop)
-        with bench.without(1):
+        with bench.offline(1):
             await write_all(bench, b"written after the heal was killed")
-        await healed(bench)
+        await heal_and_check(bench)
 
         assert await bench.names() == NAMES
         assert contents(bench, 1) == {b"written after the heal was killed"}
@@ -225,7 +225,7 @@ async def test_killed_heal_leftovers_create_no_conflict_copy(fop: str, before: b
 )
 @pytest.mark.usefixtures("no_exit_delay")
 async def test_out_of_band_edit_after_killed_heal_is_kept(then: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Switch, "makes_whole", True)
+    monkeypatch.setattr(FaultyLink, "inline_contents", True)
     async with mirror() as bench:
         await make_stale(bench, b"")
         gfid, disk = (await bench.find("f0")).gfid, bench.bricks[1]
@@ -236,58 +236,58 @@ async def test_out_of_band_edit_after_killed_heal_is_kept(then: str, monkeypatch
         if then == "an earlier time":
             await disk.setattr(Call(client=OUT_OF_BAND), Loc(gfid), NewAttributes(mtime_ns=1))
         if then in ("a write to the source", "a write to both"):
-            with bench.without(1):
+            with bench.offline(1):
                 await bench.write("f0", NEW)
         if then == "a write to both":
             await bench.write("f0", NEW)
         if then == "a removal":
-            with bench.without(1):
+            with bench.offline(1):
                 await bench.top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f0"))
             assert len((await afr_of(bench).heal()).split_brain) == 1  # left to the operator
             assert contents(bench, 1) == {NEW, LONG_EDIT}
             return
-        await healed(bench)
+        await heal_and_check(bench)
 
         assert len(await bench.names()) == len(NAMES) + 1
         assert contents(bench, 0) == {NEW, LONG_EDIT}
 
 
 @pytest.mark.both_loops
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 async def test_client_write_during_batch_sync_reaches_both_replicas() -> None:
     async with clients() as (one, two):
         await make_stale(one)
-        gate = Gate(one.switches[1], "fsync")
+        gate = ReplyGate(one.links[1], "fsync")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(one).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             await two.write("f0", b"newer")
             gate.open()
         await afr_of(two).rest()
 
         assert one.images_equal()
-        assert not any(one.marks())
+        assert not any(one.pending_counters())
         assert contents(one, 1) == {NEW, b"newer"}
 
 
 @pytest.mark.both_loops
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 @in_virtual_time
 async def test_degraded_write_during_batch_sync_creates_no_conflict_copy() -> None:
     async with clients() as (one, other):
-        other.switches[1].turn(False)
+        other.links[1].go_down()
         for data in (OLD, LONG_EDIT):
             await write_all(other, data)
             await anyio.sleep(60)
-        gate = Gate(one.switches[1], "fsync")
+        gate = ReplyGate(one.links[1], "fsync")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(one).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             await write_all(other, NEW)
             await anyio.sleep(60)
             gate.open()
 
-        await healed(one)
+        await heal_and_check(one)
         assert contents(one, 0) == contents(one, 1) == {NEW}
 
 
@@ -305,26 +305,26 @@ async def test_heal_converges_with_sixteen_concurrent_writers() -> None:
             for writer in range(16):
                 group.start_soon(write, writer)
         await afr_of(two).rest()
-        await healed(one)
+        await heal_and_check(one)
 
 
 @pytest.mark.both_loops
-async def test_write_missed_during_batch_sync_is_healed_later(made_whole: bool) -> None:
+async def test_write_missed_during_batch_sync_is_healed_later(inline_contents: bool) -> None:
     async with clients() as (one, two):
         await make_stale(one, b"")
-        gate = Gate(one.switches[1], "fsync")
+        gate = ReplyGate(one.links[1], "fsync")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(one).heal)
-            await gate.arrival()
-            two.switches[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
+            await gate.wait_for_reply()
+            two.links[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
             await two.write("f0", b"newer")
             await afr_of(two).rest()
             gate.open()
         gfid = (await one.find("f0")).gfid
 
-        if not made_whole:  # otherwise the same heal has already repaired it
+        if not inline_contents:  # otherwise the same heal has already repaired it
             assert one.bricks[0].marks()[gfid]["trusted.afr.b1"][Kind.DATA]
-        await healed(one)
+        await heal_and_check(one)
         assert contents(one, 1) == {NEW, b"newer"}
 
 
@@ -333,17 +333,17 @@ async def test_sink_that_reconnects_before_sync_is_rewritten() -> None:
     """It may have lost power, and with it the unsynced data."""
     async with mirror() as bench:
         await make_stale(bench, b"")
-        gate = Gate(bench.switches[1], "fsync")
+        gate = ReplyGate(bench.links[1], "fsync")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
-            before = bench.switches[1].seen.count("writev")
-            bench.switches[1].turn(False)
-            bench.switches[1].turn(True)
+            await gate.wait_for_reply()
+            before = bench.links[1].received.count("writev")
+            bench.links[1].go_down()
+            bench.links[1].come_up()
             gate.open()
 
-        assert bench.switches[1].seen.count("writev") == before + len(NAMES)
-        await healed(bench)
+        assert bench.links[1].received.count("writev") == before + len(NAMES)
+        await heal_and_check(bench)
 
 
 # --- files that a batch skips -----------------------------------------------------------------------------------------
@@ -359,14 +359,14 @@ async def test_files_that_hit_enospc_are_reported_and_healed_later() -> None:
             writes_left -= fop == "writev"
             return fail(errno.ENOSPC) if fop == "writev" and writes_left < 0 else None
 
-        bench.switches[1].refuse = refuse
+        bench.links[1].refuse = refuse
         report = await afr_of(bench).heal()
-        bench.switches[1].refuse = lambda fop, args: None
+        bench.links[1].refuse = lambda fop, args: None
 
         assert len(report.failed) == len(NAMES) - 2
         assert all("b1" in item.reason for item in report.failed)
         assert len([item for item in report.healed if item.blamed]) >= 2
-        await healed(bench)
+        await heal_and_check(bench)
 
 
 async def test_file_locked_by_another_healer_stays_pending(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -380,22 +380,22 @@ async def test_file_locked_by_another_healer_stays_pending(monkeypatch: pytest.M
         assert [item.gfid for item in report.pending] == [busy.gfid]
         assert len(report.healed) == len(NAMES) - 1
         bench.bricks[0].disconnect(bench.call.client)
-        await healed(bench)
+        await heal_and_check(bench)
 
 
 async def test_out_of_band_write_on_stale_replica_is_preserved() -> None:
     async with mirror() as bench:
         await write_all(bench, OLD)
-        with bench.without(1):
+        with bench.offline(1):
             await write_all(bench, NEW)
             own = Fd((await bench.find("f0")).gfid, os.O_RDWR)
             await bench.bricks[1].writev(Call(client=OUT_OF_BAND), own, LONG_EDIT, 0)
-        await healed(bench)
+        await heal_and_check(bench)
 
         assert contents(bench, 1) == {NEW, LONG_EDIT}
 
 
-async def test_heal_report_names_exception_type_of_child_bug(faults: list[logging.LogRecord]) -> None:
+async def test_heal_report_names_exception_type_of_child_bug(internal_errors: list[logging.LogRecord]) -> None:
     """It must not name the exception group of the overlapping heals."""
 
     class Bug(Exception):
@@ -409,18 +409,18 @@ async def test_heal_report_names_exception_type_of_child_bug(faults: list[loggin
                 raise Bug
             return None
 
-        bench.switches[1].refuse = refuse
+        bench.links[1].refuse = refuse
         (failed,) = (await afr_of(bench).heal()).failed
         assert "Bug at test_afr_batch_heal.py" in failed.reason
-        bench.switches[1].refuse = lambda fop, args: None
-        await healed(bench)
-    faults.clear()
+        bench.links[1].refuse = lambda fop, args: None
+        await heal_and_check(bench)
+    internal_errors.clear()
 
 
 async def test_full_heal_batches_stale_small_files() -> None:
     async with mirror() as bench:
         await make_stale(bench)
-        began = bench.moment()
+        began = bench.fop_counts()
         assert (await afr_of(bench).heal(full=True)).clean
         assert bench.images_equal()
 
@@ -431,12 +431,12 @@ async def test_accepted_replica_is_resynced_in_batches() -> None:
     """A full heal compares all files. Without batches, it would wait for a sync after each one."""
     cost = list[Counter[str]]()
     for count in (10, 20):
-        stores = disks(2)
+        stores = blank_stores(2)
         async with mirror_of_stores(stores) as bench:
             await write_all(bench, NEW, [f"n{number}" for number in range(count)])
-        async with mirror_of_stores([stores[0], *disks(1)]) as bench:
+        async with mirror_of_stores([stores[0], *blank_stores(1)]) as bench:
             await afr_of(bench).accept("b1")
-            began = bench.moment()
+            began = bench.fop_counts()
             assert (await afr_of(bench).heal(full=True)).clean
             assert bench.images_equal()
             cost.append(costs(bench, began))

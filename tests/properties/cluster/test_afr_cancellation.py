@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from tests.support.cases import soak
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, locks_left, mirror
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, lock_count, mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, Loc, NewAttributes, ReplyFuture, Translator
 from volgraph.translators.cluster.afr import Afr
@@ -28,7 +28,7 @@ async def test_write_cancelled_in_any_phase_leaves_replicas_in_sync(phase: int) 
     async with mirror() as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        gate = Gate(bench.switches[1], "finodelk", "fxattrop", "writev")
+        gate = ReplyGate(bench.links[1], "finodelk", "fxattrop", "writev")
 
         async with anyio.create_task_group() as group:
 
@@ -38,26 +38,26 @@ async def test_write_cancelled_in_any_phase_leaves_replicas_in_sync(phase: int) 
 
             group.start_soon(write)
             for _ in range(phase):
-                await gate.arrival()
-                gate.let_go()
-            await gate.arrival()
+                await gate.wait_for_reply()
+                gate.release_held()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         while gate.busy:
-            gate.let_go()
+            gate.release_held()
             for _ in range(5):
                 await anyio.lowlevel.checkpoint()
         gate.open()
         await bench.top.flush(bench.call, fd)
 
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
         await bench.write("f", b"and it is unlocked")
 
 
-def inject_bug(switch: Switch, fop: str) -> None:
+def inject_bug(link: FaultyLink, fop: str) -> None:
     """Make one fop of the child raise an exception that is not an OSError."""
     bug: Any = ZeroDivisionError("the bug")
-    switch.refuse = lambda name, args: bug if name == fop else None
+    link.refuse = lambda name, args: bug if name == fop else None
 
 
 async def test_child_bug_in_background_post_op_propagates_from_graph() -> None:
@@ -65,7 +65,7 @@ async def test_child_bug_in_background_post_op_propagates_from_graph() -> None:
         async with mirror() as bench:
             fd = await bench.create("f")
             await bench.top.writev(bench.call, fd, b"text", 0)
-            inject_bug(bench.switches[1], "fxattrop")
+            inject_bug(bench.links[1], "fxattrop")
             afr_of(bench).transactions.close_soon(fd.gfid)
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.sleep_forever()
@@ -78,23 +78,23 @@ async def test_child_bug_in_background_post_op_propagates_from_graph() -> None:
 async def test_child_bug_reaches_waiting_caller_and_leaks_no_lock(fop: str) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
-        inject_bug(bench.switches[1], fop)
+        inject_bug(bench.links[1], fop)
         with pytest.raises(ZeroDivisionError, match="the bug"):
             await bench.top.writev(bench.call, fd, b"text", 0)
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await bench.top.flush(bench.call, fd)
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_child_bug_after_caller_cancellation_propagates_from_graph() -> None:
     with pytest.raises(ExceptionGroup) as caught:
         async with mirror() as bench:
             fd = await bench.create("f")
-            gate = Gate(bench.switches[1], "writev")
+            gate = ReplyGate(bench.links[1], "writev")
             async with gate.holding(bench.top.writev, bench.call, fd, b"text", 0) as group:
                 group.cancel_scope.cancel()
             bug: Any = ZeroDivisionError("the bug")
@@ -112,13 +112,13 @@ async def test_write_completes_despite_repeated_cancellation(cancel_all: bool, a
     completes the write, even before its first step.
     """
     benches: list[Bench] = []
-    gates: list[Gate] = []
+    gates: list[ReplyGate] = []
 
     async def application() -> None:
         async with mirror() as bench:
             fd = await bench.create("f")
             benches.append(bench)
-            gates.append(Gate(bench.switches[1], "fxattrop", "writev"))
+            gates.append(ReplyGate(bench.links[1], "fxattrop", "writev"))
             await bench.top.writev(bench.call, fd, b"text", 0)
 
     others = asyncio.all_tasks()
@@ -134,15 +134,15 @@ async def test_write_completes_despite_repeated_cancellation(cancel_all: bool, a
     with pytest.raises(asyncio.CancelledError):
         await task
 
-    assert locks_left(benches[0]) == 0
+    assert lock_count(benches[0]) == 0
     assert benches[0].images_equal()
-    assert benches[0].marks() == [{}, {}]
+    assert benches[0].pending_counters() == [{}, {}]
 
 
 # --- native asyncio cancellation at every await -----------------------------------------------------------------------
 
 
-def add_latency(switch: Switch) -> None:
+def add_latency(link: FaultyLink) -> None:
     """Execute each fop in the next loop iteration and reply in the one after, in order, like a connection."""
     loop = asyncio.get_running_loop()
 
@@ -157,7 +157,7 @@ def add_latency(switch: Switch) -> None:
 
         def act() -> None:
             try:
-                result = Translator.relay(switch, fop, *args, **kwargs)
+                result = Translator.relay(link, fop, *args, **kwargs)
             except OSError as error:
                 loop.call_soon(future.reject, error)
                 return
@@ -169,7 +169,7 @@ def add_latency(switch: Switch) -> None:
         loop.call_soon(act)
         return future
 
-    switch.relay = relay  # type: ignore[method-assign]
+    link.relay = relay  # type: ignore[method-assign]
 
 
 plain = functools.partial(mirror, post_op_delay=0)
@@ -179,11 +179,11 @@ plain = functools.partial(mirror, post_op_delay=0)
 async def nested() -> AsyncIterator[Bench]:
     """Yield the mirror top(left(b0, b1), b2)."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    left = Afr("left", switches[:2], self_heal_daemon=False, post_op_delay=0, known_children=False)
-    top = Afr("top", [left, switches[2]], self_heal_daemon=False, post_op_delay=0, known_children=False)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    left = Afr("left", links[:2], self_heal_daemon=False, post_op_delay=0, known_children=False)
+    top = Afr("top", [left, links[2]], self_heal_daemon=False, post_op_delay=0, known_children=False)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
 async def heal(bench: Bench) -> None:
@@ -200,7 +200,7 @@ async def prepare(bench: Bench) -> None:
 
 async def miss_changes(bench: Bench) -> None:
     """Make one replica miss every kind of change."""
-    bench.switches[1].turn(False)
+    bench.links[1].go_down()
     await bench.write("d/f", b"newer")
     await bench.rename("d/f", "e/h")
     await bench.rename("d/g", "d/f")
@@ -208,7 +208,7 @@ async def miss_changes(bench: Bench) -> None:
     await bench.write("d/new/file", b"x")
     await bench.rename("e", "d/moved")
     await bench.top.setattr(bench.call, Loc((await bench.find("d/f")).gfid), NewAttributes(mode=0o600))
-    bench.switches[1].turn(True)
+    bench.links[1].come_up()
 
 
 async def cancel_after(turns: int, work: Awaitable[object]) -> int:
@@ -236,19 +236,19 @@ async def check_cancelled(stack: Any, work: Work, missing: bool, turns: int) -> 
         await prepare(bench)
         if missing:
             await miss_changes(bench)
-        for switch in bench.switches:
-            add_latency(switch)
+        for link in bench.links:
+            add_latency(link)
         ran = await cancel_after(turns, work(bench))
         for _ in range(CLEANUP_TURNS):
             await asyncio.sleep(0)
-        for switch in bench.switches:
-            del switch.__dict__["relay"]
+        for link in bench.links:
+            del link.__dict__["relay"]
 
-        assert locks_left(bench) == 0, turns
-        assert bench.images_equal() or any(bench.marks()), turns
+        assert lock_count(bench) == 0, turns
+        assert bench.images_equal() or any(bench.pending_counters()), turns
         await heal(bench)
         assert bench.images_equal(), turns
-        assert not any(bench.marks()), turns
+        assert not any(bench.pending_counters()), turns
     return ran
 
 

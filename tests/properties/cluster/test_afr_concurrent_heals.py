@@ -7,7 +7,7 @@ import anyio
 import pytest
 
 from benchmarks.tiers import LimitedUplinks
-from tests.support.cluster.distant import ROUND_TRIP, distant_mirror, seconds, simulate
+from tests.support.cluster.distant import ROUND_TRIP, distant_mirror, elapsed, simulate
 from volgraph.graph import fail
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.heal import data, entry
@@ -54,7 +54,7 @@ def heal_after(missed, before=None, **options):
                 await anyio.sleep(5)
             async with mirror.offline("b"):
                 await missed(mirror.volume)
-            took = await seconds(mirror.volume.heal(**options))
+            took = await elapsed(mirror.volume.heal(**options))
             await mirror.assert_in_sync()
             return took
 

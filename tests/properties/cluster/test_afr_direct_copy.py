@@ -14,9 +14,9 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, SickDisk
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from tests.support.storage.bricks import MODES
-from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
@@ -155,11 +155,11 @@ async def test_direct_copy_gives_same_result_as_heal_through_fops(
 async def test_translator_above_brick_disables_direct_copy(tmp_path, published):
     await make_stale(tmp_path, "sidecar")
     a, b = (Posix(name, directory=str(tmp_path / name[0]), metadata="sidecar", reserve=0) for name in ("a", "b-disk"))
-    afr = Afr("mirror", [a, switch := Switch("b", [b])], self_heal_daemon=False, quorum_type="none")
+    afr = Afr("mirror", [a, link := FaultyLink("b", [b])], self_heal_daemon=False, quorum_type="none")
     async with volgraph.open(afr, seams=Seams(blocking=Pool(disk=Unsynced()))) as vol:
         assert (await vol.heal()).clean
     assert on_disk(tmp_path / "a") == on_disk(tmp_path / "b")
-    assert (published, switch.seen.count("mknod")) == ([], len(FILES))
+    assert (published, link.received.count("mknod")) == ([], len(FILES))
 
 
 def test_unprivileged_user_heals_files_without_owner_permissions(published, tmp_path):
@@ -177,8 +177,8 @@ def test_unprivileged_user_heals_files_without_owner_permissions(published, tmp_
 
     anyio.run(main, tmp_path)  # loads modules that the ordinary user may not be able to read
     published.clear()
-    with users_folder() as directory:
-        assert in_a_process_of_its_own(lambda: str(anyio.run(main, directory))) == "True"
+    with user_directory() as directory:
+        assert run_unprivileged(lambda: str(anyio.run(main, directory))) == "True"
 
 
 def hook_batch(monkeypatch, begins, ends):

@@ -20,8 +20,8 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Switch
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.bench import FaultyLink
+from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import Graph, fail
 from volgraph.graph.healing import HealReport
 from volgraph.testing.runtime.loop import run
@@ -48,8 +48,8 @@ class Mirror:
 
     cut_probability = 0.3
 
-    def __init__(self, paths: Paths, afr: Afr, switches: list[Switch]) -> None:
-        self.paths, self.afr, self.switches = paths, afr, switches
+    def __init__(self, paths: PathFops, afr: Afr, links: list[FaultyLink]) -> None:
+        self.paths, self.afr, self.links = paths, afr, links
         self.current = 0
         self.left: set[bytes] = set()
         """All contents that a replica held when it went offline."""
@@ -62,7 +62,7 @@ class Mirror:
         self.numbers = count()
 
     def on(self, copy: int) -> Tree:
-        image = self.switches[copy].child.image()
+        image = self.links[copy].child.image()
         return {path[1:]: item.content if item.kind == "file" else None for path, item in image.items() if path[1:]}
 
     def contents(self, copy: int) -> set[bytes]:
@@ -92,9 +92,9 @@ class Mirror:
         self.left |= self.contents(self.current)
         self.current = copy
         for on in (False, True):  # a third replica follows the second
-            for number, switch in enumerate(self.switches):
+            for number, link in enumerate(self.links):
                 if on == (min(number, 1) == copy):
-                    switch.turn(on)
+                    link.set_reachable(on)
         await self.afr.monitor.quiet()
         await anyio.sleep(0.01)
 
@@ -108,9 +108,9 @@ class Mirror:
         else:
             await (self._remove if kind == "rmtree" else getattr(self.paths, kind))(*paths)
 
-    def _on_disk(self) -> Paths:
+    def _on_disk(self) -> PathFops:
         self.changed_out_of_band = True
-        return Paths(self.paths.graph, self.switches[self.current].child)
+        return PathFops(self.paths.graph, self.links[self.current].child)
 
     async def _look_up_all(self) -> None:
         """Bring all replicas online, and look up every path that either has."""
@@ -133,10 +133,10 @@ class Mirror:
         before = self.contents(0)
         self._lose_all_after(calls, (*ENTRY_FOPS, "create", "xattrop"))
         await self.do(step)
-        for switch in self.switches:
-            switch.turn(False)
-            switch.refuse = lambda name, args: None
-        self.discarded |= {b""}.union(*(before - self.contents(copy) for copy in range(len(self.switches))))
+        for link in self.links:
+            link.go_down()
+            link.refuse = lambda name, args: None
+        self.discarded |= {b""}.union(*(before - self.contents(copy) for copy in range(len(self.links))))
         self.touched |= self.discarded  # these may also survive
         await anyio.sleep(5)
 
@@ -146,17 +146,17 @@ class Mirror:
         def watch(name: str, args: tuple[Any, ...]) -> OSError | None:
             if name not in counted or next(done) < calls:
                 return None
-            for switch in self.switches:
-                switch.turn(False)
+            for link in self.links:
+                link.go_down()
             return fail(errno.ENOTCONN)
 
-        for switch in self.switches:
-            switch.refuse = watch
+        for link in self.links:
+            link.refuse = watch
 
     async def _bring_all_online(self) -> None:
         self.left |= self.contents(self.current) - {b""}  # a heal that was killed leaves empty files
-        for switch in self.switches:
-            switch.turn(True)
+        for link in self.links:
+            link.come_up()
         await self.afr.monitor.quiet()
 
     async def _remove(self, path: str) -> None:
@@ -196,8 +196,8 @@ class Mirror:
             if next(fops) > FOPS_MAX:
                 raise HealLoop
 
-        for switch in self.switches:
-            switch.refuse = watch
+        for link in self.links:
+            link.refuse = watch
         await self._bring_all_online()
         report = self.report = await self.afr.heal(full=self.changed_out_of_band)
         if report.split_brain:
@@ -208,7 +208,7 @@ class Mirror:
             )
             report = await self.afr.heal(full=self.changed_out_of_band, policy=Policy(source=f"b{winner}"))
         assert report.clean, report
-        assert all(self.on(copy) == self.on(0) for copy in range(len(self.switches)))
+        assert all(self.on(copy) == self.on(0) for copy in range(len(self.links)))
         assert await self.paths.tree() == self.on(0)
         assert (await self.afr.pending()).clean
         assert self.left - self.discarded <= self.contents(0)
@@ -218,7 +218,7 @@ class Mirror:
     async def _hidden_by_other_conflicts(self) -> set[bytes]:
         """The contents that a disk has, and that are neither read through the volume nor at or below a conflict."""
         stored, excused = set[bytes](), set[bytes]()
-        for copy in range(len(self.switches)):
+        for copy in range(len(self.links)):
             for path, contents in self.on(copy).items():
                 if contents:
                     stored.add(contents)
@@ -237,7 +237,7 @@ class MirrorOfDisks(Mirror):
     """On a real disk, out-of-band edits would immediately follow a cut and be mistaken for part of it."""
 
     def root(self, copy: int) -> Path:
-        return Path(self.switches[copy].child.directory)
+        return Path(self.links[copy].child.directory)
 
     def on(self, copy: int) -> Tree:
         found = {str(path.relative_to(self.root(copy))): path for path in self.root(copy).rglob("[!.]*")}
@@ -273,10 +273,10 @@ async def play(
 ) -> Mirror:
     names = [f"m{number}" for number in range(copies)]
     bricks = [Memory(name) if disks is None else Posix(name, directory=mkdtemp(dir=disks)) for name in names]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    afr = Afr("mirror", switches, self_heal_daemon=False, quorum_type="none")
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
-        mirror = (Mirror if disks is None else MirrorOfDisks)(Paths(graph, afr), afr, switches)
+        mirror = (Mirror if disks is None else MirrorOfDisks)(PathFops(graph, afr), afr, links)
         played = [] if played is None else played
         for step in SETUP.split(";"):
             await mirror.do(step)

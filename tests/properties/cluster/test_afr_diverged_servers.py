@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from tests.support.cases import soak
-from tests.support.cluster.interrupted_changes import do, fill, take_away, tree, two_clients
+from tests.support.cluster.interrupted_changes import fill, take_offline, tree, try_step, two_clients
 from volgraph import testing
 
 
@@ -16,11 +16,11 @@ def healed(order, first, second, then=(), more="", heals=(), reason=None):
             await fill(vol, f"d/S {more}")
             await anyio.sleep(10)
             for offline, steps in zip(order, (first, second), strict=True):
-                await take_away(network, "ab")
+                await take_offline(network, "ab")
                 network.mend()
-                await take_away(network, offline)
+                await take_offline(network, offline)
                 await anyio.sleep(20)
-                assert [await do(vol, step) for step in steps] == [True] * len(steps)
+                assert [await try_step(vol, step) for step in steps] == [True] * len(steps)
                 await anyio.sleep(10)
                 if steps is first:
                     directories = [(await vol._paths.find(path)).found.gfid for path in heals]
@@ -31,7 +31,7 @@ def healed(order, first, second, then=(), more="", heals=(), reason=None):
             report = await vol.heal()
             assert report.clean
             assert reason is None or any(reason in item.reason for item in report.items), report.items
-            assert [await do(vol, step) for step in then] == [True] * len(then)
+            assert [await try_step(vol, step) for step in then] == [True] * len(then)
             return await tree(vol)
 
     return testing.run(scenario, seed=1).value

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left, mirror
+from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check, lock_count, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators import Afr, Memory, Posix
@@ -35,34 +35,34 @@ async def outcome(fop: str, fates: tuple[str, ...]) -> object:
     """Return the caller's errno, the state of the replicas after the change, and the entries after a heal."""
     async with mirror(len(fates), eager_entry_lock="on") as bench, anyio.create_task_group() as group:
         await bench.write("old", b"old")
-        for switch, fate in zip(bench.switches, fates, strict=True):
+        for link, fate in zip(bench.links, fates, strict=True):
 
-            def refuse(name: str, _: object, switch=switch, fate=fate) -> OSError | None:
+            def refuse(name: str, _: object, link=link, fate=fate) -> OSError | None:
                 if name == fop and fate == "disconnects":
-                    switch.turn(False)
+                    link.go_down()
                     return fail(errno.ENOTCONN)
                 return fail(errno.ENOSPC) if name == fop and fate == "is full" else None
 
-            switch.refuse = refuse
+            link.refuse = refuse
             if fate == "is late":
-                group.start_soon(opened_when_used, Gate(switch, fop))
+                group.start_soon(opened_when_used, ReplyGate(link, fop))
         try:
             await CHANGES[fop](bench)
             code = 0
         except OSError as error:
             code = error.errno
         await afr_of(bench).rest()
-        state = [sorted(brick.image()) for brick in bench.bricks], bench.marks(), locks_left(bench)
-        for switch in bench.switches:
-            switch.refuse = lambda *_: None
-        bench.all_on()
+        state = [sorted(brick.image()) for brick in bench.bricks], bench.pending_counters(), lock_count(bench)
+        for link in bench.links:
+            link.refuse = lambda *_: None
+        bench.reconnect_all()
         await anyio.wait_all_tasks_blocked()
-        await healed(bench)
+        await heal_and_check(bench)
         return code, state, await bench.names()
 
 
-async def opened_when_used(gate: Gate) -> None:
-    await gate.arrival()
+async def opened_when_used(gate: ReplyGate) -> None:
+    await gate.wait_for_reply()
     gate.open()
 
 
@@ -92,7 +92,7 @@ async def test_replies_do_not_expose_internal_pre_image_xdata() -> None:
 async def test_rename_returns_attributes_of_up_to_date_replica() -> None:
     async with mirror(eager_entry_lock="on", read_subvolume="b0") as bench:
         await bench.write("old", b"old")
-        bench.switches[0].refuse = lambda fop, _: fail(errno.ENOSPC) if fop in ("writev", "ftruncate") else None
+        bench.links[0].refuse = lambda fop, _: fail(errno.ENOSPC) if fop in ("writev", "ftruncate") else None
         await bench.write("old", b"much longer")
 
         moved = await bench.top.rename(bench.call, await bench.loc("old"), await bench.loc("new"))

@@ -19,8 +19,8 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
-from tests.support.cluster.bench import Switch
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.bench import FaultyLink
+from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import Fd, Graph, Loc, NewAttributes
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
@@ -30,7 +30,7 @@ from volgraph.translators.storage.posix import Posix
 
 NAMES = ("a", "b", "c", "d", "d/a", "d/b")
 CALLS = (
-    *("write", "write", "make_whole", "touch", "touch", "truncate", "chmod", "open", "close"),
+    *("write", "write", "create_inline", "touch", "touch", "truncate", "chmod", "open", "close"),
     *("write_open", "read_open", "read"),
     *("unlink", "unlink", "rename", "rename", "link", "symlink", "mkdir", "rmdir"),
 )
@@ -47,7 +47,7 @@ def random_steps(seed: int, count: int = 60) -> list[Step]:
 
 @attrs.define
 class Workload:
-    paths: Paths
+    paths: PathFops
     fds: list[Fd] = attrs.field(factory=list)
     is_in_doubt: bool = False
 
@@ -76,7 +76,7 @@ class Workload:
                 else:
                     await top.flush(call, fd)
                     top.release(self.fds.pop(self.fds.index(fd)))
-            elif kind in ("write", "make_whole"):
+            elif kind in ("write", "create_inline"):
                 await getattr(paths, kind)(path, bytes([number]) * number)
             elif kind == "touch":
                 times = NewAttributes(atime_ns=0, mtime_ns=number * 10**16)
@@ -109,15 +109,15 @@ async def play(steps: Sequence[Step], copies: int = 2, disks: Path | None = None
     bricks: list[Any] = [Memory(f"m{number}") for number in range(copies)]
     if disks is not None:
         bricks = [Posix(f"p{number}", directory=mkdtemp(dir=disks)) for number in range(copies)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    afr, single, flapping = Afr("mirror", switches, self_heal_daemon=False), Memory("single"), switches[-1]
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    afr, single, flapping = Afr("mirror", links, self_heal_daemon=False), Memory("single"), links[-1]
     async with Graph(afr, simulated(1)) as graph, Graph(single, simulated(2)) as plain:
-        mirrored, model = Workload(Paths(graph, afr)), Workload(Paths(plain, single))
+        mirrored, model = Workload(PathFops(graph, afr)), Workload(PathFops(plain, single))
         for step in steps:
             kind, path, _, number = step
-            if kind in ("away", "back") and flapping.on != (kind == "back"):
-                flapping = switches[number % copies] if rolling and flapping.on else flapping
-                flapping.turn(kind == "back")
+            if kind in ("away", "back") and flapping.reachable != (kind == "back"):
+                flapping = links[number % copies] if rolling and flapping.reachable else flapping
+                flapping.set_reachable(kind == "back")
                 await afr.monitor.quiet()
             elif kind == "heal":
                 await afr.heal()
@@ -140,8 +140,8 @@ async def play(steps: Sequence[Step], copies: int = 2, disks: Path | None = None
                 assert found == expected, (step, found, expected)
         for fd in mirrored.fds:
             afr.release(fd)
-        if not flapping.on:
-            flapping.turn(True)
+        if not flapping.reachable:
+            flapping.come_up()
         report = await afr.heal()
         actual_tree, expected_tree = await mirrored.paths.tree(), await model.paths.tree()
         assert actual_tree == expected_tree, (sorted(actual_tree), sorted(expected_tree))
@@ -171,9 +171,9 @@ def parse_steps(text: str) -> list[Step]:
         "write a; open a; away; write_open; write b; rename b a; back; read_open",
         "write a; link a b; away; unlink b; back; rename a b",
         "write a; mkdir d; open a; away; link a d/b; write d/b; back; unlink a; heal; read_open; write_open",
-        "make_whole d; make_whole a; away; rename d b; back; truncate b; rename a b",
-        "make_whole b; link b c; rename b a; away; unlink c; back; touch a; unlink a",
-        "make_whole d; link d b; open b; away; unlink d; back; write_open; unlink b",
+        "create_inline d; create_inline a; away; rename d b; back; truncate b; rename a b",
+        "create_inline b; link b c; rename b a; away; unlink c; back; touch a; unlink a",
+        "create_inline d; link d b; open b; away; unlink d; back; write_open; unlink b",
         "write c; mkdir d; away; touch c; rename c d/b; back; heal_one d 7; rename d/b a; unlink a",
         "write b; link b d; away; write b; unlink d; back; heal_one b 25; unlink b",
     ],
@@ -187,28 +187,28 @@ def test_returning_replica_resurrects_no_removed_data(text: str, on: str, tmp_pa
     "text",
     [
         # The replica that reports the removal has stale contents.
-        "make_whole b; away 0; truncate b; back; away 2; unlink b",
-        "write a; away 0; make_whole b; back; away 2; touch a; back; away 1; rename b a",
+        "create_inline b; away 0; truncate b; back; away 2; unlink b",
+        "write a; away 0; create_inline b; back; away 2; touch a; back; away 1; rename b a",
         "away 1; symlink d b; back; wait; away 0; write b; heal_one d 34; rename b d; rename d c; unlink c",
         "write a; away 0; touch a; back; away 1; write a; heal; rename a b; back; write b; unlink b",
         # A witness was offline during a heal, and has an outdated record.
-        "away 2; make_whole c; back; away 1; heal_one c 21; back; away 2; unlink c",
+        "away 2; create_inline c; back; away 1; heal_one c 21; back; away 2; unlink c",
         "away 1; write c; back; away 0; heal_one a 10; back; write c",
         "write c; away 1; write c; back; away 0; heal; back; away 1; write c",
-        "away 1; mkdir c; back; rename c d; away 0; rename d b; heal; back; away 2; make_whole c",
+        "away 1; mkdir c; back; rename c d; away 0; rename d b; heal; back; away 2; create_inline c",
         "away 1; write d; back; write a; unlink d; rename a b; truncate b; away 0; unlink b; back; away 1; heal",
         # Both online replicas have missed entry changes.
         "away 1; write b; back; write d; away 0; unlink d; back; away 2; rename d/a d/b",
-        "away 1; symlink d a; back; away 0; unlink a; back; away 2; make_whole a",
+        "away 1; symlink d a; back; away 0; unlink a; back; away 2; create_inline a",
         "write a; away 0; rename a c; back; away 2; symlink a b; back; away 1; unlink b",
-        "symlink c b; away 0; make_whole d; back; away 2; rename b c; back; away 1; symlink d/b b",
+        "symlink c b; away 0; create_inline d; back; away 2; rename b c; back; away 1; symlink d/b b",
         "away 1; mkdir c; back; away 0; rename c b; back; away 2; unlink b",
         "write d; away 1; symlink b a; unlink d; back; away 0; heal_one c 36; rename a d; back; away 2; symlink b d/b",
         # An entry that a lookup has hidden is removed before the heal.
-        "make_whole d; away 2; write c; back; away 0; rename d c; write d; back; touch d/a; unlink c",
+        "create_inline d; away 2; write c; back; away 0; rename d c; write d; back; touch d/a; unlink c",
         # A removed file is open.
         "write c; write d; open c; away 1; write_open; rename d c; back; away 2; read_open",
-        "mkdir d; make_whole d/a; away 1; rename d/a d/b; back; symlink d b; open d/b; rename b d/b; write_open",
+        "mkdir d; create_inline d/a; away 1; rename d/a d/b; back; symlink d b; open d/b; rename b d/b; write_open",
     ],
 )
 def test_mirror_matches_single_brick_in_scripted_rolling_outages(text: str, on: str, tmp_path: Path) -> None:

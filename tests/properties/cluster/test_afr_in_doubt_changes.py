@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from tests.support.cases import soak, soak_except
-from tests.support.cluster.interrupted_changes import do, fill, take_away, tree, two_clients
+from tests.support.cluster.interrupted_changes import fill, take_offline, tree, try_step, two_clients
 from volgraph import testing
 from volgraph.graph import ReplyFuture
 from volgraph.translators import Afr, Client
@@ -73,8 +73,8 @@ class Directory:
 async def expected(base_dir, paths, before, steps):
     directory = Directory(base_dir)
     await fill(directory, paths)
-    assert all([await do(directory, step) for step in before])
-    return [await do(directory, step) for step in steps], await tree(directory)
+    assert all([await try_step(directory, step) for step in before])
+    return [await try_step(directory, step) for step in steps], await tree(directory)
 
 
 async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fop=None):
@@ -90,7 +90,7 @@ async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fo
         if client.remote_host not in reached:
             setattr(client, fop or change.split()[0], partial(lose, client))
     async with anyio.create_task_group() as group:
-        group.start_soon(do, vol, change)
+        group.start_soon(try_step, vol, change)
         await anyio.sleep(1)
         assert lost
         network.die("dying")
@@ -105,8 +105,8 @@ async def observe(paths, change, steps, servers, reached, offline, eager):
         await fill(vol, paths)
         await anyio.sleep(10)
         await die_in(dying, network, change, reached)
-        await take_away(network, offline)
-        results, before = [await do(vol, step) for step in steps], await tree(vol)
+        await take_offline(network, offline)
+        results, before = [await try_step(vol, step) for step in steps], await tree(vol)
         network.mend()
         await anyio.sleep(20)
         after_return = await tree(vol) if offline else before
@@ -222,12 +222,12 @@ def test_file_written_during_outage_keeps_its_path_after_heal(name, servers, off
             await fill(vol, paths)
             await anyio.sleep(10)
             if offline_first:
-                await take_away(network, offline)
+                await take_offline(network, offline)
                 await tree(vol)
                 await die_before_post_op(dying, network, change, reached)
             else:
                 await die_in(dying, network, change, reached)
-                await take_away(network, offline)
+                await take_offline(network, offline)
             written = {path: path.encode() * 2 for path, data in (await tree(vol)).items() if data}
             for path, data in written.items():
                 await vol.write_bytes(path, data)
@@ -289,7 +289,7 @@ def test_heal_reports_files_that_reappear():
         async with two_clients("abc") as (network, _, dying, vol):
             await fill(vol, "d/S e/T")
             await anyio.sleep(10)
-            await take_away(network, "c")
+            await take_offline(network, "c")
             await die_before_post_op(dying, network, "rename d/S e/T", "a")
             await vol.unlink("/e/T")
             network.mend()

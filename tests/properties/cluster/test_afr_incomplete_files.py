@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of, healed, opened
-from tests.support.cluster.identity_bench import disks, mirror_of_stores
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of, create_open_file, heal_and_check
+from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph import Seams
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
@@ -64,7 +64,7 @@ async def stale_stores(journal: bool = False) -> list[MemoryStore]:
             await bench.write(name, data)
             await bench.bricks[1].fsync(Call(), Fd((await bench.find(name)).gfid, os.O_RDWR))
         await bench.bricks[1].fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True))
-        with bench.without(1):
+        with bench.offline(1):
             for name, data in NEW.items():
                 await bench.write(name, data)
     return stores
@@ -78,8 +78,8 @@ async def healed_until_killed(stores: Sequence[MemoryStore], steps: int) -> bool
         return fail(errno.ENOTCONN) if fop not in READ and next(changes) >= steps else None
 
     async with mirror_of_stores(stores) as bench:
-        for switch in bench.switches:
-            switch.refuse = dies
+        for link in bench.links:
+            link.refuse = dies
         try:
             await afr_of(bench).heal()
         except OSError:
@@ -111,14 +111,14 @@ async def forget_b0_if_down(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
     before = await stale_stores()
     killed, steps, refused = True, 0, 0
     while killed:
         stores = copied(before)
         killed = await healed_until_killed(stores, steps)
-        async with mirror_of_stores(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), offline=[0]) as alone:
             await forget_b0_if_down(alone)
             files, names = await readable(alone), await alone.names()
             assert not torn_files(files), steps
@@ -126,8 +126,8 @@ async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
         async with mirror_of_stores(stores) as both:
             assert await readable(both) == NEW, steps
             assert (await afr_of(both).heal()).clean, steps
-            assert not any(both.marks()), steps
-        async with mirror_of_stores(stores, off=[0]) as alone:
+            assert not any(both.pending_counters()), steps
+        async with mirror_of_stores(stores, offline=[0]) as alone:
             assert await readable(alone) == NEW, steps
         steps += 2
     assert Memory("m", store=stores[0]).image() == Memory("m", store=stores[1]).image()
@@ -135,7 +135,7 @@ async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 async def test_source_that_returns_after_replacement_loses_no_file() -> None:
     """The replacement was accepted during a heal, so no online brick had all files complete."""
     before, conflicts, steps, killed = await stale_stores(), 0, 0, True
@@ -159,11 +159,11 @@ async def test_source_that_returns_after_replacement_loses_no_file() -> None:
 
 async def test_only_complete_copy_wins_although_journaled_as_heal_target() -> None:
     """The record may refer to another disk that held the same position."""
-    stores = disks(2)
+    stores = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
-        bench.switches[1].refuse = lambda fop, args: None
+        bench.links[1].refuse = lambda fop, args: None
     async with mirror_of_stores([MemoryStore(), stores[1]]) as replaced:
         await afr_of(replaced).accept("b0")
         await afr_of(replaced).heal(full=True)
@@ -171,17 +171,17 @@ async def test_only_complete_copy_wins_although_journaled_as_heal_target() -> No
         await afr_of(bench).accept("b0")
         gfid = (await bench.find("f")).gfid
         await HealContext(afr_of(bench), gfid, afr_of(bench).replicas.own_call()).journal_heal_targets(gfid, [1], [0])
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("f") == b"whole"
 
 
 @pytest.mark.parametrize("source", ["b0", "b1"])
 async def test_either_source_resolves_partial_file_against_new_disk(source: str) -> None:
-    stores = disks(2)
+    stores = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
-        bench.switches[1].refuse = lambda fop, args: None
+        bench.links[1].refuse = lambda fop, args: None
     async with mirror_of_stores([MemoryStore(), stores[1]]) as bench:
         await afr_of(bench).accept("b0")
         (item,) = (await afr_of(bench).heal(full=True)).split_brain
@@ -195,7 +195,7 @@ async def test_either_source_resolves_partial_file_against_new_disk(source: str)
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("syncs", [True, False])
-@pytest.mark.usefixtures("made_whole")
+@pytest.mark.usefixtures("inline_contents")
 async def test_power_loss_during_heal_exposes_no_torn_file(syncs: bool) -> None:
     """Any unsynced change may be lost. A disk that ignores syncs is the control: it must produce a torn file."""
     before, torn = await stale_stores(journal=True), list[dict[str, bytes]]()
@@ -204,7 +204,7 @@ async def test_power_loss_during_heal_exposes_no_torn_file(syncs: bool) -> None:
         stores[1].lying = not syncs
         await healed_until_killed(stores, steps)
         stores[1].lose("subset", random.Random(seed))
-        async with mirror_of_stores(stores, off=[0]) as alone:
+        async with mirror_of_stores(stores, offline=[0]) as alone:
             await forget_b0_if_down(alone)
             torn.append(torn_files(await readable(alone)))
     assert any(torn) is not syncs
@@ -264,59 +264,59 @@ async def test_heal_syncs_sidecar_before_writing_new_file(tmp_path: Path, io_mod
 
 async def test_reading_partial_copy_fails_and_names_complete_replica() -> None:
     """A full disk leaves such a copy: it has only the size, or the first of several writes."""
-    async with mirror_of_stores(disks(2)) as bench:
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+    async with mirror_of_stores(blank_stores(2)) as bench:
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
-        bench.switches[1].refuse = lambda fop, args: None
-        with bench.without(0):
+        bench.links[1].refuse = lambda fop, args: None
+        with bench.offline(0):
             assert await bench.names() == ["f"]
             with pytest.raises(OSError, match="b1 is partial; bring b0 online") as caught:
                 await bench.read("f")
             assert caught.value.errno == errno.EIO
         assert await bench.read("f") == b"whole"
-        await healed(bench)
-        with bench.without(0):
+        await heal_and_check(bench)
+        with bench.offline(0):
             assert await bench.read("f") == b"whole"
 
 
 async def test_partly_overwritten_stale_copy_is_not_served_alone() -> None:
-    async with mirror_of_stores(disks(2)) as bench:
+    async with mirror_of_stores(blank_stores(2)) as bench:
         await bench.write("f", b"old old old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new new new")
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"NEW", 8)
         await bench.top.flush(bench.call, fd)
-        with bench.without(0):
+        with bench.offline(0):
             assert await readable(bench) == {}
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("f") == b"new new NEW"
 
 
 async def test_write_fails_when_only_partial_copy_is_online() -> None:
-    async with mirror_of_stores(disks(2)) as bench:
-        fd = await opened(bench)
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+    async with mirror_of_stores(blank_stores(2)) as bench:
+        fd = await create_open_file(bench)
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.top.writev(bench.call, fd, b"whole", 0)
         await bench.top.flush(bench.call, fd)
-        bench.switches[1].refuse = lambda fop, args: None
+        bench.links[1].refuse = lambda fop, args: None
         before = bench.bricks[1].image()
-        with bench.without(0):
+        with bench.offline(0):
             with pytest.raises(OSError, match="is partial") as caught:
                 await bench.top.writev(bench.call, fd, b"more", 3)
             assert caught.value.errno == errno.EIO
             assert bench.bricks[1].image() == before
-        await healed(bench)
+        await heal_and_check(bench)
 
 
 @pytest.mark.parametrize("replaces", [False, True])
 async def test_removing_or_replacing_partial_copy_preserves_offline_complete_version(replaces: bool) -> None:
     """The caller never saw the complete version. A replacement is a conflict for the operator to resolve."""
-    async with mirror_of_stores(disks(2)) as bench:
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+    async with mirror_of_stores(blank_stores(2)) as bench:
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
-        bench.switches[1].refuse = lambda fop, args: None
-        with bench.without(0):
+        bench.links[1].refuse = lambda fop, args: None
+        with bench.offline(0):
             if replaces:
                 await bench.write("g", b"saved again")
                 await bench.rename("g", "f")
@@ -341,33 +341,33 @@ async def partial_append(bench: Bench, takes: bytes, out_of_band: bytes = b"") -
         brick.setattr(Call(client=OUT_OF_BAND), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
         return fail(errno.ENOSPC)
 
-    bench.switches[1].refuse = full
+    bench.links[1].refuse = full
     await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
     await bench.top.writev(bench.call, fd, b" and new", 3)
     await bench.top.flush(bench.call, fd)
     bench.top.release(fd)
-    bench.switches[1].refuse = lambda fop, args: None
+    bench.links[1].refuse = lambda fop, args: None
 
 
 @pytest.mark.parametrize("takes", [b"", b" and"])
 @pytest.mark.parametrize("then", ["removed", "replaced", "written"])
 async def test_partial_write_on_full_disk_is_not_resurrected(then: str, takes: bytes) -> None:
-    async with mirror_of_stores(disks(2)) as bench:
+    async with mirror_of_stores(blank_stores(2)) as bench:
         await partial_append(bench, takes)
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f" if then == "written" else "g", b"another")
             if then != "written":
                 await (bench.unlink("f") if then == "removed" else bench.rename("g", "f"))
-        await healed(bench)
+        await heal_and_check(bench)
         assert await readable(bench) == {"g" if then == "removed" else "f": b"another"}
 
 
 async def test_out_of_band_append_on_full_disk_is_kept() -> None:
-    async with mirror_of_stores(disks(2)) as bench:
+    async with mirror_of_stores(blank_stores(2)) as bench:
         await partial_append(bench, b"", out_of_band=b" and more than the volume has written")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"another")
-        await healed(bench)
+        await heal_and_check(bench)
         assert sorted((await readable(bench)).values()) == [b"another", b"old and more than the volume has written"]
 
 
@@ -376,41 +376,41 @@ async def test_out_of_band_append_on_full_disk_is_kept() -> None:
 
 async def test_heal_clears_incomplete_flag_left_by_glusterfs_healer() -> None:
     """GlusterFS clears only the blame."""
-    async with mirror_of_stores(disks(2)) as bench:
+    async with mirror_of_stores(blank_stores(2)) as bench:
         await bench.write("f", b"text")
         loc = Loc((await bench.find("f")).gfid)
         await bench.bricks[1].setxattr(bench.call, loc, {INCOMPLETE_KEY: COUNTERS.pack(1, 0, 0)})
         assert await bench.read("f") == b"text"
-        await healed(bench)
+        await heal_and_check(bench)
 
 
 async def test_stale_copy_does_not_win_against_incomplete_copy() -> None:
     """The third replica, which is offline, has the complete file."""
-    async with mirror_of_stores(disks(3)) as bench:
+    async with mirror_of_stores(blank_stores(3)) as bench:
         await bench.write("f", b"old")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"new")
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"newer")
-        bench.switches[1].refuse = lambda fop, args: None
-        with bench.without(2):
+        bench.links[1].refuse = lambda fop, args: None
+        with bench.offline(2):
             report = await afr_of(bench).heal()
             assert not report.split_brain
             assert await readable(bench) in ({}, {"f": b"newer"})
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("f") == b"newer"
 
 
 async def test_partial_file_needs_resolution_after_complete_replica_is_forgotten() -> None:
-    stores = disks(2)
+    stores = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
         await bench.write("f", b"first half, second half")
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
-        bench.switches[1].refuse = lambda fop, args: None
-        with bench.without(0):
+        bench.links[1].refuse = lambda fop, args: None
+        with bench.offline(0):
             await afr_of(bench).take_out("b0")
-    left = Switch("b1", (Memory("m1", store=stores[1]),))
+    left = FaultyLink("b1", (Memory("m1", store=stores[1]),))
     async with Graph(Afr("mirror", (left,), self_heal_daemon=False)) as graph:
         bench = Bench(graph, graph.top, [left], [])
         report = await afr_of(bench).heal()
@@ -422,12 +422,12 @@ async def test_partial_file_needs_resolution_after_complete_replica_is_forgotten
 
 async def test_gfid_conflict_is_detected_despite_earlier_enospc_on_create() -> None:
     """The failed create leaves the directory dirty."""
-    stores = disks(2)
+    stores = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
-        bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop in ("create", "mknod") else None
+        bench.links[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop in ("create", "mknod") else None
         await bench.write("d/f", b"one")
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         await bench.write("d/f", b"other")
     async with mirror_of_stores(stores) as bench:
         for _ in range(2):
@@ -437,4 +437,4 @@ async def test_gfid_conflict_is_detected_despite_earlier_enospc_on_create() -> N
                 await bench.unlink("d/f")
             report = await afr_of(bench).heal()
             assert [each.name for item in report.split_brain for each in item.conflicts] == [b"f"]
-        assert not any("trusted.afr.dirty" in marks for marks in bench.marks())
+        assert not any("trusted.afr.dirty" in marks for marks in bench.pending_counters())

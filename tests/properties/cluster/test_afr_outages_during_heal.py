@@ -12,8 +12,8 @@ import anyio
 import pytest
 
 from tests.support.clock import virtual_asyncio
-from tests.support.cluster.bench import Bench, afr_of, healed
-from tests.support.cluster.identity_bench import disks, mirror_of_stores
+from tests.support.cluster.bench import Bench, afr_of, heal_and_check
+from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import NewAttributes, fail
 from volgraph.translators.cluster.afr.heal import batch, data
@@ -43,16 +43,16 @@ async def change(bench: Bench, text: bytes) -> None:
 
 async def stale_stores() -> list[MemoryStore]:
     """Return three stores. The last has missed most changes, and the first a few."""
-    stores = disks(3)
+    stores = blank_stores(3)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         await bench.mkdir("e")
         await bench.write("d/moved", b"moved")
         await change(bench, b"first")
-        with bench.without(2):
+        with bench.offline(2):
             await change(bench, b"later on")
             await bench.rename("d/moved", "e/moved")
-        with bench.without(0):
+        with bench.offline(0):
             await change(bench, b"last")
     return stores
 
@@ -63,19 +63,19 @@ async def heal_with_state_change(bench: Bench, child: int, goes_online: bool, fu
 
     def turn(target: int, fop: str, args: tuple[Any, ...]) -> OSError | None:
         if next(fops) == moment:
-            bench.switches[child].turn(goes_online)
-        return None if bench.switches[target].on else fail(errno.ENOTCONN)
+            bench.links[child].set_reachable(goes_online)
+        return None if bench.links[target].reachable else fail(errno.ENOTCONN)
 
     if goes_online:
-        bench.switches[child].turn(False)
-    for number, switch in enumerate(bench.switches):
-        switch.refuse = partial(turn, number)
+        bench.links[child].go_down()
+    for number, link in enumerate(bench.links):
+        link.refuse = partial(turn, number)
     with anyio.move_on_after(60) as limit, suppress(OSError):
         await afr_of(bench).heal(full=full)
     assert not limit.cancelled_caught, moment
-    for switch in bench.switches:
-        switch.refuse = lambda fop, args: None
-    bench.all_on()
+    for link in bench.links:
+        link.refuse = lambda fop, args: None
+    bench.reconnect_all()
     return next(fops) > moment
 
 
@@ -88,7 +88,7 @@ async def test_child_state_change_during_heal_loses_no_data(child: int, goes_onl
     while reached:
         async with mirror_of_stores(copied(before)) as bench:
             reached = await heal_with_state_change(bench, child, goes_online, full, moment)
-            await healed(bench)
+            await heal_and_check(bench)
             assert await bench.read("long") == b"last" * 40, moment
         moment += STRIDE
     assert moment > 10 * STRIDE

@@ -15,10 +15,11 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
-from tests.support.models.by_hand import link_to_moved, tree
-from tests.support.models.killed_client import Life, Mortal
+from tests.support.models.killed_client import FopBudget
+from tests.support.models.out_of_band import link_to_moved, tree
 from volgraph import HealReport
 from volgraph.graph import FOPS
+from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
 
 Tree = dict[str, object]
@@ -44,14 +45,15 @@ def heal(
     reports: list[HealReport] = []
 
     async def main() -> None:
-        life = Life(counted=counted)
+        budget = FopBudget(counted=counted)
         copies = [
-            Mortal(brick.name, (Posix(f"{brick.name}-disk", directory=str(brick)),), life=life) for brick in bricks
+            FaultInjector(brick.name, (Posix(f"{brick.name}-disk", directory=str(brick)),), decide=budget.decide)
+            for brick in bricks
         ]
         async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
-            life.left = fops
+            budget.left = fops
             report = await vol.heal(**options)
-            if life.left is None or life.left >= 0:
+            if budget.left is None or budget.left >= 0:
                 reports.append(report)
 
     with suppress(OSError):

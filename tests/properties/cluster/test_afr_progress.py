@@ -7,8 +7,8 @@ import anyio.lowlevel
 import pytest
 
 from tests.support.cluster import bench as benches
-from tests.support.cluster.bench import Gate, afr_of
-from tests.support.cluster.identity_bench import disks, identity, mirror_of_stores
+from tests.support.cluster.bench import ReplyGate, afr_of
+from tests.support.cluster.identity_bench import blank_stores, identity, mirror_of_stores
 from volgraph.graph import ChildChanged
 from volgraph.translators.cluster.afr.txn import eager_lock
 
@@ -19,18 +19,18 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loop
 async def test_first_admission_completes_in_any_reply_and_event_order(count: int) -> None:
     """A child that is a cluster reports each brick that connects, and is then queried again."""
     for seed in range(100):
-        rng, stores = random.Random(seed), disks(count)
-        async with mirror_of_stores(stores, off=range(count)) as bench:
-            gates = [Gate(switch, "lookup", "setxattr", "fsyncdir") for switch in bench.switches]
-            for switch in bench.switches:
-                switch.turn(True)
+        rng, stores = random.Random(seed), blank_stores(count)
+        async with mirror_of_stores(stores, offline=range(count)) as bench:
+            gates = [ReplyGate(link, "lookup", "setxattr", "fsyncdir") for link in bench.links]
+            for link in bench.links:
+                link.come_up()
             events = 3
             while any(gate.busy for gate in gates):
                 if events and rng.random() < 0.3:
                     events -= 1
-                    switch = rng.choice(bench.switches)
-                    switch.rise(ChildChanged(switch))
-                rng.choice(gates).let_go()
+                    link = rng.choice(bench.links)
+                    link.rise(ChildChanged(link))
+                rng.choice(gates).release_held()
                 await anyio.lowlevel.checkpoint()
             for gate in gates:
                 gate.open()

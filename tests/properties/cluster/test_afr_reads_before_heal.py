@@ -25,8 +25,8 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
-from tests.support.cluster.bench import Switch
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.bench import FaultyLink
+from tests.support.cluster.path_fops import PathFops
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import ROOT_GFID, Graph, fail
 from volgraph.testing.runtime.loop import run
@@ -74,7 +74,7 @@ def random_change(rng: Random, tree: Tree, used: list[str]) -> str:
 
 
 class Mirror:
-    def __init__(self, paths: Paths, afr: Afr, replicas: list[Switch]) -> None:
+    def __init__(self, paths: PathFops, afr: Afr, replicas: list[FaultyLink]) -> None:
         self.paths, self.afr, self.replicas = paths, afr, replicas
         self.versions = count()
 
@@ -88,8 +88,8 @@ class Mirror:
             await anyio.sleep(5)  # until no change is in flight
             for on in (False, True):
                 for number, replica in enumerate(self.replicas):
-                    if on == (str(number) in args[0]) != replica.on:
-                        replica.turn(on)
+                    if on == (str(number) in args[0]) != replica.reachable:
+                        replica.set_reachable(on)
             await anyio.sleep(5)
             return
         with suppress(OSError):
@@ -155,23 +155,23 @@ def changed_by_heal(before: dict[str, Result], after: dict[str, Result]) -> dict
 
 async def check(history: str | None, replicas: int, writable: bool, seed: int = 0) -> dict[str, Result]:
     """Play a history, or a random one, and compare the reads before and after a heal. Return those before."""
-    rng, switches = Random(seed), [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(replicas)]
-    afr = Afr("mirror", switches, self_heal_daemon=False, quorum_type="none")
+    rng, links = Random(seed), [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(replicas)]
+    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
-        mirror, played = Mirror(Paths(graph, afr), afr, switches), []
+        mirror, played = Mirror(PathFops(graph, afr), afr, links), []
         for step in SETUP.split("; "):
             await mirror.apply(step)
         for step in history.split("; ") if history else mirror.random_steps(rng):
             played.append(step)
             await mirror.apply(step)
         await mirror.apply("online 012")
-        stored, usual = mirror.trees(), switches[0].refuse
-        for switch in switches:
-            switch.refuse = usual if writable else read_only
+        stored, usual = mirror.trees(), links[0].refuse
+        for link in links:
+            link.refuse = usual if writable else read_only
         before = await mirror.read_everything(rng)
         assert writable or mirror.trees() == stored
-        for switch in switches:
-            switch.refuse = usual
+        for link in links:
+            link.refuse = usual
         await afr.heal()
         changed = changed_by_heal(before, await mirror.read_everything(rng))
         assert not changed, f"seed {seed}: {'; '.join(played)}"
@@ -253,10 +253,10 @@ def test_file_written_in_removed_directory_is_readable_before_heal(tmp_path: Pat
 
 async def after_change(history: str, step: str, heals_first: str) -> list[Tree]:
     """Play a history, heal "nothing", the "root" or "everything", apply one more step, and return the healed trees."""
-    switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
-    afr = Afr("mirror", switches, self_heal_daemon=False, quorum_type="none")
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
+    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
-        mirror = Mirror(Paths(graph, afr), afr, switches)
+        mirror = Mirror(PathFops(graph, afr), afr, links)
         for each in f"{SETUP}; {history}; online 01".split("; "):
             await mirror.apply(each)
         if heals_first == "root":
@@ -287,13 +287,13 @@ def test_unhealed_removed_entry_does_not_block_later_changes(history: str, step:
 
 def test_unreadable_journal_on_stale_replica_does_not_fail_reads() -> None:
     async def read() -> tuple[Result, Result, Result]:
-        switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
-        afr = Afr("mirror", switches, self_heal_daemon=False)
+        links = [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
+        afr = Afr("mirror", links, self_heal_daemon=False)
         async with Graph(afr, simulated(1)) as graph:
-            mirror = Mirror(Paths(graph, afr), afr, switches)
+            mirror = Mirror(PathFops(graph, afr), afr, links)
             for step in ("mkdir p", "write p/1", "online 0", "write p/2", "remove p/1", "online 01"):
                 await mirror.apply(step)
-            switches[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "getxattr" else None
+            links[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "getxattr" else None
             return await mirror.resolve("p"), await mirror.resolve("p/2"), await mirror.resolve("p/1")
 
     listing, new, removed = run(read, 1).value

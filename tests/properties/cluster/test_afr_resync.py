@@ -10,8 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, afr_of
-from tests.support.cluster.identity_bench import disks, mirror_of_stores, rejected, used
+from tests.support.cluster.bench import Bench, ReplyGate, afr_of
+from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores, populated_stores, rejected
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, Translator, fail
 from volgraph.graph.admin import Diagnosable, find
@@ -51,7 +51,7 @@ async def remedies(afr: Translator) -> list[tuple[str, str]]:
 
 async def populated(count: int) -> list[MemoryStore]:
     """Return the stores of a mirror with a few files."""
-    stores = await used(count)
+    stores = await populated_stores(count)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d/e")
         await bench.write("d/e/g", b"whole")
@@ -66,8 +66,8 @@ async def resync_until_killed(stores: Sequence[MemoryStore], name: str, steps: i
         return fail(107) if fop not in READ and next(changes) >= steps else None
 
     async with mirror_of_stores(stores) as bench:
-        for switch in bench.switches:
-            switch.refuse = dies
+        for link in bench.links:
+            link.refuse = dies
         try:
             if accepts:
                 await afr_of(bench).accept(name)
@@ -103,18 +103,18 @@ async def test_partly_resynced_replica_never_serves_alone_after_kill(
         killed = await resync_until_killed(stores, "b1", steps)
         if killed and again:
             await resync_until_killed(stores, "b1", steps // 2, accepts=False)
-        async with mirror_of_stores(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), offline=[0]) as alone:
             assert alone.top.state is State.DOWN or in_sync(stores) or in_sync([before[1], stores[1]]), steps
         async with mirror_of_stores(stores) as both:
             if 1 not in afr_of(both).replicas.up:
                 await afr_of(both).accept("b1")
             assert (await afr_of(both).heal()).clean, steps
-        async with mirror_of_stores(copied(stores), off=[0]) as alone:
+        async with mirror_of_stores(copied(stores), offline=[0]) as alone:
             assert alone.top.state is State.DOWN or in_sync(stores) or in_sync([before[1], stores[1]]), steps
         async with mirror_of_stores(stores) as both:
             assert (await afr_of(both).heal(full=True)).clean, steps
         assert in_sync(stores), steps
-        async with mirror_of_stores(stores, off=[0]) as alone:
+        async with mirror_of_stores(stores, offline=[0]) as alone:
             assert alone.top.state is State.UP, steps
         steps += 2 * every
     assert steps > 20
@@ -133,7 +133,7 @@ async def stores_for(disk: str) -> list[MemoryStore]:
 
 async def populated_and_empty() -> list[MemoryStore]:
     """Return two stores after their first use, of which the first was populated out of band."""
-    (full_one, _), new = await populated(2), disks(2)
+    (full_one, _), new = await populated(2), blank_stores(2)
     for inode in full_one.inodes.values():
         inode.xattrs = {key: value for key, value in inode.xattrs.items() if not key.startswith("trusted.afr.")}
     new[0] = full_one
@@ -157,7 +157,7 @@ async def half_resynced(count: int = 2) -> list[MemoryStore]:
 
 async def test_mirror_is_down_while_last_complete_replica_is_offline() -> None:
     async with mirror_of_stores(await half_resynced()) as bench:
-        with bench.without(0):
+        with bench.offline(0):
             assert bench.top.state is State.DOWN
             assert afr_of(bench).replicas.members.quarantined == {1}
             with pytest.raises(OSError) as caught:
@@ -165,7 +165,7 @@ async def test_mirror_is_down_while_last_complete_replica_is_offline() -> None:
             assert caught.value.errno == errno.ENOTCONN
         assert await bench.read("d/e/g") == b"whole"
         assert (await afr_of(bench).heal()).clean
-        with bench.without(0):
+        with bench.offline(0):
             assert await bench.read("d/e/g") == b"whole"
 
 
@@ -173,9 +173,9 @@ async def test_mirror_is_down_while_last_complete_replica_is_offline() -> None:
 async def test_one_complete_replica_suffices_while_another_resyncs(quorum: str) -> None:
     stores = await half_resynced(3)
     for off in (0, 1):
-        async with mirror_of_stores(copied(stores), off=[off], quorum_type=quorum) as bench:
+        async with mirror_of_stores(copied(stores), offline=[off], quorum_type=quorum) as bench:
             assert await bench.read("d/e/g") == b"whole"
-    async with mirror_of_stores(copied(stores), off=[0, 1], quorum_type=quorum) as bench:
+    async with mirror_of_stores(copied(stores), offline=[0, 1], quorum_type=quorum) as bench:
         assert bench.top.state is State.DOWN
         assert rejected(afr_of(bench)) == {"b2": Reject.INCOMPLETE}
 
@@ -183,18 +183,18 @@ async def test_one_complete_replica_suffices_while_another_resyncs(quorum: str) 
 async def test_new_and_stale_replicas_together_serve_no_stale_data() -> None:
     """The first replica missed a write. Then the third lost its disk, and the second went offline."""
     stores = await populated(3)
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         await bench.write("d/f", b"newest")
     stores[2] = MemoryStore()
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b2")
-        with bench.without(1):
+        with bench.offline(1):
             assert await bench.read("d/f") == b"newest"
 
 
 async def test_resync_completes_while_third_replica_is_offline() -> None:
     stores = await half_resynced(3)
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         assert not (await afr_of(bench).heal()).split_brain
     assert not is_resyncing(stores[2])
 
@@ -204,11 +204,11 @@ async def test_second_client_learns_that_replica_is_resyncing() -> None:
     stores = await populated_and_empty()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         await afr_of(one).accept("b1")
-        other.switches[0].turn(False)
+        other.links[0].go_down()
         assert other.top.state is State.DOWN
-        other.switches[0].turn(True)
+        other.links[0].come_up()
         assert (await afr_of(one).heal(full=True)).clean
-        other.switches[0].turn(False)
+        other.links[0].go_down()
         assert await other.read("d/e/g") == b"whole"
 
 
@@ -253,7 +253,7 @@ async def test_interrupted_accept_is_reported_with_accept_hint() -> None:
 @pytest.mark.both_loops
 async def test_last_complete_replica_is_never_dropped_as_straggler() -> None:
     async with mirror_of_stores(await half_resynced(), laggard_timeout=0.01) as bench:
-        gate = Gate(bench.switches[0], "lookup")
+        gate = ReplyGate(bench.links[0], "lookup")
         async with gate.holding(bench.find, "d"):
             await anyio.sleep(0.05)
             assert afr_of(bench).replicas.up == {0, 1}
@@ -288,11 +288,11 @@ async def test_resyncing_cluster_child_does_not_serve_alone(kind: str) -> None:
         ]
         return Afr("top", pools, self_heal_daemon=False)
 
-    stores = disks(4)
+    stores = blank_stores(4)
     async with Graph(afr := top(stores)) as graph:
         await graph.heard_from_all(5)
         await Bench(graph, afr, [], []).write("f", b"whole")
-    stores[2:] = disks(2)
+    stores[2:] = blank_stores(2)
     async with Graph(afr := top(stores)) as graph:
         await graph.heard_from_all(5)
         await afr.accept(afr.children[1].name)
@@ -309,11 +309,11 @@ async def test_resyncing_cluster_child_does_not_serve_alone(kind: str) -> None:
 
 async def test_accepting_complete_replica_starts_no_resync() -> None:
     """Its files stay readable if the heal is interrupted and the other disk then fails."""
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b1")
     assert not is_resyncing(stores[1])
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         assert await bench.read("d/f") == b"precious"
 
 
@@ -323,10 +323,10 @@ async def test_file_replaced_during_resync_leaves_no_conflict_copy() -> None:
     stores[1] = MemoryStore()
 
     async def save(data: bytes) -> None:
-        bench.switches[1].refuse = lambda fop, _: fail(errno.EIO) if fop in ("create", "rename") else None
+        bench.links[1].refuse = lambda fop, _: fail(errno.EIO) if fop in ("create", "rename") else None
         await bench.write("saving", data)
         await bench.rename("saving", "file")
-        bench.switches[1].refuse = lambda *_: None
+        bench.links[1].refuse = lambda *_: None
 
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
@@ -348,13 +348,13 @@ async def test_file_replaced_during_resync_leaves_no_conflict_copy() -> None:
 async def test_entry_created_during_diagnosis_is_not_reported_as_difference() -> None:
     stores = await populated(2)
     async with mirror_of_stores(stores) as bench, anyio.create_task_group() as group:
-        gate, reported = Gate(bench.switches[1], "opendir"), []
+        gate, reported = ReplyGate(bench.links[1], "opendir"), []
 
         async def diagnose() -> None:
             reported.append(await remedies(afr_of(bench)))
 
         group.start_soon(diagnose)
-        await gate.arrival()
+        await gate.wait_for_reply()
         await bench.write("new", b"new")
         gate.open()
         await anyio.wait_all_tasks_blocked()

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, healed, mirror
+from tests.support.cluster.bench import Bench, FaultyLink, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Fd, Loc, NewAttributes, fail
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -16,13 +16,15 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 async def test_create_opens_existing_file_that_stale_replica_lacks() -> None:
     async with mirror() as bench:
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"precious")
         existing = (await bench.find("f")).gfid
         fd = Fd(existing, os.O_RDWR)
-        made = await bench.top.create(bench.requesting(), await bench.loc("f"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd)
+        made = await bench.top.create(
+            bench.call_with_gfid(), await bench.loc("f"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd
+        )
         assert made.iatt.gfid == existing
-        await healed(bench)
+        await heal_and_check(bench)
         await bench.top.writev(bench.call, fd, b"P", 0)
 
         assert bench.images_equal()
@@ -34,7 +36,7 @@ async def test_stale_replica_renaming_wrong_object_is_blamed_in_destination() ->
         for path in ("s", "t"):
             await bench.mkdir(path)
         await bench.write("s/n", b"old")
-        with bench.without(2):
+        with bench.offline(2):
             await bench.unlink("s/n")
             await bench.write("s/n", b"new")
         await bench.rename("s/n", "t/n")
@@ -42,14 +44,14 @@ async def test_stale_replica_renaming_wrong_object_is_blamed_in_destination() ->
 
         assert bench.bricks[0].marks()[target]["trusted.afr.b2"][2] > 0
         assert await bench.read("t/n") == b"new"
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("t/n") == b"new"
 
 
 async def test_write_and_setattr_return_attributes_of_good_replica() -> None:
     async with mirror() as bench:
         await bench.write("f", b"x" * 10)
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"y" * 20)
         fd = await bench.open("f")
         written = await bench.top.writev(bench.call, fd, b"z", 0)
@@ -68,7 +70,7 @@ async def test_entry_change_returns_attributes_of_good_replica(change: str, size
     """Both copies of the directory are good, one of the file is not. git refuses a hard link whose size differs."""
     async with mirror() as bench:
         await bench.write("f", b"x" * 10)
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"y" * size)
         old, new = Loc((await bench.find("f")).gfid, ROOT_GFID, b"f"), Loc(parent=ROOT_GFID, name=b"g")
         expected = (await bench.top.stat(bench.call, old)).iatt
@@ -81,7 +83,7 @@ async def test_entry_change_returns_attributes_of_good_replica(change: str, size
         else:
             flags = os.O_RDWR | os.O_CREAT | (os.O_TRUNC if change == "empty" else 0)
             fd, place = Fd(old.gfid, os.O_RDWR), Loc(parent=ROOT_GFID, name=b"f")
-            returned = (await bench.top.create(bench.requesting(), place, flags, 0o644, 0, fd)).iatt
+            returned = (await bench.top.create(bench.call_with_gfid(), place, flags, 0o644, 0, fd)).iatt
 
         assert returned.size == (0 if change == "empty" else size)
         assert change == "empty" or returned.mtime_ns == expected.mtime_ns
@@ -89,10 +91,10 @@ async def test_entry_change_returns_attributes_of_good_replica(change: str, size
 
 async def test_missed_quorum_gives_enotconn_instead_of_stale_enoent() -> None:
     async with mirror(3) as bench:
-        with bench.without(2):
+        with bench.offline(2):
             await bench.write("f", b"x")
-        bench.switches[1].turn(False)
-        bench.switches[2].refuse = lambda name, _: OSError(errno.ENOSPC, "full") if name == "mknod" else None
+        bench.links[1].go_down()
+        bench.links[2].refuse = lambda name, _: OSError(errno.ENOSPC, "full") if name == "mknod" else None
         with pytest.raises(OSError) as caught:
             await bench.unlink("f")
 
@@ -101,11 +103,11 @@ async def test_missed_quorum_gives_enotconn_instead_of_stale_enoent() -> None:
 
 async def test_unlink_first_heals_stale_replica_needed_for_quorum() -> None:
     async with mirror(3) as bench:
-        with bench.without(2):
+        with bench.offline(2):
             await bench.write("f", b"x")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.unlink("f")
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
 
         assert (await bench.top.heal()).clean
         assert await bench.entries() == {}
@@ -115,9 +117,9 @@ async def test_size_change_by_setattr_is_healed() -> None:
     async with mirror() as bench:
         await bench.write("f", b"0123456789")
         gfid = (await bench.find("f")).gfid
-        with bench.without(1):
+        with bench.offline(1):
             changed = await bench.top.setattr(bench.call, Loc(gfid), NewAttributes(size=3, mode=0o600))
-        await healed(bench)
+        await heal_and_check(bench)
 
         assert changed.post is not None
         assert (changed.post.size, changed.post.mode & 0o777) == (3, 0o600)
@@ -127,7 +129,7 @@ async def test_size_change_by_setattr_is_healed() -> None:
 async def test_loc_without_gfid_resolves_on_good_replicas() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.unlink("f")
             await bench.write("f", b"newer")
         place = await bench.loc("f")
@@ -136,14 +138,14 @@ async def test_loc_without_gfid_resolves_on_good_replicas() -> None:
 
         assert found.iatt.size == 5
         assert await bench.read("f") == b"n"
-        await healed(bench)
+        await heal_and_check(bench)
 
 
 async def test_failed_open_leaks_no_fd_on_any_brick() -> None:
     async with mirror(quorum_type="fixed", quorum_count=2) as bench:
         await bench.write("f", b"x")
         gfid = (await bench.find("f")).gfid
-        bench.switches[1].refuse = lambda name, args: fail(errno.EACCES) if name in ("open", "create") else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EACCES) if name in ("open", "create") else None
         with pytest.raises(PermissionError):
             await bench.open("f")
         with pytest.raises(PermissionError):
@@ -157,7 +159,7 @@ async def test_failed_open_leaks_no_fd_on_any_brick() -> None:
 async def test_access_mode_is_enforced_on_replica_that_missed_open(flags: int, fop: str) -> None:
     async with mirror() as bench:
         await bench.write("f", b"x")
-        with bench.without(1):
+        with bench.offline(1):
             fd = await bench.open("f", flags)
         with pytest.raises(OSError) as caught:
             if fop == "writev":
@@ -166,7 +168,7 @@ async def test_access_mode_is_enforced_on_replica_that_missed_open(flags: int, f
                 await bench.top.readv(bench.call, fd, 1, 0)
 
         assert caught.value.errno == errno.EBADF
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_write_fails_if_only_stale_replica_passes_pre_op() -> None:
@@ -176,7 +178,7 @@ async def test_write_fails_if_only_stale_replica_passes_pre_op() -> None:
     async with mirror(quorum_type="auto") as bench:
         await bench.write("f", b"old contents")
         fd = await bench.open("f")
-        first, second = bench.switches
+        first, second = bench.links
         first.refuse = lambda name, args: fail(errno.EIO, "first") if name == "fsync" else None
         await bench.top.writev(bench.call, fd, b"new", 0)
         with pytest.raises(OSError):
@@ -187,7 +189,7 @@ async def test_write_fails_if_only_stale_replica_passes_pre_op() -> None:
             await bench.top.writev(bench.call, fd, b"lost", 0)
         second.refuse = lambda name, args: None
 
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("f") in (b"new contents", b"lostcontents")
 
 
@@ -234,23 +236,23 @@ async def test_call_succeeds_when_stale_replica_disconnects_at_any_fop(act: str)
                 await bench.mkdir(path)
             for path in ("d/f", "d/other", "d/removed", "emptied/f"):
                 await bench.write(path, b"old")
-            with bench.without(1):
+            with bench.offline(1):
                 await bench.write("d/f", b"newer")
                 await bench.write("d/made", b"made")
                 await bench.unlink("d/removed")
                 await bench.unlink("emptied/f")
-            stale = bench.switches[1]
+            stale = bench.links[1]
 
-            def disconnect(fop: str, args: object, fail_at: int = number, stale: Switch = stale) -> OSError | None:
+            def disconnect(fop: str, args: object, fail_at: int = number, stale: FaultyLink = stale) -> OSError | None:
                 nonlocal fop_count
                 fop_count += 1
                 if fop_count == fail_at:
-                    stale.turn(False)
-                return None if stale.on else fail(errno.ENOTCONN)
+                    stale.go_down()
+                return None if stale.reachable else fail(errno.ENOTCONN)
 
             stale.refuse = disconnect
             await ACTIONS[act](bench)
             stale.refuse = lambda fop, args: None
-            bench.all_on()
-            await healed(bench)
+            bench.reconnect_all()
+            await heal_and_check(bench)
     assert number > 4

@@ -12,7 +12,7 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, clients, locks_left, mirror
+from tests.support.cluster.bench import Bench, ReplyGate, clients, lock_count, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.translators.cluster.afr.read import inode_read
@@ -27,7 +27,7 @@ async def test_strict_read_avoids_replica_that_missed_another_clients_write() ->
         await writer.write("f", b"old")
         fd = await reader.open("f")
         assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"old"
-        writer.switches[1].turn(False)
+        writer.links[1].go_down()
         await writer.write("f", b"new")
 
         assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"new"
@@ -50,7 +50,7 @@ async def test_strict_listing_returns_no_stale_attributes() -> None:
     async with clients(copies=3, read_subvolume="b1", strict_reads=True) as (writer, reader):
         await writer.write("f", b"old")
         assert (await reader.find("f")).size == 3
-        writer.switches[1].turn(False)
+        writer.links[1].go_down()
         await writer.write("f", b"newer")
 
         assert await listed(reader) == {b"f": None}
@@ -62,7 +62,7 @@ async def test_strict_listing_omits_entry_held_by_a_minority() -> None:
         names = {b"file-%d" % number for number in range(9)}
         for name in sorted(names):
             await bench.write(name.decode(), b"")
-        await bench.bricks[0].mknod(bench.requesting(), await bench.loc("minority"), 0o100644, 0, 0)
+        await bench.bricks[0].mknod(bench.call_with_gfid(), await bench.loc("minority"), 0o100644, 0, 0)
 
         for size in (100, 1 << 16):
             assert (await listed(bench, size)).keys() == names
@@ -74,7 +74,7 @@ async def test_default_read_may_return_stale_data() -> None:
         await writer.write("f", b"old")
         fd = await reader.open("f")
         await reader.top.readv(reader.call, fd, 9, 0)
-        writer.switches[1].turn(False)
+        writer.links[1].go_down()
         await writer.write("f", b"new")
 
         assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"old"
@@ -115,20 +115,20 @@ async def test_failed_write_is_visible_to_all_readers_or_none(
         async with clients(4, copies=3, strict_reads=True) as (writer, *readers):
             await writer.write("f", b"old")
             fd = await writer.open("f")
-            for number, switch in enumerate(writer.switches):
+            for number, link in enumerate(writer.links):
                 if number != reached:
-                    switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+                    link.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
             with pytest.raises(OSError):
                 await writer.top.writev(writer.call, fd, text, 0)
-            for switch in writer.switches:
-                switch.turn(False)
+            for link in writer.links:
+                link.go_down()
             seen = []
             for reader, pair in zip(readers, order, strict=True):
                 for number in set(range(3)) - set(pair):
-                    reader.switches[number].turn(False)
+                    reader.links[number].go_down()
                 with suppress(OSError):  # an error is allowed
                     seen.append(await observe(reader))
-            readers[0].switches[({0, 1, 2} - set(order[0])).pop()].turn(True)
+            readers[0].links[({0, 1, 2} - set(order[0])).pop()].come_up()
             seen.append(await observe(readers[0]))
 
             assert len(set(seen)) == 1
@@ -142,15 +142,15 @@ async def test_failed_write_racing_with_read_keeps_reads_monotonic(
     async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
         await writer.write("f", b"old")
         fd, reader_fd = await writer.open("f"), await early.open("f")
-        for switch in writer.switches[:2]:
-            switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
-        slow, relay = early.switches[2], early.switches[2].relay
+        for link in writer.links[:2]:
+            link.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+        slow, relay = early.links[2], early.links[2].relay
 
         async def after_the_write(fop: Any, *args: Any) -> Any:
             with pytest.raises(OSError):
                 await writer.top.writev(writer.call, fd, b"new", 0)
-            for switch in writer.switches:
-                switch.turn(False)
+            for link in writer.links:
+                link.go_down()
             return await relay(fop, *args)
 
         def once(fop: Any, *args: Any, **kwargs: Any) -> Any:
@@ -163,7 +163,7 @@ async def test_failed_write_racing_with_read_keeps_reads_monotonic(
         call = attrs.evolve(early.call, attributes=attributes)
         seen = bytes((await early.top.readv(call, reader_fd, 9, 0)).data)
 
-        assert not writer.switches[0].on
+        assert not writer.links[0].reachable
         assert await late.read("f") == seen
 
 
@@ -171,16 +171,16 @@ async def test_strict_read_heals_leftovers_of_failed_write() -> None:
     async with mirror(3, strict_reads=True) as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        for switch in bench.switches[:2]:
-            switch.refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
+        for link in bench.links[:2]:
+            link.refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         with pytest.raises(OSError):
             await bench.top.writev(bench.call, fd, b"new", 0)
-        for switch in bench.switches:
-            switch.refuse = lambda name, args: None
+        for link in bench.links:
+            link.refuse = lambda name, args: None
 
         assert await bench.read("f") in (b"old", b"new")
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}, {}]
+        assert bench.pending_counters() == [{}, {}, {}]
 
 
 @pytest.mark.both_loops
@@ -189,7 +189,7 @@ async def test_strict_read_waits_for_write_in_flight() -> None:
         await writer.write("f", b"old")
         reader_fd = await reader.open("f")
         fd = await writer.open("f")
-        gate = Gate(writer.switches[1], "writev")
+        gate = ReplyGate(writer.links[1], "writev")
         seen: list[bytes] = []
 
         async def read() -> None:
@@ -208,9 +208,9 @@ async def test_strict_read_waits_for_write_in_flight() -> None:
 async def test_strict_read_fails_without_quorum() -> None:
     async with mirror(3, strict_reads=True) as bench:
         await bench.write("f", b"old")
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         assert await bench.read("f") == b"old"
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         with pytest.raises(OSError) as caught:
             await bench.read("f")
 
@@ -222,10 +222,10 @@ async def test_writer_reads_own_data_without_ending_its_transaction() -> None:
         await bench.write("f", b"old")
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"new", 0)
-        began = [len(switch.seen) for switch in bench.switches]
+        began = [len(link.received) for link in bench.links]
 
         assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"new"
-        fops = [switch.seen[start:] for switch, start in zip(bench.switches, began, strict=True)]
+        fops = [link.received[start:] for link, start in zip(bench.links, began, strict=True)]
         assert sorted(fops) == [["lookup"], ["lookup", "readv"]]
 
 
@@ -234,13 +234,13 @@ async def test_clients_agree_on_entries_after_failed_create() -> None:
         await writer.mkdir("d")
         assert await reader.names("d") == []
         for number in (1, 2):
-            writer.switches[number].refuse = lambda name, args: fail(errno.EIO) if name == "create" else None
+            writer.links[number].refuse = lambda name, args: fail(errno.EIO) if name == "create" else None
         with pytest.raises(OSError):
             await writer.create("d/f")
-        reader.switches[0].turn(False)
+        reader.links[0].go_down()
         with pytest.raises(FileNotFoundError):
             await reader.find("d/f")  # the two online replicas are a quorum, and decide the outcome
-        reader.switches[0].turn(True)
+        reader.links[0].come_up()
         names = await reader.names("d")
 
         assert names == await writer.names("d")
@@ -268,7 +268,7 @@ async def test_unlinked_open_file_supports_strict_read_and_fstat() -> None:
 async def test_permanently_stale_replica_does_not_block_strict_reads() -> None:
     """One of three disks is full. Its missed changes are journaled, and two good replicas are enough."""
     async with mirror(3, strict_reads=True) as bench:
-        bench.switches[2].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
+        bench.links[2].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
 
         assert (await bench.find("f")).size == 5
@@ -281,9 +281,9 @@ async def test_continuously_changing_file_is_read_under_lock() -> None:
     async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
         await writer.write("f", b"old")
         fd, reader_fd = await writer.open("f"), await early.open("f")
-        for switch in writer.switches[:2]:
-            switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
-        relay = early.switches[2].relay
+        for link in writer.links[:2]:
+            link.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
+        relay = early.links[2].relay
 
         async def after_a_failed_write(fop: Any, *args: Any) -> Any:
             with pytest.raises(OSError):
@@ -291,15 +291,15 @@ async def test_continuously_changing_file_is_read_under_lock() -> None:
             return await relay(fop, *args)
 
         def overtaken(fop: Any, *args: Any, **kwargs: Any) -> Any:
-            if fop.__name__ != "readv" or locks_left(early):
+            if fop.__name__ != "readv" or lock_count(early):
                 return relay(fop, *args, **kwargs)
             return after_a_failed_write(fop, *args)
 
-        early.switches[2].relay = overtaken  # type: ignore[method-assign]
+        early.links[2].relay = overtaken  # type: ignore[method-assign]
         seen = bytes((await early.top.readv(early.call, reader_fd, 9, 0)).data)
 
         assert seen == await late.read("f") == b"old"
-        assert not locks_left(early)
+        assert not lock_count(early)
 
 
 @pytest.mark.parametrize("error", [ReplicasDiffer("no quorum"), fail(errno.ESTALE)], ids=["failed write", "unlink"])

@@ -86,4 +86,4 @@ def test_write_to_unlinked_file_does_not_resurrect_it(depth):
 
 @pytest.mark.parametrize(("quorum", "decision"), [("auto", "accept"), ("none", "accept"), ("none", "forget")])
 def test_lost_leaf_changes_are_restored_from_another_site(quorum, decision):
-    scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision)
+    scenarios.changes_on_lost_leaf_are_restored_from_another_site(quorum, decision)

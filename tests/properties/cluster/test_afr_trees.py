@@ -34,7 +34,7 @@ def test_close_leaves_no_lock_on_inner_servers():
 
 
 def test_release_does_not_overtake_unlock_on_older_server():
-    scenarios.a_release_does_not_overtake_an_unlock_on_an_older_server()
+    scenarios.release_does_not_overtake_unlock_on_older_server()
 
 
 # --- the caller's expectation -----------------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ def test_served_volume_rejects_change_with_wrong_pre_image(kind, change):
 
 
 def test_subtree_that_missed_replacement_does_not_move_old_file():
-    scenarios.a_subtree_that_missed_a_replacement_does_not_move_the_old_file()
+    scenarios.stale_subtree_does_not_rename_replaced_file()
 
 
 def test_subtree_that_missed_unlink_keeps_no_extra_hard_link():
@@ -143,7 +143,7 @@ def test_healthy_tree_cost_is_independent_of_file_count(monkeypatch, action):
 
 
 def test_heal_finds_missed_writes_through_served_mirror_index():
-    scenarios.a_heal_finds_missed_writes_through_the_index_of_a_served_mirror()
+    scenarios.heal_finds_missed_writes_in_served_mirror_index()
 
 
 # --- dirty flags from a mirror above ----------------------------------------------------------------------------------
@@ -167,12 +167,12 @@ def test_each_level_adds_the_same_number_of_fops(monkeypatch):
 
 @pytest.mark.parametrize("amount", [1, -1])
 def test_replica_that_misses_dirty_flag_update_is_healed(amount):
-    scenarios.a_replica_that_misses_a_change_of_a_flag_is_healed(amount)
+    scenarios.replica_that_missed_flag_update_is_healed(amount)
 
 
 @pytest.mark.parametrize("holder", range(3))
 def test_surplus_dirty_flag_is_visible_and_removable(holder):
-    scenarios.a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder)
+    scenarios.surplus_flag_is_reported_and_removable(holder)
 
 
 def test_dirty_flag_update_uses_transaction_on_glusterfs_bricks(monkeypatch):
@@ -181,9 +181,9 @@ def test_dirty_flag_update_uses_transaction_on_glusterfs_bricks(monkeypatch):
 
     async def main():
         async with inner_mirror(2) as (inner, _, loc):
-            inner.children[0].seen.clear()
+            inner.children[0].received.clear()
             await add_to_flag(inner, loc, 1)
-            assert inner.children[0].seen == ["inodelk", "xattrop", "xattrop", "xattrop", "inodelk"]
+            assert inner.children[0].received == ["inodelk", "xattrop", "xattrop", "xattrop", "inodelk"]
 
     run(main, seed=1)
 
@@ -193,16 +193,16 @@ def test_dirty_flag_update_uses_transaction_on_glusterfs_bricks(monkeypatch):
 
 @pytest.mark.parametrize("ahead", ["n00", "n01"])
 def test_inner_mirror_settles_unknown_outcome_before_outer_heal(ahead):
-    scenarios.an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahead)
+    scenarios.inner_mirror_settles_interrupted_write_before_outer_heal(ahead)
 
 
 @pytest.mark.parametrize("sites", [["n0"], ["n0", "n1"]])
 def test_outer_mirror_heals_power_loss_of_served_mirror(sites):
-    scenarios.what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites)
+    scenarios.outer_mirror_heals_power_loss_of_served_mirror(sites)
 
 
 def test_inner_mirrors_heal_before_outer_comparison_after_power_loss():
-    scenarios.served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself()
+    scenarios.inner_mirrors_heal_first_after_total_power_loss()
 
 
 def test_pair_recovers_unattended_from_successive_power_losses():
@@ -214,4 +214,4 @@ def test_pair_recovers_unattended_from_successive_power_losses():
 @pytest.mark.parametrize("served", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
 def test_pair_used_separately_is_not_mistaken_for_restored_backup(served, last):
-    scenarios.a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, last)
+    scenarios.diverged_pair_is_not_mistaken_for_restored_backup(served, last)

@@ -6,8 +6,15 @@ from itertools import product
 
 import pytest
 
-from tests.support.cluster.distribute_bench import Bench, Disks, breaches, distributed, over_mirrors, whole
-from tests.support.cluster.unify_bench import Plan, error_of
+from tests.support.cluster.distribute_bench import (
+    Bench,
+    Disks,
+    distributed,
+    image_with_xattrs,
+    over_mirrors,
+    placement_violations,
+)
+from tests.support.cluster.unify_bench import FaultPlan, error_of
 from tests.support.storage.memory_stores import copied
 from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.storage.memory import MemoryStore
@@ -36,9 +43,9 @@ async def arranged(old_on: int, new_on: int, replaced_on: int | None) -> tuple[D
     return disks, old, new
 
 
-async def after(disks: Disks, change: Change, plan: Plan | None = None) -> Disks:
+async def after(disks: Disks, change: Change, plan: FaultPlan | None = None) -> Disks:
     """Return the disks after a new client has made a change."""
-    disks, plan = copied(disks), plan or Plan()
+    disks, plan = copied(disks), plan or FaultPlan()
     plan.armed = False
     async with distributed(disks=disks, plan=plan) as bench:
         plan.armed = True
@@ -48,9 +55,9 @@ async def after(disks: Disks, change: Change, plan: Plan | None = None) -> Disks
 
 async def crash_states(disks: Disks, change: Change) -> list[Disks]:
     """Return the disks after the client dies before the second step of a change, before the third, and so on."""
-    await after(disks, change, whole_change := Plan())
+    await after(disks, change, whole_change := FaultPlan())
     steps = [number for number, (_, fop) in enumerate(whole_change.seen) if fop in CHANGES]
-    return [await after(disks, change, Plan(step, "die")) for step in steps[1:]]
+    return [await after(disks, change, FaultPlan(step, "die")) for step in steps[1:]]
 
 
 async def visible_tree(disks: Disks) -> dict[str, object]:
@@ -68,7 +75,7 @@ def data_files(disks: Disks) -> list[str]:
     return [
         path
         for store in disks
-        for path, item in whole(store).items()
+        for path, item in image_with_xattrs(store).items()
         if item.kind == "file" and LINKTO_KEY not in item.xattrs
     ]
 
@@ -129,7 +136,7 @@ async def test_interrupted_directory_rename_is_settled_on_next_access(then: str)
                 assert await error_of(NEXT_ACCESS[then](bench, new)) in (None, errno.ENOENT)
             found = await visible_tree(left)
             assert found in [{name + path: text for path, text in inside.items()} for name in ("old", new, "other")]
-            assert not breaches(left)
+            assert not placement_violations(left)
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
@@ -142,18 +149,18 @@ async def test_interrupted_rename_over_mirrors_loses_no_file() -> None:
         await bench.write(old, b"moved")
         await bench.write(made, b"replaced")
         await bench.rename(made, new)
-    plan = Plan(armed=False)
+    plan = FaultPlan(armed=False)
     async with over_mirrors(copied(disks), plan) as bench:
         plan.armed = True
         await bench.rename(old, new)
         steps = [number for number, (_, fop) in enumerate(plan.seen) if fop in CHANGES]
     states = []
     for step in steps[1:]:
-        async with over_mirrors(left := copied(disks), plan := Plan(step, "die", armed=False)) as bench:
+        async with over_mirrors(left := copied(disks), plan := FaultPlan(step, "die", armed=False)) as bench:
             plan.armed = True
             await error_of(bench.rename(old, new))
         async with over_mirrors(left) as bench:
-            for mirror in bench.gates:
+            for mirror in bench.children:
                 await mirror.heal()  # type: ignore[attr-defined]
             states.append(files := await bench.tree())
             await bench.unlink(new)
@@ -177,7 +184,7 @@ async def test_interrupted_rename_over_empty_directory_is_atomic() -> None:
             async with distributed(disks=left) as bench:
                 await bench.find(new)  # the lookup completes the rename
                 found.append(await bench.tree())
-                assert not breaches(bench.disks)
+                assert not placement_violations(bench.disks)
         assert before in found
         assert renamed in found
         assert all(files in (before, renamed) for files in found)
@@ -194,4 +201,4 @@ async def test_directory_cannot_be_moved_into_itself() -> None:
             assert await error_of(bench.rename("d", name)) == errno.EINVAL
         assert await error_of(bench.rename("d/empty", "d")) == errno.ENOTEMPTY
         assert await bench.tree() == before
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)

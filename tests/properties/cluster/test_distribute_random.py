@@ -13,9 +13,9 @@ from random import Random
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.distribute_bench import Bench, breaches, distributed, step
-from tests.support.cluster.unify_bench import Plan, error_of
+from tests.support.cluster.distribute_bench import Bench, distributed, placement_violations, random_change
+from tests.support.cluster.path_fops import PathFops
+from tests.support.cluster.unify_bench import FaultPlan, error_of
 from volgraph.graph import Graph
 from volgraph.translators import Distribute, Memory, Posix
 from volgraph.translators.storage.memory import MemoryStore
@@ -29,10 +29,10 @@ STEPS = 150
 async def test_random_entry_changes_match_single_brick(seed: int) -> None:
     ours, theirs = Random(seed), Random(seed)
     async with distributed() as bench, Graph(Memory("one")) as single:
-        plain = Paths(single, single.top)
+        plain = PathFops(single, single.top)
         for number in range(STEPS):
-            assert await step(ours, bench, number) == await step(theirs, plain, number), number
-            assert not breaches(bench.disks), number
+            assert await random_change(ours, bench, number) == await random_change(theirs, plain, number), number
+            assert not placement_violations(bench.disks), number
         assert await bench.tree() == await plain.tree()
 
 
@@ -113,7 +113,7 @@ async def test_failure_at_any_fop_of_change_loses_no_file(what: str, fate: str) 
     prepared = pickle.dumps(disks)
     while True:
         disks = pickle.loads(prepared)
-        async with distributed(disks=disks, plan=(plan := Plan(at, fate, armed=False))) as bench:
+        async with distributed(disks=disks, plan=(plan := FaultPlan(at, fate, armed=False))) as bench:
             await bench.tree()
             plan.armed = True
             error = await error_of(CHANGES[what](bench, names))
@@ -126,7 +126,7 @@ async def test_failure_at_any_fop_of_change_loses_no_file(what: str, fate: str) 
             assert error is None
             expected = new
             break
-        problems.append((at, plan.seen[at], error, new, harmful(breaches(disks))))
+        problems.append((at, plan.seen[at], error, new, harmful(placement_violations(disks))))
         at += 1
     for at, fop, error, new, violations in problems:
         assert is_between(old, new, expected), (at, fop, error)
@@ -148,11 +148,13 @@ async def test_posix_bricks_match_single_brick_across_restart(tmp_path: Path) ->
         directory.mkdir()
     ours, theirs = Random(1), Random(1)
     async with Graph(Memory("one")) as single:
-        plain = Paths(single, single.top)
+        plain = PathFops(single, single.top)
         for _ in range(2):
             bricks = [Posix(directory.name, directory=str(directory)) for directory in directories]
             async with Graph(Distribute("dht", bricks)) as graph:
-                spread = Paths(graph, graph.top)
+                spread = PathFops(graph, graph.top)
                 for number in range(80):
-                    assert await step(ours, spread, number) == await step(theirs, plain, number), number
+                    assert await random_change(ours, spread, number) == await random_change(theirs, plain, number), (
+                        number
+                    )
                 assert await spread.tree() == await plain.tree()

@@ -10,9 +10,9 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.distribute_bench import breaches, step
-from tests.support.cluster.unify_bench import Gate, error_of
+from tests.support.cluster.distribute_bench import placement_violations, random_change
+from tests.support.cluster.path_fops import PathFops
+from tests.support.cluster.unify_bench import FaultyBrick, error_of
 from volgraph.graph import Call, Graph, Loc, Removed, Translator
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.cluster.distribute.entry_ops import child_for_new
@@ -40,31 +40,31 @@ class Clients(Translator):
 @pytest.mark.parametrize("seed", range(20))
 async def test_concurrent_entry_changes_keep_bricks_consistent(seed: int) -> None:
     disks = [MemoryStore() for _ in range(3)]
-    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
-    clients = [Distribute(f"client{number}", gates) for number in range(2)]
+    children = [FaultyBrick(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
+    clients = [Distribute(f"client{number}", children) for number in range(2)]
     async with Graph(Clients("both", clients)) as graph:
-        sides = [Paths(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
+        sides = [PathFops(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
         for path in ("d", "e"):
             await sides[0].mkdir(path)
-        for number, gate in enumerate(gates):
-            gate.dither = Random(seed * 10 + number)
+        for number, child in enumerate(children):
+            child.jitter = Random(seed * 10 + number)
 
-        async def work(paths: Paths, rng: Random) -> None:
+        async def work(paths: PathFops, rng: Random) -> None:
             for number in range(STEPS):
-                failed = await step(rng, paths, number, PATHS)
+                failed = await random_change(rng, paths, number, PATHS)
                 assert failed is None or failed in EXPECTED, errno.errorcode[failed or 0]
 
         with anyio.fail_after(60):
             async with anyio.create_task_group() as tasks:
                 for number, paths in enumerate(sides):
                     tasks.start_soon(work, paths, Random(seed * 100 + number))
-        for gate in gates:
-            gate.dither = None
+        for child in children:
+            child.jitter = None
         first = await sides[0].tree()
         assert await sides[1].tree() == first
         assert await sides[0].tree() == first
         lost_links = "a file on [], with link files on"  # dangling link files are harmless
-        assert not [line for line in breaches(disks) if lost_links not in line]
+        assert not [line for line in placement_violations(disks) if lost_links not in line]
 
 
 @pytest.mark.both_loops
@@ -75,17 +75,17 @@ async def test_concurrent_unlink_removes_at_most_one_file(seed: int) -> None:
     Some of the entries have link files, because they are hard links to files on other children.
     """
     disks = [MemoryStore() for _ in range(3)]
-    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
-    clients = [Distribute(f"client{number}", gates) for number in range(3)]
+    children = [FaultyBrick(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
+    clients = [Distribute(f"client{number}", children) for number in range(3)]
     async with Graph(Clients("all", clients)) as graph:
-        sides = [Paths(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
+        sides = [PathFops(graph, client, call=Call(client="test", lk_owner=client.name.encode())) for client in clients]
         for number in range(6):
             await sides[0].write(f"source{number}", b"")
-        for number, gate in enumerate(gates):
-            gate.dither = Random(seed * 10 + number)
+        for number, child in enumerate(children):
+            child.jitter = Random(seed * 10 + number)
         net_created = 0
 
-        async def work(paths: Paths, rng: Random) -> None:
+        async def work(paths: PathFops, rng: Random) -> None:
             nonlocal net_created
             for _ in range(40):
                 source = f"source{rng.randrange(6)}"
@@ -103,13 +103,13 @@ async def test_concurrent_unlink_removes_at_most_one_file(seed: int) -> None:
         async with anyio.create_task_group() as tasks:
             for number, paths in enumerate(sides):
                 tasks.start_soon(work, paths, Random(seed * 100 + number))
-        for gate in gates:
-            gate.dither = None
+        for child in children:
+            child.jitter = None
         assert net_created <= ("name" in await sides[0].entries())
 
 
 @attrs.define(eq=False)
-class DelayedUnlink(Gate):
+class DelayedUnlink(FaultyBrick):
     """Runs `meanwhile` before it forwards the next unlink."""
 
     meanwhile: Callable[[], Awaitable[object]] | None = None
@@ -127,10 +127,10 @@ class DelayedUnlink(Gate):
 @pytest.mark.both_loops
 async def test_file_created_during_unlink_of_predecessor_survives() -> None:
     """The old file's link file is removed last."""
-    gates = [DelayedUnlink(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
-    clients = [Distribute(f"client{number}", gates) for number in range(2)]
+    children = [DelayedUnlink(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
+    clients = [Distribute(f"client{number}", children) for number in range(2)]
     async with Graph(Clients("both", clients)) as graph:
-        one, other = [Paths(graph, client) for client in clients]
+        one, other = [PathFops(graph, client) for client in clients]
         for name in "abcdef":
             await one.write("old", b"old")
             await one.rename("old", name)

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.unify_bench import Bench, breaches, error_of, unified
+from tests.support.cluster.path_fops import PathFops
+from tests.support.cluster.unify_bench import Bench, error_of, placement_violations, unified
 from volgraph.graph import Graph, Loc
 from volgraph.translators.storage.memory import Memory
 
@@ -29,7 +29,7 @@ operations = st.one_of(
 switches = st.tuples(st.just("turn"), st.integers(0, 3))
 
 
-async def do(bench: Paths, what: str, *arguments: object) -> object:
+async def do(bench: PathFops, what: str, *arguments: object) -> object:
     """Run one operation, and return its result in a comparable form."""
     path = str(arguments[0])
     if what == "create":
@@ -52,7 +52,7 @@ async def do(bench: Paths, what: str, *arguments: object) -> object:
     return None
 
 
-async def outcome(bench: Paths, *operation: object) -> tuple[object, int | None]:
+async def outcome(bench: PathFops, *operation: object) -> tuple[object, int | None]:
     found: list[object] = []
 
     async def attempt() -> None:
@@ -63,28 +63,28 @@ async def outcome(bench: Paths, *operation: object) -> tuple[object, int | None]
 
 
 def toggle(bench: Bench, number: int) -> None:
-    gate = (*bench.gates, bench.namespace)[number]
-    gate.turn(not gate.on)
+    child = (*bench.children, bench.namespace)[number]
+    child.set_reachable(not child.reachable)
 
 
 async def compare(history: list[tuple[object, ...]]) -> None:
     reference = Memory("alone")
     async with unified(3) as bench, Graph(reference) as graph:
-        alone = Paths(graph, reference)
+        alone = PathFops(graph, reference)
         for operation in history:
             if operation[0] == "turn":
                 toggle(bench, operation[1])  # type: ignore[arg-type]
                 continue
             found = await outcome(bench, *operation)
-            if found[1] == errno.ENOTCONN and not all(gate.on for gate in (*bench.gates, bench.namespace)):
+            if found[1] == errno.ENOTCONN and not all(child.reachable for child in (*bench.children, bench.namespace)):
                 continue
             assert found == await outcome(alone, *operation), operation
-        for gate in (*bench.gates, bench.namespace):
-            if not gate.on:
-                gate.turn(True)
-        await bench.settled()
+        for child in (*bench.children, bench.namespace):
+            if not child.reachable:
+                child.come_up()
+        await bench.refresh_members()
         assert await bench.tree() == await alone.tree()
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.cases import soak_except
-from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, error_of, unified
+from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, error_of, placement_violations, unified
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators.cluster.unify.intents import Intent, IntentPending, write_intent
 from volgraph.translators.cluster.unify.transaction import settle
@@ -83,7 +83,7 @@ CHANGES: dict[str, tuple[Step, Step]] = {
     "create": (nothing, lambda bench: bench.create("a")),
     "create-over": (one_file, lambda bench: bench.create("a", os.O_RDWR)),
     "mknod": (nothing, lambda bench: bench.mkfifo("p")),
-    "mknod-with-contents": (nothing, lambda bench: bench.make_whole("w", b"whole")),
+    "mknod-with-contents": (nothing, lambda bench: bench.create_inline("w", b"whole")),
     "symlink": (nothing, lambda bench: bench.symlink("t", "s")),
     "mkdir": (nothing, lambda bench: bench.mkdir("d")),
     "link": (one_file, lambda bench: bench.link("a", "b")),
@@ -117,14 +117,14 @@ def changes(*, exclusive: Iterable[str], shared: Iterable[str], among: Iterable[
 
 async def recovered_tree(disks: Disks, shared: bool = False) -> Tree:
     """The tree that a new client sees."""
-    async with unified(disks=disks, plan=Plan(shared=shared)) as bench:
+    async with unified(disks=disks, plan=FaultPlan(shared=shared)) as bench:
         tree = await bench.tree()
-        await bench.settled()
-        assert breaches(disks) == []
+        await bench.refresh_members()
+        assert placement_violations(disks) == []
         return tree
 
 
-async def run(change: str, plan: Plan) -> tuple[Disks, Tree, OSError | None]:
+async def run(change: str, plan: FaultPlan) -> tuple[Disks, Tree, OSError | None]:
     """The disks after a change, what was seen before it, and its error."""
     prepare, step = CHANGES[change]
     if change not in PREPARED:
@@ -148,7 +148,7 @@ async def run(change: str, plan: Plan) -> tuple[Disks, Tree, OSError | None]:
 
 @changes(exclusive=CHANGES, shared=EACH_KIND)
 async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shared: bool) -> None:
-    plan = Plan(shared=shared)
+    plan = FaultPlan(shared=shared)
     disks, before, error = await run(change, plan)
     after, fops = await recovered_tree(disks, not shared), len(plan.seen)
     assert (after == before) == (error is not None) or change in ("create-over", "rename-linked-onto-itself")
@@ -156,7 +156,7 @@ async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shar
 
     for fate in FATES:
         for at in range(fops):
-            plan = Plan(at, fate, shared=shared)
+            plan = FaultPlan(at, fate, shared=shared)
             disks, _, failed = await run(change, plan)
             found = await recovered_tree(disks, not shared)
             failed_fop = plan.seen[at]
@@ -168,17 +168,17 @@ async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shar
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_change_without_faults_leaves_no_intent(change: str, shared: bool) -> None:
-    disks, _, _ = await run(change, Plan(shared=shared))
-    assert breaches(disks) == []
+    disks, _, _ = await run(change, FaultPlan(shared=shared))
+    assert placement_violations(disks) == []
 
 
 @changes(exclusive=EACH_KIND, shared=["link", "rename-directory-over"])
 async def test_interrupted_change_can_be_retried(change: str, shared: bool) -> None:
-    plan = Plan(shared=shared)
+    plan = FaultPlan(shared=shared)
     disks, _, error = await run(change, plan)
     after, fops = await recovered_tree(disks), len(plan.seen)
     for at in range(fops):
-        disks, _, _ = await run(change, Plan(at, "die", shared=shared))
+        disks, _, _ = await run(change, FaultPlan(at, "die", shared=shared))
         async with unified(disks=disks) as bench:
             again = await error_of(CHANGES[change][1](bench))
         done = errno.ENOENT if change.startswith(("rename", "rm", "unlink")) else errno.EEXIST
@@ -189,13 +189,13 @@ async def test_interrupted_change_can_be_retried(change: str, shared: bool) -> N
 @changes(exclusive=["rename-over-other-child"], shared=["link"], among=SETTLED)
 async def test_change_stays_atomic_when_recovery_is_also_interrupted(change: str, shared: bool) -> None:
     """The client dies at each fop of the change, and the next client at each fop of the recovery."""
-    plan = Plan(shared=shared)
+    plan = FaultPlan(shared=shared)
     disks, before, _ = await run(change, plan)
     after, fops = await recovered_tree(disks), len(plan.seen)
     for at in range(fops):
         for second in range(120):
-            disks, _, _ = await run(change, Plan(at, "die", shared=shared))
-            cut = Plan(second, "die", shared=shared)
+            disks, _, _ = await run(change, FaultPlan(at, "die", shared=shared))
+            cut = FaultPlan(second, "die", shared=shared)
             async with unified(disks=disks, plan=cut) as bench:
                 assert await error_of(bench.tree()) in (None, errno.ENOTCONN)
             assert await recovered_tree(disks) in (before, after), (at, second)
@@ -207,24 +207,24 @@ async def test_change_stays_atomic_when_recovery_is_also_interrupted(change: str
 
 @changes(exclusive=["link", "rename-directory-over"], shared=EACH_KIND)
 async def test_same_client_recovers_when_failed_node_returns(change: str, shared: bool) -> None:
-    plan = Plan(shared=shared)
+    plan = FaultPlan(shared=shared)
     disks, before, _ = await run(change, plan)
     after, fops = await recovered_tree(disks), len(plan.seen)
     prepare, step = CHANGES[change]
     for at in range(fops):
-        disks, plan = Disks.blank(2), Plan(at, "down", armed=False, shared=shared)
+        disks, plan = Disks.blank(2), FaultPlan(at, "down", armed=False, shared=shared)
         async with unified(disks=disks, plan=plan) as bench:
             await prepare(bench)
             await bench.tree()
             plan.armed = True
             await error_of(step(bench))
             plan.armed = False  # this client knows more than the one whose fops were counted, and may need fewer
-            for gate in (bench.namespace, *bench.gates):
-                if not gate.on:
-                    gate.turn(True)
+            for child in (bench.namespace, *bench.children):
+                if not child.reachable:
+                    child.come_up()
             assert await bench.tree() in (before, after), at
-            await bench.settled()
-        assert breaches(disks) == [], at
+            await bench.refresh_members()
+        assert placement_violations(disks) == [], at
 
 
 async def test_object_carries_at_most_one_intent() -> None:
@@ -293,5 +293,5 @@ async def test_overlong_name_is_refused_and_leaves_no_intent(length: int) -> Non
         )
         for step in steps:
             assert await error_of(step()) == errno.ENAMETOOLONG
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
         assert await bench.tree() == {"a": b"A"}

@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
-from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, unified
+from tests.support.cluster.unify_bench import Bench, Disks, clients, placement_violations, unified
 from volgraph.graph import Fd, Loc
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimClock, simulated
@@ -133,8 +133,8 @@ async def play(seed: int) -> int:
         for fd in workload.fds:
             user.top.release(fd)
     async with unified(disks=disks) as bench:  # the next start replays the backlog
-        await bench.settled()
-    assert breaches(disks) == []
+        await bench.refresh_members()
+    assert placement_violations(disks) == []
     return moved
 
 

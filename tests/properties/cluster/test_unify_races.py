@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, error_of, unified
+from tests.support.cluster.unify_bench import Bench, Disks, clients, error_of, placement_violations, unified
 from tests.support.waiting import HANG_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -46,7 +46,7 @@ async def test_exactly_one_concurrent_exclusive_create_succeeds() -> None:
         async with concurrent_clients(3, seed, disks) as benches:
             results = await concurrently(*(each.create("f") for each in benches))
             assert sorted(results, key=bool) == [None, errno.EEXIST, errno.EEXIST]
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_concurrent_nonexclusive_creates_share_one_file() -> None:
@@ -54,7 +54,7 @@ async def test_concurrent_nonexclusive_creates_share_one_file() -> None:
         disks = Disks.blank(3)
         async with concurrent_clients(3, seed, disks) as benches:
             assert await concurrently(*(each.create("f", os.O_RDWR) for each in benches)) == [None] * 3
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_lookup_racing_create_or_unlink_sees_no_partial_state() -> None:
@@ -67,7 +67,7 @@ async def test_lookup_racing_create_or_unlink_sees_no_partial_state() -> None:
             results = await concurrently(first.unlink("f"), second.find("f"), second.find("f"))
             assert results[0] is None
             assert set(results[1:]) <= {None, errno.ENOENT}
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_opposing_renames_do_not_deadlock_or_lose_both_files() -> None:
@@ -81,7 +81,7 @@ async def test_opposing_renames_do_not_deadlock_or_lose_both_files() -> None:
             assert results == [None, None]
             assert tree in ({"a": b"A"}, {"b": b"B"}, {"b": b"A"}, {"a": b"B"})
             assert len(tree) == 1
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_concurrent_changes_to_hard_links_leave_consistent_entries() -> None:
@@ -95,7 +95,7 @@ async def test_concurrent_changes_to_hard_links_leave_consistent_entries() -> No
             assert results[2] in (None, errno.ENOENT)
             wanted = {"c": b"A", "d": b"A"} if results[2] is None else {"c": b"A"}
             assert await third.tree() == wanted
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_create_racing_rmdir_leaves_file_only_if_it_succeeded() -> None:
@@ -104,12 +104,12 @@ async def test_create_racing_rmdir_leaves_file_only_if_it_succeeded() -> None:
         async with concurrent_clients(2, seed, disks) as (first, second):
             await first.mkdir("d")
             loc = await second.loc("d/f")
-            call = second.requesting()
+            call = second.call_with_gfid()
             results = await concurrently(first.rmdir("d"), second.top.mknod(call, loc, 0o100644, 0, 0))
             tree = await first.tree()
             assert results[0] in (None, errno.ENOTEMPTY)
             assert (results[1] is None) == ("d/f" in tree)
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 async def test_concurrent_lookups_repair_directory_missing_on_one_child() -> None:
@@ -121,7 +121,7 @@ async def test_concurrent_lookups_repair_directory_missing_on_one_child() -> Non
         disks.children[1].remove_entry(disks.children[1].root.names[b"d"], b"in", 0)
         async with concurrent_clients(3, seed, disks) as benches:
             assert await concurrently(*(each.find("d/in") for each in benches)) == [None] * 3
-            assert breaches(disks) == []
+            assert placement_violations(disks) == []
 
 
 # --- cancelled callers ---------------------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ async def test_change_completes_after_its_caller_is_cancelled(what: str) -> None
                 for _ in range(turns):
                     await anyio.lowlevel.checkpoint()
                 group.cancel_scope.cancel()
-        assert breaches(disks) == [], turns
+        assert placement_violations(disks) == [], turns
         completed_in_background += not replies and _modes(disks) != before
     assert completed_in_background > 3
 

@@ -44,7 +44,7 @@ def test_strict_mirror_passes_conformance_suite(bricks, state, strict_reads, bac
 
     without = NOT_WHILE_ROLLING if state == "rolling" else {}
     if bricks == "served" and state != "healthy":
-        without = {**without, "a_lock_has_an_owner": "`Switch` names a client, from which the owner is derived"}
+        without = {**without, "a_lock_has_an_owner": "`FaultyLink` names a client, from which the owner is derived"}
     check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2, without=without)
 
 
@@ -86,8 +86,8 @@ async def test_outer_mirror_heals_strict_children_during_rolling_outages(order, 
         async with model.opened() as vol:
             outer = vol.graph.top
             for child in (0, 1, 0):
-                for switch in stack.mirrors[stack.disks[child]].children:
-                    switch.turn(False)
+                for link in stack.mirrors[stack.disks[child]].children:
+                    link.go_down()
                 await until(lambda: len(outer.replicas.up) == 1)
                 await model.machine.compare_all()
                 await model.change(partial(roll_outages, model))

@@ -43,7 +43,7 @@ def run(work, *args):
 
 async def assert_converges(site, volume):
     """After one round a restore equals the volume. Once the history has expired, the target has nothing else."""
-    site.link.mend()
+    site.link.restore()
     report = await volume.heal()
     assert report.clean, report.items
     expected = await tree_of(volume)
@@ -107,7 +107,7 @@ class Rounds:
 
     async def assert_history(self):
         """A complete state is the tree of its round, any other has only real versions, and none ever changes."""
-        self._site.link.mend()
+        self._site.link.restore()
         if not (keep := self._site.options["keep"]):
             return
         states = await listed_states(self._site)
@@ -170,9 +170,9 @@ async def cut_round(site, is_first, cut_at, with_effect):
         await rounds.run(volume)
         if site.link.requests.total() < cut_at:
             return False
-    site.link.mend()
+    site.link.restore()
     if site.kind == "volume" and cut_at % 2:
-        site.far.lose("synced", None)  # the server loses power too
+        site.target_store.lose("synced", None)  # the server loses power too
     try:
         tree, _ = await site.restored()
     except FileNotFoundError:
@@ -228,7 +228,7 @@ steps = st.one_of(
     changes,
     st.tuples(st.just("wait"), st.sampled_from([0.1, 1.05, 1.2, 5, 40])),
     st.tuples(st.just("cut"), st.integers(1, 12), st.booleans()),
-    st.tuples(st.sampled_from(["mend", "kill", "replica"])),
+    st.tuples(st.sampled_from(["restore", "kill", "replica"])),
 )
 
 
@@ -249,7 +249,7 @@ async def play(site, plan):
                     break
                 if name == "wait":
                     await anyio.sleep(*args)
-                elif name in ("cut", "mend"):
+                elif name in ("cut", "restore"):
                     getattr(site.link, name)(*args)
                 elif name == "replica":
                     b.restart() if b.down_reason else b.crash()
@@ -259,7 +259,7 @@ async def play(site, plan):
             if is_over:
                 if b.down_reason:
                     b.restart()
-                site.link.mend()
+                site.link.restore()
                 await anyio.sleep(1)
                 await volume.graph.node("mirror").implementation(Healable).heal(HealRequest())
                 await anyio.sleep(400)
@@ -268,7 +268,7 @@ async def play(site, plan):
                     assert set(contents_of(tree).values()) <= versions
                 await assert_converges(site, volume)
                 return
-        site.link.mend()
+        site.link.restore()
         with suppress(FileNotFoundError):
             assert set(contents_of((await site.restored())[0]).values()) <= versions
 
@@ -299,7 +299,7 @@ async def play_history(site, processes):
             for edits, cut, pause in process:
                 for data, edit in edits:
                     await change(volume, data, *edit)
-                site.link.mend()
+                site.link.restore()
                 if cut is not None:  # a request to a volume takes several fops
                     site.link.cut(cut[0] * (7 if site.kind == "volume" else 1), cut[1])
                 await rounds.run(volume)
@@ -334,7 +334,7 @@ async def replace_object(site, key, data):
     if site.kind == "bucket":
         site.bucket.objects.pop(key) if data is None else site.bucket.write(key, data)
         return
-    async with site.far_volume() as far:
+    async with site.target_volume() as far:
         await (far.unlink(key) if data is None else far.write_bytes(key, data))
 
 

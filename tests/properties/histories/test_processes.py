@@ -19,7 +19,7 @@ from tests.support.histories.model import Snapshot, snapshot_of
 from tests.support.histories.plans import draw_plan
 from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERVAL, Runner
 from tests.support.histories.stacks import STACKS
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 from volgraph.testing import Tree
 from volgraph.testing._common import innermost_error
 
@@ -34,7 +34,7 @@ class Processes:
     """One `volgraph serve` for each brick and each inner node."""
 
     directory: Path
-    servers: dict[str, Served] = attrs.field(factory=dict)
+    servers: dict[str, ServerProcess] = attrs.field(factory=dict)
 
     def spec(self, node: Tree, **options: object) -> str:
         """The spec of a brick, or of a mirror whose children are being served."""
@@ -90,7 +90,7 @@ def serving(tree: Tree, directory: Path) -> Iterator[Processes]:
                 (directory / name).mkdir()
             options = {"bind-address": "127.0.0.1", "listen-port": "{port}", f"auth.addr.{name}.allow": "127.0.0.1"}
             spec = processes.spec(node) + block("server", "protocol/server", options, name)
-            server = processes.servers[name] = Served(directory, name, spec)
+            server = processes.servers[name] = ServerProcess(directory, name, spec)
             running.callback(server.kill)
             server.start()
         yield processes

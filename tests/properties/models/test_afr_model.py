@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.support.models.files import (
     Step,
     changes,
-    play,
+    run_history,
     three,
     tree,
     two,
@@ -25,15 +25,15 @@ NAMES = ("a", "b", "d", "d/a", "d/b", "d/e", "d/e/a")
 
 steps = st.one_of(
     *changes(NAMES),
-    st.tuples(st.just("away"), st.integers(0, 3)),
-    st.tuples(st.just("back")),
+    st.tuples(st.just("offline"), st.integers(0, 3)),
+    st.tuples(st.just("online")),
     st.tuples(st.just("heal")),
 )
 
 
 def check(stack: Any, history: list[Step]) -> None:
     note(f"{history}")
-    anyio.run(play, stack, history)
+    anyio.run(run_history, stack, history)
 
 
 @given(st.lists(steps, max_size=25))

@@ -10,17 +10,17 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.models.directory_mutants import (
-    ForgetsTheReplaced,
-    ForgetsTheTime,
-    KeepsOldBytes,
-    LosesTheUnlinked,
-    MovesTheOffset,
-    RemembersNames,
-    SkipsWhenGoingOn,
+    AppendUsesOffset,
+    ReaddirSkipsEntry,
+    RenameKeepsLinkCount,
+    StaleResolveCache,
+    TruncateKeepsData,
+    TruncateKeepsMtime,
+    UnlinkedFileUnreadable,
 )
-from tests.support.models.stacks import STACKS, Bricks, Falling, as_user, play
+from tests.support.models.stacks import STACKS, Bricks, compare_as_user, compare_stack, going_offline
 from tests.support.storage.bricks import AS_ROOT
-from tests.support.storage.ordinary_user import IN_MEMORY, USER, users_folder
+from tests.support.storage.unprivileged import IN_MEMORY, USER, user_directory
 from tests.support.strict_stacks import strict_volume
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Removed, ReplyFuture, Translator
@@ -36,7 +36,7 @@ RecordProperty = Callable[[str, object], None]
 @pytest.fixture
 def base_dir(backend: str) -> Iterator[Path]:
     """A directory on disk, or on tmpfs (if available) for trio, so that both file systems are covered."""
-    with users_folder(IN_MEMORY if backend == "trio" else None) as base_dir:
+    with user_directory(IN_MEMORY if backend == "trio" else None) as base_dir:
         yield base_dir
 
 
@@ -53,7 +53,7 @@ IN_CI = {
     "afr of two": ("asyncio", 7),
     "afr of three with two copies": ("asyncio", 8),
     "afr of two behind clients and servers": ("asyncio", 9),
-    "afr of three, one falls": ("trio", 10),
+    "afr of three, one goes offline": ("trio", 10),
     "unify": ("asyncio", 11),
     "strict": ("asyncio", 12),
 }
@@ -70,7 +70,7 @@ IN_CI = {
 def test_stack_matches_plain_directory_under_random_steps(
     name: str, backend: str, steps: int, seed: int | None, base_dir: Path, record_property: RecordProperty
 ) -> None:
-    tally = play(STACKS[name], base_dir, backend, steps, seed)
+    tally = compare_stack(STACKS[name], base_dir, backend, steps, seed)
 
     record_property("model steps", f"{name}, {backend}: {tally}")
     assert tally.total >= steps
@@ -84,10 +84,10 @@ def test_mirror_matches_directory_when_one_of_three_replicas_fails(
 ) -> None:
     def stack(_: Bricks) -> Translator:
         copies: list[Translator] = [Memory(name) for name in "abc"]
-        copies[copy] = Falling("fall", [copies[copy]], fops_left=fops)
+        copies[copy] = going_offline("fall", [copies[copy]], fops_left=fops)
         return Afr("mirror", copies)
 
-    tally = play(stack, tmp_path, "asyncio", SOAK_STEPS // 4, None)
+    tally = compare_stack(stack, tmp_path, "asyncio", SOAK_STEPS // 4, None)
 
     record_property("model steps", f"afr of three, replica {copy} fails after {fops} fops: {tally}")
 
@@ -95,13 +95,13 @@ def test_mirror_matches_directory_when_one_of_three_replicas_fails(
 # --- with planted defects ---------------------------------------------------------------------------------------------
 
 MUTANTS: dict[str, tuple[Callable[[], Translator], int]] = {
-    "truncate keeps old data": (lambda: KeepsOldBytes("m"), 0),
-    "rename mishandles the replaced file": (lambda: ForgetsTheReplaced("m"), 5),
-    "resumed listing skips an entry": (lambda: SkipsWhenGoingOn("s", [Memory("m")]), 2),
-    "unlink destroys an open file": (lambda: LosesTheUnlinked("l", [Memory("m")]), 5),
-    "truncate keeps the mtime": (lambda: ForgetsTheTime("f", [Memory("m")]), 6),
-    "append uses the offset": (lambda: MovesTheOffset("o", [Memory("m")]), 3),
-    "stale entry cache": (lambda: RemembersNames("r", [Memory("m")]), 1),
+    "truncate keeps old data": (lambda: TruncateKeepsData("m"), 0),
+    "rename mishandles the replaced file": (lambda: RenameKeepsLinkCount("m"), 5),
+    "resumed listing skips an entry": (lambda: ReaddirSkipsEntry("s", [Memory("m")]), 2),
+    "unlink destroys an open file": (lambda: UnlinkedFileUnreadable("l", [Memory("m")]), 5),
+    "truncate keeps the mtime": (lambda: TruncateKeepsMtime("f", [Memory("m")]), 6),
+    "append uses the offset": (lambda: AppendUsesOffset("o", [Memory("m")]), 3),
+    "stale entry cache": (lambda: StaleResolveCache("r", [Memory("m")]), 1),
 }
 """Each planted bug, with a seed that finds it quickly."""
 
@@ -110,7 +110,7 @@ MUTANTS: dict[str, tuple[Callable[[], Translator], int]] = {
 def test_planted_bug_is_found_and_shrunk_to_few_steps(defect: str, tmp_path: Path) -> None:
     mutant, seed = MUTANTS[defect]
     with pytest.raises(AssertionError) as caught:
-        play(lambda _: mutant(), tmp_path, "asyncio", 20_000, seed)
+        compare_stack(lambda _: mutant(), tmp_path, "asyncio", 20_000, seed)
 
     report = str(caught.value)
     steps = eval(report[report.index("replay=") + len("replay=") : -1])
@@ -188,7 +188,7 @@ def populated_pairs(base_dir: Path, pairs: int) -> dict[str, Any]:
 def test_unprivileged_brick_matches_plain_directory(
     backend: str, steps: int, seed: int | None, base_dir: Path, record_property: RecordProperty
 ) -> None:
-    report = as_user(lambda bricks: bricks.posix(), base_dir, backend, steps, seed)
+    report = compare_as_user(lambda bricks: bricks.posix(), base_dir, backend, steps, seed)
 
     record_property("model steps", f"posix, ordinary user, {backend}: {report}")
 
@@ -199,7 +199,7 @@ def test_strict_mirror_of_ordinary_user_matches_directory(backend: str, state: s
     def stack(bricks: Bricks) -> Translator:
         return strict_volume([bricks.posix() for _ in range(3)], state)
 
-    as_user(stack, base_dir, backend, STEPS, 1)
+    compare_as_user(stack, base_dir, backend, STEPS, 1)
 
 
 @pytest.mark.parametrize(("steps", "seed", "pairs"), [(STEPS, 1, 40), soak(SOAK_STEPS, None, 300)])
@@ -207,7 +207,9 @@ def test_strict_mirror_of_ordinary_user_matches_directory(backend: str, state: s
 def test_unprivileged_brick_with_foreign_files_matches_directory(
     backend: str, steps: int, seed: int | None, pairs: int, base_dir: Path, record_property: RecordProperty
 ) -> None:
-    report = as_user(folder=base_dir, backend=backend, steps=steps, seed=seed, **populated_pairs(base_dir, pairs))
+    report = compare_as_user(
+        workdir=base_dir, backend=backend, steps=steps, seed=seed, **populated_pairs(base_dir, pairs)
+    )
 
     record_property("model steps", f"posix, ordinary user, files of others, {backend}: {report}")
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak
-from tests.support.models.stacks import STACKS, Bricks, Falling, as_user
-from tests.support.storage.ordinary_user import users_folder
+from tests.support.models.stacks import STACKS, Bricks, compare_as_user, going_offline
+from tests.support.storage.unprivileged import user_directory
 from volgraph import testing
 from volgraph.testing.model.steps import Step
 from volgraph.translators import Afr, Memory
@@ -135,8 +135,8 @@ def test_regression_steps_match_plain_directory(name: str, backend: str, tmp_pat
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("what", ORDINARY_USER)
 def test_regression_steps_match_directory_as_unprivileged_user(what: str, backend: str) -> None:
-    with users_folder() as directory:
-        as_user(lambda bricks: bricks.posix(), directory, backend, 0, None, replay=ORDINARY_USER[what])
+    with user_directory() as directory:
+        compare_as_user(lambda bricks: bricks.posix(), directory, backend, 0, None, replay=ORDINARY_USER[what])
 
 
 @pytest.mark.parametrize("what", REPLICA_FAILS)
@@ -144,7 +144,7 @@ def test_mirror_matches_directory_when_replica_fails_at_any_fop(what: str, tmp_p
     fops_left = iter(range(20, 90))
 
     def mirror() -> Afr:
-        copies = [Memory("a"), Falling("fall", [Memory("b")], fops_left=next(fops_left)), Memory("c")]
+        copies = [Memory("a"), going_offline("fall", [Memory("b")], fops_left=next(fops_left)), Memory("c")]
         return Afr("m", copies, read_subvolume="fall")
 
     for _ in range(70):

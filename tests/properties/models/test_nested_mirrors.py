@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.cases import soak
-from tests.support.cluster.bench import Bench, Switch
+from tests.support.cluster.bench import Bench, FaultyLink
 from volgraph.graph import Graph, Loc, NewAttributes, State, Translator
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
@@ -45,7 +45,7 @@ class Shape:
             return 2 * count > total or (2 * count == total and present[0])
         return count >= (self.count if self.quorum == "fixed" else 1)
 
-    def build(self, bricks: Iterator[Switch], names: Iterator[int]) -> Translator:
+    def build(self, bricks: Iterator[FaultyLink], names: Iterator[int]) -> Translator:
         if not self.children:
             return next(bricks)
         below = [child.build(bricks, names) for child in self.children]
@@ -80,11 +80,11 @@ def run_on_tree(shape: Shape, play: Callable[[Bench], Coroutine[Any, Any, Any]])
 
     async def main() -> Any:
         bricks = [Memory(f"m{number}") for number in range(shape.bricks)]
-        switches = [Switch(f"b{number}", (below,)) for number, below in enumerate(bricks)]
-        top = shape.build(iter(switches), itertools.count())
+        links = [FaultyLink(f"b{number}", (below,)) for number, below in enumerate(bricks)]
+        top = shape.build(iter(links), itertools.count())
         async with Graph(top, simulated(0)) as graph:
             with anyio.fail_after(600):
-                bench = Bench(graph, top, switches, bricks)
+                bench = Bench(graph, top, links, bricks)
                 await wait_for_all_replicas(bench)
                 return await play(bench)
 
@@ -97,16 +97,16 @@ def check_availability(shape: Shape, up: tuple[bool, ...]) -> None:
     async def play(bench: Bench) -> None:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        for switch, is_up in zip(bench.switches, up, strict=True):
+        for link, is_up in zip(bench.links, up, strict=True):
             if not is_up:
-                switch.turn(False)
+                link.go_down()
         assert (bench.top.state is State.UP) == expected
         assert await succeeds(bench.top.readv(bench.call, fd, 10, 0)) == expected
         assert await succeeds(bench.top.writev(bench.call, fd, b"new", 0)) == expected
         assert await succeeds(bench.mkdir("d")) == expected
         await succeeds(bench.top.flush(bench.call, fd))
-        for switch in bench.switches:
-            switch.turn(True)
+        for link in bench.links:
+            link.come_up()
         await wait_for_all_replicas(bench)
         for node in bench.graph.find(Afr):
             report = await node.heal()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.models.by_hand import Step, play
+from tests.support.models.out_of_band import Step, run_steps
 from volgraph.graph import Iatt
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.cluster.afr.read import fast_path
@@ -78,9 +78,11 @@ def test_batched_resolution_detects_out_of_band_changes_like_lookups(change: str
 
 def check(change: str, copy: int, all_calls: dict[str, list[Step]], tmp_path: Path, orders: int = ORDERS) -> None:
     for name, calls in all_calls.items():
-        steps = [*SETUP, ("hand", copy, *CHANGES[change]), *calls, ("listdir", "/d/e/f"), ("read_bytes", "/d/e/f/x")]
-        batched = play(tmp_path / name, steps, at_once=True)
-        per_component = (play(tmp_path / f"{name}-{seed}", steps, at_once=False, seed=seed) for seed in range(orders))
+        steps = [*SETUP, ("brick", copy, *CHANGES[change]), *calls, ("listdir", "/d/e/f"), ("read_bytes", "/d/e/f/x")]
+        batched = run_steps(tmp_path / name, steps, batched=True)
+        per_component = (
+            run_steps(tmp_path / f"{name}-{seed}", steps, batched=False, seed=seed) for seed in range(orders)
+        )
         assert batched in per_component, f"{name}: {batched}"
 
 

@@ -7,7 +7,7 @@ from tests.support.cluster.strict_healing import strict_volume
 from tests.support.models.strict_names import CLAUSES, PROFILES, SCENARIOS
 from tests.support.models.strict_names.client import Violation
 from tests.support.models.strict_names.replay import replay_random, replay_scenario
-from tests.support.models.strict_names.search import exhaust, wander
+from tests.support.models.strict_names.search import exhaust, run_random
 from volgraph.testing import run
 
 REGRESSIONS = {
@@ -37,7 +37,7 @@ def test_every_schedule_is_linearizable(name):
 @pytest.mark.parametrize("profile", PROFILES)
 def test_random_histories_are_linearizable(profile, runs):
     for seed in range(runs):
-        wander(PROFILES[profile], seed)
+        run_random(PROFILES[profile], seed)
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)

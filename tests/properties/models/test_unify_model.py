@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from tests.support.cluster.unify_bench import Bench, Disks, breaches, names_of, unified
-from tests.support.models.files import SAME, Model, Step, attempt, changes, expected
+from tests.support.cluster.unify_bench import Bench, Disks, all_paths, placement_violations, unified
+from tests.support.models.files import EQUIVALENT_ERRNOS, Model, Step, attempt, changes, expected
 
 NAMES = ("a", "b", "d", "e", "d/a", "d/b", "d/e", "d/e/a", "e/a")
 SETUP: list[Step] = [("write", "a", b"0"), ("write", "b", b"1"), ("mkdir", "d")]
@@ -26,21 +26,21 @@ steps = st.one_of(*changes(NAMES), st.tuples(st.just("flip"), st.integers(0, 2))
 
 def flip(bench: Bench, disk: int) -> None:
     """Toggle a disk between online and offline. One always stays online."""
-    gate = bench.gates[disk]
-    if not gate.on or sum(each.on for each in bench.gates) > 1:
-        gate.turn(not gate.on)
+    gate = bench.children[disk]
+    if not gate.reachable or sum(each.reachable for each in bench.children) > 1:
+        gate.set_reachable(not gate.reachable)
 
 
 async def change(bench: Bench, model: Model, step: Step) -> None:
     before = dict(model)
     wanted, result = expected(model, step), await attempt(bench, step)  # type: ignore[arg-type]
-    if result == errno.ENOTCONN and not all(gate.on for gate in bench.gates):
+    if result == errno.ENOTCONN and not all(gate.reachable for gate in bench.children):
         assert step[0] == "write", "only data operations may need an offline disk"
         assert step[1] in before, "a new file goes to another disk"
         model.clear()
         model.update(before)
     else:
-        assert result == wanted or {(result, wanted), (wanted, result)} & SAME, (step, result, wanted)
+        assert result == wanted or {(result, wanted), (wanted, result)} & EQUIVALENT_ERRNOS, (step, result, wanted)
 
 
 async def play(history: list[Step]) -> None:
@@ -51,15 +51,15 @@ async def play(history: list[Step]) -> None:
                 flip(bench, step[1])
             else:
                 await change(bench, model, step)
-            assert await names_of(bench) == sorted(model)
-            if all(gate.on for gate in bench.gates):
+            assert await all_paths(bench) == sorted(model)
+            if all(gate.reachable for gate in bench.children):
                 assert await bench.tree() == model
-        for gate in bench.gates:
-            if not gate.on:
-                gate.turn(True)
-        await bench.settled()
+        for gate in bench.children:
+            if not gate.reachable:
+                gate.come_up()
+        await bench.refresh_members()
         assert await bench.tree() == model
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 @given(st.lists(steps, max_size=25))

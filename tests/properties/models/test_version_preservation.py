@@ -25,11 +25,12 @@ from hypothesis import strategies as st
 
 import volgraph
 from tests.support.cases import soak
-from tests.support.models.killed_client import Life, Mortal
+from tests.support.models.killed_client import FopBudget
 from volgraph import Volume
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status.diagnosis import quarantines
+from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.reconcile import inode
 
@@ -54,7 +55,7 @@ class World:
     """Whether the bricks may have a baseline. If so, an out-of-band edit replaces the version on all replicas."""
     seen: dict[tuple[str, str], bytes] = attrs.field(factory=dict)
     """The contents that the user last saw, by replica and path. Some editors delete a file before they rewrite it."""
-    life: Life = attrs.field(factory=Life)
+    budget: FopBudget = attrs.field(factory=FopBudget)
     session: AsyncExitStack | None = None
     volume: Volume | None = None
 
@@ -88,9 +89,11 @@ class World:
     # --- the volume --------------------------------------------------------------------------------------------------
 
     def mirror(self, copies: Iterable[str]) -> Afr:
-        self.life = Life()
+        self.budget = FopBudget()
         children = [
-            Mortal(copy, (Posix(f"{copy}-disk", directory=str(self.directory / copy)),), life=self.life)
+            FaultInjector(
+                copy, (Posix(f"{copy}-disk", directory=str(self.directory / copy)),), decide=self.budget.decide
+            )
             for copy in copies
         ]
         return Afr("mirror", children, self_heal_daemon=False)
@@ -261,7 +264,7 @@ async def heal(world: World, verify: bool, killed_after: int | None) -> None:
     world.compared = world.compared or verify
     with suppress(OSError):
         vol = await world.opened()
-        world.life.left = killed_after
+        world.budget.left = killed_after
         await vol.heal(verify=verify)
     if killed_after is not None:
         await world.close()

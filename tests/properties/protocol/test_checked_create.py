@@ -14,7 +14,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.path_hints import A, record_messages, served, with_files
-from tests.support.protocol.simulated import CALL, both_backends, fails, in_a_world
+from tests.support.protocol.simulated import CALL, both_backends, fails, run_with_server
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
 from volgraph.graph.features import features_of
@@ -253,4 +253,4 @@ def test_server_rejects_checked_create_with_invalid_path(path):
             with fails(errno.ENOENT):
                 await client.lookup(CALL, loc)
 
-    in_a_world(test, "asyncio")
+    run_with_server(test, "asyncio")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.protocol.path_hints import record_messages, with_files
-from tests.support.protocol.simulated import CALL, both_backends, fails, made
+from tests.support.protocol.simulated import CALL, both_backends, create_file, fails
 from tests.support.protocol.trees import client, new_site
 from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, Translator
 from volgraph.graph.features import features_of
@@ -92,7 +92,7 @@ def test_late_leaf_decides_whether_contents_are_inline(sees_writes):
 def test_feature_update_preserves_fds_and_locks_without_event(monkeypatch):
     async def main():
         async with filling_tree() as (site, _), site.open(node := client("n0")):
-            fd, holder, events = await made(node), CALL.owned_by(b"holder"), []
+            fd, holder, events = await create_file(node), CALL.owned_by(b"holder"), []
             await node.lk(holder, fd, LockCommand.SET, Flock(LockType.WRITE))
             waiting = node.lk(CALL.owned_by(b"waiter"), fd, LockCommand.WAIT, Flock(LockType.WRITE))
             await anyio.sleep(1)

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.protocol.golden import RECORDS, record
-from tests.support.protocol.messages import answer, argument, plain, xdata
+from tests.support.protocol.messages import argument, plain, reply_strategy, xdata
 from volgraph.graph import Call, Fd, Gfid, Iatt, ProtocolError, Stat, Translator
 from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.fields import flags_from_wire, flags_to_wire
@@ -40,7 +40,7 @@ def encoded_request(data: st.DataObject, procedure: Procedure) -> tuple[list[Any
 
 
 def encoded_reply(data: st.DataObject, procedure: Procedure) -> tuple[Any, bytes]:
-    sent = data.draw(answer(procedure.fop, REPLY_CLASSES[procedure.fop]))
+    sent = data.draw(reply_strategy(procedure.fop, REPLY_CLASSES[procedure.fop]))
     body = procedure.encode_reply(sent, 7)
     return sent, body + sent.data if procedure.reads else body
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.simulation.sweeps import Verify, nothing_broken
+from tests.support.simulation.sweeps import Verify, assert_no_violations
 from volgraph.testing.sweeps.sweep import SweepReport
 from volgraph.translators.cluster.afr.membership.generations import Generations
 
@@ -20,7 +20,7 @@ def verify(request: pytest.FixtureRequest, record_property: Callable[[str, objec
     """Return a function that asserts that a sweep found nothing. A soak case also reports its counts."""
 
     def verify(report: SweepReport) -> None:
-        nothing_broken(report)
+        assert_no_violations(report)
         if request.node.get_closest_marker("soak"):
             record_property(request.node.originalname, report.counts)
 

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from tests.proofs.chaining import chaining
 from tests.proofs.mutants import hunts
 from tests.support.simulation.sweeps import (
-    AN_UNLOCK_IS_NEVER_REFUSED,
     CHANGES,
     EACH_KIND,
     ONE_TRANSACTION,
     TWO_TRANSACTIONS,
+    WITHOUT_UNLOCK_ERRORS,
     Verify,
     named,
     sweeps,
@@ -23,7 +23,7 @@ from volgraph.testing.sweeps.invariants import Majority
 from volgraph.testing.sweeps.operations import CREATE, WRITEV, Operation
 from volgraph.testing.sweeps.sweep import sweep
 
-FATES = AN_UNLOCK_IS_NEVER_REFUSED
+FATES = WITHOUT_UNLOCK_ERRORS
 
 
 def chained_mirror(children: Sequence[Translator]) -> Translator:

@@ -17,17 +17,17 @@ from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
 from tests.support.cases import soak, soak_except
 from tests.support.simulation.sweeps import (
-    AN_UNLOCK_IS_NEVER_REFUSED,
     CHANGES,
     EACH_KIND,
     ONE_TRANSACTION,
     REPLACE,
     TWO_TRANSACTIONS,
+    WITHOUT_UNLOCK_ERRORS,
     Verify,
-    late,
+    assert_no_violations,
     name_of,
     named,
-    nothing_broken,
+    sweep_late_replies,
     sweeps,
 )
 from volgraph.graph import Translator
@@ -65,7 +65,7 @@ def nested(
     faults_max: int,
     drawn: int = 0,
     replicate: Replicate = pair_of_pairs,
-    fates: Mapping[Phase, Sequence[Fate]] = AN_UNLOCK_IS_NEVER_REFUSED,
+    fates: Mapping[Phase, Sequence[Fate]] = WITHOUT_UNLOCK_ERRORS,
 ) -> SweepReport:
     return sweep(
         replicate,
@@ -85,7 +85,7 @@ def nested(
 
 @pytest.mark.parametrize("operation", [change for change in CHANGES if change not in EACH_KIND], ids=name_of)
 def test_two_replicas_tolerate_every_single_fault(operation):
-    nothing_broken(sweep(mirror, operation, 2, faults_max=1))
+    assert_no_violations(sweep(mirror, operation, 2, faults_max=1))
 
 
 @sweeps(
@@ -146,7 +146,7 @@ def test_one_replica_with_arbiter_tolerates_single_faults(
 def test_two_replicas_keep_invariants_with_late_replies(
     operation: Operation, faults_max: int, quorum: str, verify: Verify
 ) -> None:
-    report = late(operation, 2, quorum, faults_max=faults_max)
+    report = sweep_late_replies(operation, 2, quorum, faults_max=faults_max)
 
     verify(report)
     if (operation, faults_max, quorum) == (WRITEV, 2, "none"):
@@ -157,20 +157,20 @@ def test_only_replica_with_new_attributes_is_not_dropped_as_straggler() -> None:
     """The other replica has the data but missed the attributes, so clients would read stale ones from it."""
     operation = FSETATTR_WITH_SIZE
     fates = {Phase.OP: (OK, REQUEST_LOST), Phase.POST_OP: (OK, REPLY_LATE), Phase.UNLOCK: (OK, REPLY_LATE)}
-    nothing_broken(late(operation, 2, fates=fates, faults_max=2))
+    assert_no_violations(sweep_late_replies(operation, 2, fates=fates, faults_max=2))
 
 
 @sweeps("drawn", ci={60: EACH_KIND}, soak={0: CHANGES})
 def test_three_replicas_keep_invariants_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
     """With `drawn` 0, every schedule of two faults is tried."""
-    verify(late(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
+    verify(sweep_late_replies(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
 
 
 def test_heal_triggered_by_read_needs_no_quorum_of_sinks() -> None:
     """One replica misses the file. While another owes its unlock reply, the client's read recreates the file there."""
     (operation,) = named("mknod with contents")
     fates = {Phase.OP: (OK, failing(errno.EIO)), Phase.UNLOCK: (OK, LATE)}
-    nothing_broken(late(operation, 3, "auto", fates=fates, faults_max=2))
+    assert_no_violations(sweep_late_replies(operation, 3, "auto", fates=fates, faults_max=2))
 
 
 # --- nested mirrors: with `drawn` 0, every schedule is tried ---------------------------------------------------------

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
-from tests.support.simulation.schedules import draw_schedule, failures, play, strict_mirror
+from tests.support.simulation.schedules import draw_schedule, failures, run_schedule, strict_mirror
 from volgraph import testing
 from volgraph.graph import Removed, Translator
 from volgraph.testing import Fault, afr, brick, draw_outages, draw_path_workload, node, served, simulate
@@ -99,7 +99,7 @@ def test_rolling_outages_cause_no_refusal(replicas, seed):
 def test_random_interruption_schedules_stay_linearizable(replicas, seed):
     schedule = draw_schedule(seed, replicas)
 
-    assert not failure_report(play(schedule, seed)), schedule
+    assert not failure_report(run_schedule(schedule, seed)), schedule
 
 
 def draw_contention(seed, replicas):

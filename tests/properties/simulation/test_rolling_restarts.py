@@ -12,7 +12,7 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import Call, Graph, State
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.simulation.cluster import Cluster
@@ -25,7 +25,7 @@ CALLS = ("new", "new", "append", "overwrite", "move", "replace", "link", "remove
 class Workload:
     """Works in a directory of its own. No name is used twice."""
 
-    paths: Paths
+    paths: PathFops
     home: str
     rng: Random
     files: dict[str, bytearray] = attrs.field(factory=dict)
@@ -117,7 +117,7 @@ async def play(seed: int, rounds: int = 5) -> list[str]:
         async with cluster.client("one") as first, cluster.client("two") as second:
             assert [await first.up(10), await second.up(10)] == [True, True]
             await anyio.sleep(1)
-            paths = Paths(first, first.top, call=Call(client="program", lk_owner=b"program0"))
+            paths = PathFops(first, first.top, call=Call(client="program", lk_owner=b"program0"))
             for path in ("home", "home/a", "home/b"):
                 await paths.mkdir(path)
             workload = Workload(paths, "home", Random(seed))

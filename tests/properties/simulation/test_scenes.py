@@ -99,7 +99,7 @@ def test_scene_syntax_error_names_valid_alternatives(scene, message):
 @pytest.mark.parametrize(
     ("without", "lines"),
     [
-        ("most of the disks", 4),
+        ("majority reads", 4),
         ("fsync of the name", 5),
         ("writing back", 11),
     ],
@@ -116,7 +116,7 @@ def test_quorum_store_bug_shrinks_to_small_scene(without, lines):
 
 class AcknowledgesOneCopy(Quorum):
     async def put(self, key, value):
-        number, _, _ = max(await self.ask(self.read, key))
+        number, _, _ = max(await self.call_majority(self.read, key))
         version = number + 1, 0, value
         errors = await asyncio.gather(*(self.write(disk, key, version) for disk in self.disks), return_exceptions=True)
         if all(errors):
@@ -129,7 +129,7 @@ class AcknowledgesEarly(Quorum):
 
 
 @pytest.mark.parametrize(
-    "store", [broken("fsync of the name"), broken("most of the disks"), AcknowledgesOneCopy, AcknowledgesEarly]
+    "store", [broken("fsync of the name"), broken("majority reads"), AcknowledgesOneCopy, AcknowledgesEarly]
 )
 def test_fixed_scenes_detect_common_store_bugs(store, monkeypatch):
     monkeypatch.setattr("volgraph.testing.simulation.consistency.PLAYS_MAX", 0)
@@ -217,7 +217,7 @@ def test_generated_scenes_round_trip_through_parser(scene):
 @pytest.mark.soak
 def test_hypothesis_strategy_finds_failing_scene():
     """Shrinking is off: it takes minutes, and would test only Hypothesis."""
-    store = broken("most of the disks")
+    store = broken("majority reads")
     quick = settings(phases=[Phase.generate], max_examples=1000)
     find(scenes(copies=3), lambda scene: bool(run_scene(scene, store=store, copies=3).wrong), settings=quick)
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.kit.stale_cache import Remembers
+from tests.support.kit.stale_cache import StaleCache
 from volgraph.testing import CheckFailed, History, check_simulation, simulate
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick, draw_faults, draw_workload, node, unify
@@ -65,7 +65,7 @@ def test_failure_report_has_shrunk_plan_and_replay_code() -> None:
 def test_simulation_detects_stale_reads_of_custom_translator() -> None:
     """Its cache misses the writes of the other client."""
     reads = [Step(2.0, Do.READ, b"x"), Step(8.0, Do.READ, b"x")]
-    run = simulate(node(Remembers, MIRROR), [[CREATE, Step(5.0, Do.WRITE, b"x")], reads])
+    run = simulate(node(StaleCache, MIRROR), [[CREATE, Step(5.0, Do.WRITE, b"x")], reads])
 
     assert broken(run) == {"no-stale-reads"}
     assert "Remembers remembers(afr mirror(a, b))" in str(run)
@@ -89,13 +89,13 @@ def test_shrink_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     "tree",
     [
         MIRROR,
-        node(Remembers, MIRROR, name="cache"),
+        node(StaleCache, MIRROR, name="cache"),
         afr("strict", brick("a"), unify("u", brick("b"), namespace=brick("n")), strict=True, laggard_timeout=2.0),
     ],
     ids=str,
 )
 def test_printed_plan_evaluates_to_same_plan(tree: object) -> None:
-    names: dict[str, Any] = {each.__name__: each for each in (Do, Fault, Go, Remembers, Step, afr, brick, node, unify)}
+    names: dict[str, Any] = {each.__name__: each for each in (Do, Fault, Go, StaleCache, Step, afr, brick, node, unify)}
     found: dict[str, Any] = {}
     plan = draw_workload(3), draw_faults(3, MIRROR, count=12)
     run = History(3, "trio", tree, *plan)  # type: ignore[arg-type]

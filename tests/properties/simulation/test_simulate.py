@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.cases import soak, soak_except
-from tests.support.simulation.clusters import TREES, drawn
+from tests.support.simulation.clusters import TREES, simulate_seed
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.history import KILLED, History, failure_report, registers, violations
 from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
@@ -74,7 +74,7 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
     ),
 )
 def test_clusters_keep_invariants_without_faults(name: str, backend: str) -> None:
-    history = drawn(TREES[name], 1, backend, count=0)
+    history = simulate_seed(TREES[name], 1, backend, count=0)
 
     assert not failure_report(history)
     assert not [event for event in history.events if event.error in ("ENOTCONN", "EIO")]
@@ -91,7 +91,7 @@ def test_clusters_keep_invariants_without_faults(name: str, backend: str) -> Non
 def test_clusters_keep_invariants_under_faults(name: str, backend: str, seeds: Iterable[int], count: int) -> None:
     compared = 0
     for seed in seeds:
-        history = drawn(SOAK_TREES[name], seed, backend, count)
+        history = simulate_seed(SOAK_TREES[name], seed, backend, count)
         assert not violations(history), shrunk_report(history)
         compared += cross_check(history)
 
@@ -126,7 +126,7 @@ def test_random_plans_cover_every_fault_kind(record_property: Callable[[str, obj
 def test_planned_faults_produce_client_visible_errors(record_property: Callable[[str, object], None]) -> None:
     happened: Counter[str] = Counter()
     for seed in (*range(1, 12), 34):
-        history = drawn(TREES["mirror of two"], seed, count=10)
+        history = simulate_seed(TREES["mirror of two"], seed, count=10)
         assert not failure_report(history)
         happened.update(event.error or "acked" for event in history.events)
         happened.update(f"{what} in effect" for what, number in history.happened.items() for _ in range(number))
@@ -237,7 +237,7 @@ def test_rename_and_healer_do_not_deadlock() -> None:
 
 @both_backends
 def test_equal_seeds_give_equal_histories(backend: str) -> None:
-    first, second = drawn(TREES["mirror of two"], 5, backend), drawn(TREES["mirror of two"], 5, backend)
+    first, second = simulate_seed(TREES["mirror of two"], 5, backend), simulate_seed(TREES["mirror of two"], 5, backend)
 
     assert str(first) == str(second)
     assert (first.trace, first.steps) == (second.trace, second.steps)
@@ -312,7 +312,7 @@ def test_translator_exception_propagates_with_seed_and_tree_notes(
     monkeypatch.setattr(Afr, "create", broken)
 
     with pytest.raises(ZeroDivisionError, match="the bug") as caught:
-        drawn(TREES["mirror of two"], 6, backend)
+        simulate_seed(TREES["mirror of two"], 6, backend)
 
     notes = "\n".join(caught.value.__notes__)
     assert f"simulated on {backend} with seed 6" in notes
@@ -331,7 +331,7 @@ def test_translator_exception_propagates_with_seed_and_tree_notes(
     ],
 )
 def test_regression_seeds_violate_no_invariant(tree: str, seed: int, count: int) -> None:
-    assert not failure_report(drawn(TREES[tree], seed, count=count))
+    assert not failure_report(simulate_seed(TREES[tree], seed, count=count))
 
 
 @pytest.mark.usefixtures("no_generation_updates")
@@ -341,7 +341,7 @@ def test_split_brain_from_power_loss_is_reported_and_tolerated(
 ) -> None:
     """Power fails before any heal. No replica is known to be good, so reads give EIO and no copy is changed."""
     monkeypatch.setattr(HealDaemon, "wake_later", lambda self: None)
-    history = drawn(TREES[tree], seed, count=count)
+    history = simulate_seed(TREES[tree], seed, count=count)
 
     assert not failure_report(history)
     assert history.split["mirror"]

@@ -16,7 +16,7 @@ from tests.support.kit.machines import (
     heals_from_the_wrong_source,
     machine_of,
     mirror,
-    on_legs,
+    on_replicas,
 )
 from volgraph import Translator
 from volgraph.graph import fail
@@ -29,7 +29,7 @@ CORRECT = {
     "three replicas": machine_of(mirror, "abc"),
     "nested": machine_of(lambda bricks: Afr("top", [Afr("left", bricks[:2]), Afr("right", bricks[2:])]), "abcd"),
     "plugin above": machine_of(above(Inverted)),
-    "plugin on one leg": machine_of(on_legs(Inverted, "b")),
+    "plugin on one leg": machine_of(on_replicas(Inverted, "b")),
     "pool": machine_of(lambda bricks: Unify("pool", bricks[1:], namespace=bricks[0]), "abc"),
 }
 
@@ -62,12 +62,14 @@ def test_stack_check_allows_conflict_on_unsynced_file():
 # A single random example must suffice, so that no seed is lucky.
 
 
-@pytest.mark.parametrize("stack", [above(NoSync), on_legs(NoSync, "ab"), on_legs(NoSync, "a"), on_legs(NoSync, "b")])
+@pytest.mark.parametrize(
+    "stack", [above(NoSync), on_replicas(NoSync, "ab"), on_replicas(NoSync, "a"), on_replicas(NoSync, "b")]
+)
 def test_stack_check_detects_no_op_fsync(stack):
     assert failure(machine_of(stack), examples=1).report.startswith("fsync-durable:")
 
 
-@pytest.mark.parametrize("stack", [above(SwallowsErrors), *(on_legs(SwallowsErrors, name) for name in "abc")])
+@pytest.mark.parametrize("stack", [above(SwallowsErrors), *(on_replicas(SwallowsErrors, name) for name in "abc")])
 def test_stack_check_detects_swallowed_write_error(stack):
     assert "fail_writes" in failure(machine_of(stack, "abc"), examples=1).replay
 

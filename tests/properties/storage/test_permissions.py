@@ -13,18 +13,18 @@ from tests.support.storage.permission_table import (
     CALLER,
     FOREIGN_GROUP,
     GROUP,
-    LIST,
     LONG_AGO,
     OPEN,
+    OTHER_USER,
     PLAIN,
+    SAMPLE_ACL,
     SECOND_GROUP,
     SECURITY,
-    STRANGER,
     TRUSTED,
     USER,
     Case,
+    Permissions,
     State,
-    Thing,
     Verdict,
     cases,
     kernel_verdicts,
@@ -77,7 +77,7 @@ class Scenario:
         for path, thing in settings.items():
             await self.set_permissions(Loc(self.gfids[path]), thing)
 
-    async def set_permissions(self, loc: Loc, thing: Thing) -> None:
+    async def set_permissions(self, loc: Loc, thing: Permissions) -> None:
         root = Call()
         await self.top.setxattr(root, loc, {USER: b"1", TRUSTED: b"1"})
         await self.top.setattr(root, loc, NewAttributes(uid=thing.owner, gid=thing.group))
@@ -127,7 +127,7 @@ class Scenario:
             "chmod": NewAttributes(mode=0o640),
             "chmod with set-group-id": NewAttributes(mode=0o2770),
             "chown to itself": NewAttributes(uid=CALLER),
-            "chown to a stranger": NewAttributes(uid=STRANGER),
+            "chown to a stranger": NewAttributes(uid=OTHER_USER),
             "chgrp to a group of its own": NewAttributes(gid=SECOND_GROUP),
             "chgrp to a foreign group": NewAttributes(gid=FOREIGN_GROUP),
             "touch": NewAttributes(atime_ns=NOW_NS, mtime_ns=NOW_NS),
@@ -141,7 +141,7 @@ class Scenario:
             "set trusted xattr": lambda: top.setxattr(call, loc, {TRUSTED: b"2"}),
             "remove trusted xattr": lambda: top.removexattr(call, loc, TRUSTED),
             "set security xattr": lambda: top.setxattr(call, loc, {SECURITY: b"2"}),
-            "set access list": lambda: top.setxattr(call, loc, {acls.ACCESS: LIST}),
+            "set access list": lambda: top.setxattr(call, loc, {acls.ACCESS: SAMPLE_ACL}),
         }
         if operation in open_flags:
             await self.opened(gfid, open_flags[operation], is_dir)

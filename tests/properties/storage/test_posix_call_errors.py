@@ -24,7 +24,7 @@ import pytest
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk
 from tests.support.cases import soak_except
 from tests.support.storage.bricks import MODES, running
-from tests.support.storage.posix_cases import CASES, Case, World, at
+from tests.support.storage.posix_cases import CASES, Case, PopulatedBrick, at
 from tests.support.waiting import until
 from volgraph.graph import (
     ROOT_GFID,
@@ -55,7 +55,7 @@ def _no_check_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- consistency checks -----------------------------------------------------------------------------------------------
 
 
-async def assert_consistent(world: World) -> None:
+async def assert_consistent(world: PopulatedBrick) -> None:
     """Assert that entries, handles and gfids agree."""
     assert world.leaked() == set(), f"descriptors left open: {world.leaked()}"
     handles = {path: os.lstat(path) for path in _handles(world.directory)}
@@ -76,7 +76,7 @@ async def assert_consistent(world: World) -> None:
             assert again.iatt.st.st_size == found.iatt.st.st_size  # the object is found by its gfid too
 
 
-async def assert_no_leftovers(world: World) -> None:
+async def assert_no_leftovers(world: PopulatedBrick) -> None:
     """Assert that startup has left no orphaned handle, and has emptied the staging directories."""
     named = {world.handle(ROOT_GFID)}
     for directory, names, files in os.walk(world.directory):
@@ -97,7 +97,7 @@ def _handles(directory: Path) -> Iterator[Path]:
                 yield from inner.iterdir()
 
 
-async def _gfid_of(world: World, directory: Path) -> Gfid:
+async def _gfid_of(world: PopulatedBrick, directory: Path) -> Gfid:
     gfid = ROOT_GFID
     for name in directory.relative_to(world.directory).parts:
         gfid = await world.find(os.fsencode(name), gfid)
@@ -138,8 +138,8 @@ async def one_failure(directory: Path, mode: str, case: Case, number: int, code:
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
     assert case.effect is not None
-    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-        world = World(hand.brick, directory, disk)
+    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as bench:
+        world = PopulatedBrick(bench.brick, directory, disk)
         await world.fill()
         error = await run_with_fault(world, case, number, code, done)
         if not disk.failed:
@@ -150,13 +150,13 @@ async def one_failure(directory: Path, mode: str, case: Case, number: int, code:
             again = await error_of(case, world)
             if again is not None:
                 world.new = first
-            known = again is None or again.errno in case.done_before
+            known = again is None or again.errno in case.retry_errnos
             assert known, f"{disk.failed} failed; the retry gave: {again}"
         assert await case.effect(world), f"{disk.failed} failed, the fop gave {error}, and the change is missing"
         await assert_consistent(world)
     assert disk.open_now == set()
-    async with running(directory, mode, health_check_interval=0, io_mode="inline") as hand:
-        later = World(hand.brick, directory, disk)
+    async with running(directory, mode, health_check_interval=0, io_mode="inline") as bench:
+        later = PopulatedBrick(bench.brick, directory, disk)
         later.d, later.f, later.new = world.d, world.f, world.new
         await assert_consistent(later)
         await assert_no_leftovers(later)
@@ -164,7 +164,9 @@ async def one_failure(directory: Path, mode: str, case: Case, number: int, code:
     return disk.failed
 
 
-async def run_with_fault(world: World, case: Case, number: int, code: int, done: bool = False) -> OSError | None:
+async def run_with_fault(
+    world: PopulatedBrick, case: Case, number: int, code: int, done: bool = False
+) -> OSError | None:
     world.disk.arm(number, code, done)
     error = await error_of(case, world)
     world.disk.disarm()
@@ -175,7 +177,7 @@ async def run_with_fault(world: World, case: Case, number: int, code: int, done:
     return error
 
 
-async def error_of(case: Case, world: World) -> OSError | None:
+async def error_of(case: Case, world: PopulatedBrick) -> OSError | None:
     try:
         await case.act(world)
     except OSError as error:
@@ -188,11 +190,11 @@ async def read_failures(directory: Path, mode: str, case: Case, code: int) -> li
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
     failed: list[str] = []
-    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-        world = World(hand.brick, directory, disk)
+    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as bench:
+        world = PopulatedBrick(bench.brick, directory, disk)
         await world.fill()
         for number in range(CALLS_MAX):
-            hand.brick.brick._gfids.clear()
+            bench.brick.brick._gfids.clear()
             await run_with_fault(world, case, number, code)
             if not disk.failed:
                 break
@@ -275,17 +277,17 @@ def test_failed_release_of_unlinked_file_leaves_nothing_after_restart(base_dir: 
             directory.mkdir()
             disk, seams = FailingDisk(), Seams()
             seams.blocking.disk = disk
-            async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-                gfid = await hand.file(b"f", b"data")
-                fd = await hand.opened(gfid)
-                await hand.brick.unlink(Call(), at(ROOT_GFID, b"f"))
+            async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as bench:
+                gfid = await bench.file(b"f", b"data")
+                fd = await bench.opened(gfid)
+                await bench.brick.unlink(Call(), at(ROOT_GFID, b"f"))
                 disk.arm(number, errno.EIO, done)
-                hand.brick.release(fd)
+                bench.brick.release(fd)
                 disk.disarm()
             assert disk.open_now == set()
-            async with running(directory, mode, health_check_interval=0, io_mode="inline") as hand:
-                await assert_no_leftovers(World(hand.brick, directory, disk))
-                assert gfid not in hand.brick.brick.metadata.gfids(Gfid(), 10)
+            async with running(directory, mode, health_check_interval=0, io_mode="inline") as bench:
+                await assert_no_leftovers(PopulatedBrick(bench.brick, directory, disk))
+                assert gfid not in bench.brick.brick.metadata.gfids(Gfid(), 10)
             if not disk.failed:
                 return number
         raise AssertionError(f"more than {CALLS_MAX} calls")
@@ -327,16 +329,16 @@ def test_startup_failure_names_brick_and_allows_restart(
             directory = base_dir / str(number)
             directory.mkdir()
             if used:
-                async with running(directory, mode, io_mode="inline") as hand:
-                    world = World(hand.brick, directory, FailingDisk())
+                async with running(directory, mode, io_mode="inline") as bench:
+                    world = PopulatedBrick(bench.brick, directory, FailingDisk())
                     await world.fill()
             name = await failed_start(directory, mode, number, code, done)
-            async with running(directory, mode, io_mode="inline") as hand:
-                world = World(hand.brick, directory, FailingDisk())
+            async with running(directory, mode, io_mode="inline") as bench:
+                world = PopulatedBrick(bench.brick, directory, FailingDisk())
                 await assert_consistent(world)
                 await assert_no_leftovers(world)
                 if used:
-                    assert await hand.names() == [b"d", b"empty", b"s", b"second", b"tree"]
+                    assert await bench.names() == [b"d", b"empty", b"s", b"second", b"tree"]
             if not name:
                 return failed
             failed.append(name)

@@ -14,9 +14,9 @@ from tests.proofs.power_loss.killed import kill_rounds
 from tests.proofs.power_loss.session import Session, gfid_of, opened
 from tests.proofs.power_loss.states import scratch_folder
 from tests.support.cases import soak
-from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.crashes import Watched, killed, seams_on
-from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
+from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.crashes import RecordingDisk, mark_unclean, seams_on
+from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Xdata
 from volgraph.graph.runtime.syscalls import Disk
@@ -52,11 +52,11 @@ def test_fops_are_atomic_when_process_is_killed(
 # --- the sweep --------------------------------------------------------------------------------------------------------
 
 
-async def with_orphans(hand: Hand) -> list[Gfid]:
+async def with_orphans(bench: PosixBench) -> list[Gfid]:
     """Create what a crash may leave: orphaned handles of a file and of a directory."""
-    file, directory = await hand.file(b"f", b"x"), await hand.dir(b"d")
-    os.unlink(hand.directory / "f")
-    os.rmdir(hand.directory / "d")
+    file, directory = await bench.file(b"f", b"x"), await bench.dir(b"d")
+    os.unlink(bench.directory / "f")
+    os.rmdir(bench.directory / "d")
     return [file, directory]
 
 
@@ -64,14 +64,14 @@ async def with_orphans(hand: Hand) -> list[Gfid]:
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
 async def test_background_sweep_removes_orphaned_handles_after_crash(tmp_path: Path, mode: str, io_mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        orphans = await with_orphans(hand)
-        kept = await hand.file(b"kept", b"y")
-    killed(tmp_path)
-    async with running(tmp_path, mode, io_mode=io_mode) as hand:
-        assert await hand.read(kept) == b"y"
-        await until(lambda: hand.brick.brick.owner.swept)
-        assert [os.path.lexists(hand.handle(gfid)) for gfid in (*orphans, kept)] == [False, False, True]
+    async with running(tmp_path, mode) as bench:
+        orphans = await with_orphans(bench)
+        kept = await bench.file(b"kept", b"y")
+    mark_unclean(tmp_path)
+    async with running(tmp_path, mode, io_mode=io_mode) as bench:
+        assert await bench.read(kept) == b"y"
+        await until(lambda: bench.brick.brick.owner.swept)
+        assert [os.path.lexists(bench.handle(gfid)) for gfid in (*orphans, kept)] == [False, False, True]
     with opened(str(tmp_path), mode, Disk()) as brick:
         assert brick.brick.metadata.gfids(Gfid(), 10) == ([kept] if mode == "sidecar" else [])
 
@@ -79,24 +79,24 @@ async def test_background_sweep_removes_orphaned_handles_after_crash(tmp_path: P
 @pytest.mark.anyio
 @in_both_modes
 async def test_interrupted_sweep_runs_again_at_next_start(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        orphans = await with_orphans(hand)
-    killed(tmp_path)
+    async with running(tmp_path, mode) as bench:
+        orphans = await with_orphans(bench)
+    mark_unclean(tmp_path)
     with opened(str(tmp_path), mode, Disk()) as brick:  # runs no background tasks
         assert not brick.brick.owner.swept
-    async with running(tmp_path, mode) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
-        assert not any(os.path.lexists(hand.handle(gfid)) for gfid in orphans)
+    async with running(tmp_path, mode) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
+        assert not any(os.path.lexists(bench.handle(gfid)) for gfid in orphans)
 
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_start_after_clean_shutdown_scans_no_handles(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand:
-        await hand.file(b"f", b"x")
-    disk = Watched()
-    async with running(tmp_path, seams=seams_on(disk)) as hand:
-        assert hand.brick.brick.owner.swept
+    async with running(tmp_path) as bench:
+        await bench.file(b"f", b"x")
+    disk = RecordingDisk()
+    async with running(tmp_path, seams=seams_on(disk)) as bench:
+        assert bench.brick.brick.owner.swept
         await anyio.lowlevel.checkpoint()
     assert "scandir" not in disk.calls
 
@@ -104,17 +104,17 @@ async def test_start_after_clean_shutdown_scans_no_handles(tmp_path: Path) -> No
 @pytest.mark.anyio
 @in_both_modes
 async def test_sweep_keeps_unlinked_open_files(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        open_file, removed = await hand.file(b"f", b"x"), await hand.file(b"g", b"y")
-        fd, other = await hand.opened(open_file), await hand.opened(removed)
+    async with running(tmp_path, mode) as bench:
+        open_file, removed = await bench.file(b"f", b"x"), await bench.file(b"g", b"y")
+        fd, other = await bench.opened(open_file), await bench.opened(removed)
         os.unlink(tmp_path / "f")  # out of band
-        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"g"))
-        for _ in sweep(hand.brick.brick):
+        await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"g"))
+        for _ in sweep(bench.brick.brick):
             pass
-        assert bytes((await hand.brick.readv(Call(), fd, 10, 0)).data) == b"x"
-        assert bytes((await hand.brick.readv(Call(), Fd(removed), 10, 0)).data) == b"y"
-        hand.brick.release(fd)
-        hand.brick.release(other)
+        assert bytes((await bench.brick.readv(Call(), fd, 10, 0)).data) == b"x"
+        assert bytes((await bench.brick.readv(Call(), Fd(removed), 10, 0)).data) == b"y"
+        bench.brick.release(fd)
+        bench.brick.release(other)
 
 
 def test_sweep_keeps_handles_below_unreadable_directory() -> None:
@@ -125,7 +125,7 @@ def test_sweep_keeps_handles_below_unreadable_directory() -> None:
             session.mkdir("d/k", "k")
             session.create("d/f", "f")
         os.chmod(directory / "d", 0)
-        killed(directory)
+        mark_unclean(directory)
         with opened(str(directory), "sidecar", Disk()) as brick:
             for _ in sweep(brick.brick):
                 pass
@@ -136,66 +136,66 @@ def test_sweep_keeps_handles_below_unreadable_directory() -> None:
                 brick.brick.find(gfid_of(name))
         return "kept"
 
-    with users_folder(IN_MEMORY) as directory:
-        assert in_a_process_of_its_own(kept) == "kept"
+    with user_directory(IN_MEMORY) as directory:
+        assert run_unprivileged(kept) == "kept"
 
 
 @pytest.mark.anyio
 @in_both_modes
 async def test_sweep_restores_lost_heal_index_entries(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        blamed = [await hand.file(b"f"), await hand.dir(b"d")]
+    async with running(tmp_path, mode) as bench:
+        blamed = [await bench.file(b"f"), await bench.dir(b"d")]
         for gfid in blamed:
-            await hand.brick.setxattr(Call(), Loc(gfid), {"trusted.afr.x": ONE})
+            await bench.brick.setxattr(Call(), Loc(gfid), {"trusted.afr.x": ONE})
             os.unlink(tmp_path / ".glusterfs" / "indices" / "xattrop" / gfid.text)
-    killed(tmp_path)
-    async with running(tmp_path, mode) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
-        assert {entry.name for entry in await hand.entries(XATTROP_INDEX_GFID)} == {g.text.encode() for g in blamed}
+    mark_unclean(tmp_path)
+    async with running(tmp_path, mode) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
+        assert {entry.name for entry in await bench.entries(XATTROP_INDEX_GFID)} == {g.text.encode() for g in blamed}
 
 
 @pytest.mark.anyio
 @in_both_modes
 async def test_sweep_removes_heal_index_entries_without_counters(tmp_path: Path, mode: str) -> None:
     """No heal would remove them, and every heal would inspect their objects."""
-    async with running(tmp_path, mode) as hand:
-        healed, blamed = [await hand.file(b"f"), await hand.dir(b"d")], await hand.file(b"g")
-        await hand.brick.setxattr(Call(), Loc(blamed), {"trusted.afr.x": ONE})
+    async with running(tmp_path, mode) as bench:
+        healed, blamed = [await bench.file(b"f"), await bench.dir(b"d")], await bench.file(b"g")
+        await bench.brick.setxattr(Call(), Loc(blamed), {"trusted.afr.x": ONE})
     indices = tmp_path / ".glusterfs" / "indices"
     for gfid in (*healed, blamed):
         (indices / "xattrop" / gfid.text).touch()
         (indices / "dirty" / gfid.text).touch()
-    killed(tmp_path)
-    async with running(tmp_path, mode) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
-        assert [entry.name for entry in await hand.entries(XATTROP_INDEX_GFID)] == [blamed.text.encode()]
+    mark_unclean(tmp_path)
+    async with running(tmp_path, mode) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
+        assert [entry.name for entry in await bench.entries(XATTROP_INDEX_GFID)] == [blamed.text.encode()]
     assert list(indices.glob("*/????????-*")) == [indices / "xattrop" / blamed.text]
 
 
 @pytest.mark.anyio
 @in_both_modes
 async def test_lookup_restores_index_entry_of_file_that_lost_its_handle(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        gfid = await hand.file(b"f")
-        await hand.brick.setxattr(Call(), Loc(gfid), {"trusted.afr.x": ONE})
+    async with running(tmp_path, mode) as bench:
+        gfid = await bench.file(b"f")
+        await bench.brick.setxattr(Call(), Loc(gfid), {"trusted.afr.x": ONE})
         os.unlink(tmp_path / ".glusterfs" / "indices" / "xattrop" / gfid.text)
-        os.unlink(hand.handle(gfid))
-    async with running(tmp_path, mode) as hand:
-        assert await hand.entries(XATTROP_INDEX_GFID) == []
-        assert await hand.find(b"f") == gfid
-        assert [entry.name for entry in await hand.entries(XATTROP_INDEX_GFID)] == [gfid.text.encode()]
+        os.unlink(bench.handle(gfid))
+    async with running(tmp_path, mode) as bench:
+        assert await bench.entries(XATTROP_INDEX_GFID) == []
+        assert await bench.find(b"f") == gfid
+        assert [entry.name for entry in await bench.entries(XATTROP_INDEX_GFID)] == [gfid.text.encode()]
 
 
 @pytest.mark.anyio
 @in_both_modes
 async def test_startup_removes_staged_directory_and_its_contents(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        gfid = await hand.dir(b"d")
-        inner = await hand.file(b"f", b"x", parent=gfid)
+    async with running(tmp_path, mode) as bench:
+        gfid = await bench.dir(b"d")
+        inner = await bench.file(b"f", b"x", parent=gfid)
     os.rename(tmp_path / "d", tmp_path / ".glusterfs" / "volgraph.new" / gfid.text)
-    async with running(tmp_path, mode) as hand:
-        assert await hand.names() == []
-        assert not any(os.path.lexists(hand.handle(gone)) for gone in (gfid, inner))
+    async with running(tmp_path, mode) as bench:
+        assert await bench.names() == []
+        assert not any(os.path.lexists(bench.handle(gone)) for gone in (gfid, inner))
 
 
 # --- shutdown ---------------------------------------------------------------------------------------------------------
@@ -203,13 +203,13 @@ async def test_startup_removes_staged_directory_and_its_contents(tmp_path: Path,
 
 @pytest.mark.anyio
 async def test_failed_final_sync_records_unclean_shutdown(tmp_path: Path) -> None:
-    disk = Watched()
-    async with running(tmp_path, seams=seams_on(disk)) as hand:
-        await hand.file(b"f", b"x")
+    disk = RecordingDisk()
+    async with running(tmp_path, seams=seams_on(disk)) as bench:
+        await bench.file(b"f", b"x")
         disk.refused = "syncfs"
     assert b"clean 0" in (tmp_path / ".glusterfs" / "volgraph.owner").read_bytes()
-    async with running(tmp_path) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
+    async with running(tmp_path) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
     assert b"clean 1" in (tmp_path / ".glusterfs" / "volgraph.owner").read_bytes()
 
 
@@ -219,8 +219,8 @@ async def test_torn_owner_record_makes_brick_suspect(tmp_path: Path) -> None:
         pass
     record = tmp_path / ".glusterfs" / "volgraph.owner"
     record.write_bytes(bytes(record.stat().st_size))
-    async with running(tmp_path) as hand:
-        assert hand.brick.suspect
+    async with running(tmp_path) as bench:
+        assert bench.brick.suspect
 
 
 # --- what is synced ---------------------------------------------------------------------------------------------------
@@ -229,51 +229,51 @@ async def test_torn_owner_record_makes_brick_suspect(tmp_path: Path) -> None:
 @pytest.mark.anyio
 @in_both_modes
 async def test_ordinary_entry_changes_issue_no_sync(tmp_path: Path, mode: str) -> None:
-    disk = Watched()
-    async with running(tmp_path, mode, seams_on(disk)) as hand:
+    disk = RecordingDisk()
+    async with running(tmp_path, mode, seams_on(disk)) as bench:
         disk.calls.clear()
-        file = await hand.file(b"f", b"x")
-        await hand.dir(b"d")
-        await hand.symlink(b"s", b"target")
-        await hand.brick.link(Call(), Loc(file), Loc(parent=ROOT_GFID, name=b"l"))
-        await hand.brick.rename(Call(), Loc(parent=ROOT_GFID, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
-        await hand.brick.setxattr(Call(), Loc(file), {"trusted.afr.x": ONE})
-        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"g"))
-        await hand.brick.rmdir(Call(), Loc(parent=ROOT_GFID, name=b"d"))
+        file = await bench.file(b"f", b"x")
+        await bench.dir(b"d")
+        await bench.symlink(b"s", b"target")
+        await bench.brick.link(Call(), Loc(file), Loc(parent=ROOT_GFID, name=b"l"))
+        await bench.brick.rename(Call(), Loc(parent=ROOT_GFID, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
+        await bench.brick.setxattr(Call(), Loc(file), {"trusted.afr.x": ONE})
+        await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"g"))
+        await bench.brick.rmdir(Call(), Loc(parent=ROOT_GFID, name=b"d"))
         assert not {"fsync", "fdatasync", "syncfs"} & set(disk.calls)
 
 
 @pytest.mark.anyio
 async def test_fsyncdir_syncs_handles_of_new_entries_once(tmp_path: Path) -> None:
-    disk = Watched()
-    async with running(tmp_path, "auto", seams_on(disk)) as hand:
-        directory = await hand.dir(b"d")
+    disk = RecordingDisk()
+    async with running(tmp_path, "auto", seams_on(disk)) as bench:
+        directory = await bench.dir(b"d")
 
         async def syncs(gfid: Gfid, xdata: Xdata | None = None) -> int:
             disk.calls.clear()
-            await hand.brick.fsyncdir(Call(xdata=xdata), Fd(gfid))
+            await bench.brick.fsyncdir(Call(xdata=xdata), Fd(gfid))
             return disk.calls.count("fsync")
 
-        sidecar_syncs = 1 if hand.brick.brick.metadata.apart else 0
+        sidecar_syncs = 1 if bench.brick.brick.metadata.apart else 0
         assert await syncs(ROOT_GFID, {SYNC_DIR_ONLY_KEY: 1}) == 1 + sidecar_syncs
         assert await syncs(ROOT_GFID) == 4 + sidecar_syncs  # itself, and the three directories above a handle
         assert await syncs(ROOT_GFID) == 1 + sidecar_syncs
-        await hand.file(b"f", parent=directory)
+        await bench.file(b"f", parent=directory)
         assert await syncs(ROOT_GFID) == 1 + sidecar_syncs
         assert await syncs(directory) == 4 + sidecar_syncs
 
 
 @pytest.mark.anyio
 async def test_fsyncdir_retries_handles_after_failed_sync(tmp_path: Path) -> None:
-    disk = Watched()
-    async with running(tmp_path, "auto", seams_on(disk)) as hand:
-        await hand.dir(b"d")
+    disk = RecordingDisk()
+    async with running(tmp_path, "auto", seams_on(disk)) as bench:
+        await bench.dir(b"d")
         disk.refused = "fsync"
         with fails(errno.EIO):
-            await hand.brick.fsyncdir(Call(), Fd(ROOT_GFID))
+            await bench.brick.fsyncdir(Call(), Fd(ROOT_GFID))
         disk.refused = ""
         disk.calls.clear()
-        await hand.brick.fsyncdir(Call(), Fd(ROOT_GFID))
+        await bench.brick.fsyncdir(Call(), Fd(ROOT_GFID))
         assert disk.calls.count("fsync") >= 4
 
 
@@ -297,7 +297,7 @@ def test_handle_added_during_sync_stays_pending() -> None:
 
 def test_unsynced_handle_overflow_falls_back_to_one_syncfs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handles, "UNSYNCED_MAX", 10)
-    disk, unsynced = Watched(), UnsyncedHandles()
+    disk, unsynced = RecordingDisk(), UnsyncedHandles()
     for number in range(1, 12):
         unsynced.named(gfid(number % 2 + 1), gfid(number))
     to_sync = unsynced.of(gfid(9))  # any directory, because the affected ones are no longer tracked

@@ -20,9 +20,17 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak, soak_except
-from tests.support.storage.bricks import AS_ROOT, MODES, Hand, running
-from tests.support.storage.canary import CANARY, DANCES, EXCHANGES, exchange, make_canary, picture, swapping
-from tests.support.storage.ordinary_user import IN_MEMORY, users_folder
+from tests.support.storage.bricks import AS_ROOT, MODES, PosixBench, running
+from tests.support.storage.canary import (
+    CANARY,
+    SWAP_BY_EXCHANGE,
+    SWAP_BY_RENAMES,
+    exchange,
+    make_canary,
+    snapshot_canary,
+    swapping,
+)
+from tests.support.storage.unprivileged import IN_MEMORY, user_directory
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, NewAttributes, Seams, XattropKind
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
@@ -65,20 +73,20 @@ class FollowsSymlinks(SwappingDisk):
 class Tree:
     """A directory `d` with the files `f` and `g`, a directory `s` with one, and beside each a symlink to the canary."""
 
-    hand: Hand
+    hand: PosixBench
     number: int
     gfids: dict[str, Gfid] = attrs.field(factory=dict)
 
     async def make(self) -> None:
-        hand = self.hand
-        self.gfids["top"] = top = await hand.dir(b"t%d" % self.number)
-        self.gfids["d"] = d = await hand.dir(b"d", top)
-        self.gfids["f"] = await hand.file(b"f", b"inside", d)
-        self.gfids["g"] = await hand.file(b"g", b"inside", d)
-        self.gfids["s"] = s = await hand.dir(b"s", d)
-        self.gfids["deep"] = await hand.file(b"f", b"inside", s)
-        await hand.dir(b"empty", d)
-        await hand.file(b"h", b"inside", top)
+        bench = self.hand
+        self.gfids["top"] = top = await bench.dir(b"t%d" % self.number)
+        self.gfids["d"] = d = await bench.dir(b"d", top)
+        self.gfids["f"] = await bench.file(b"f", b"inside", d)
+        self.gfids["g"] = await bench.file(b"g", b"inside", d)
+        self.gfids["s"] = s = await bench.dir(b"s", d)
+        self.gfids["deep"] = await bench.file(b"f", b"inside", s)
+        await bench.dir(b"empty", d)
+        await bench.file(b"h", b"inside", top)
 
     @property
     def place(self) -> Path:
@@ -191,22 +199,22 @@ SWAPS = {"the directory": "d", "the file": "d/f", "the inner directory": "d/s"}
 async def escapes(directory: Path, mode: str, action: str, disk: SwappingDisk) -> list[str]:
     """Repeat the action with a swap before each of its system calls in turn. Return the escapes."""
     canary = make_canary(directory)
-    before = picture(canary)
+    before = snapshot_canary(canary)
     (directory / "brick").mkdir()
     found: list[str] = []
     numbers = itertools.count()
-    async with running(directory / "brick", mode, Seams(blocking=Pool(disk=disk))) as hand:
+    async with running(directory / "brick", mode, Seams(blocking=Pool(disk=disk))) as bench:
         for (what, path), back in itertools.product(SWAPS.items(), (False, True)):
             for at in itertools.count(1):
-                tree = Tree(hand, next(numbers))
+                tree = Tree(bench, next(numbers))
                 await tree.make()
-                link = hand.directory / f"link-{tree.number}"
+                link = bench.directory / f"link-{tree.number}"
                 os.symlink(canary / path.removeprefix("d").removeprefix("/"), link)
                 result = await _do(tree, ACTIONS[action], disk, at, back, tree.place / path, link)
                 context = f"{action}: a swap of {what} before call {at}{', and back' if back else ''}"
                 if CANARY.decode() in result:
                     found.append(f"{context} leaked the canary: {result}")
-                if picture(canary) != before:
+                if snapshot_canary(canary) != before:
                     found.append(f"{context} changed the canary")
                     return found
                 if disk.calls < at:
@@ -243,13 +251,13 @@ WITH_A_SIDECAR = ["lookup", "create", "list", "setxattr by name", "xattrop by na
     ),
 )
 def test_symlink_swap_before_any_system_call_cannot_escape_brick(action: str, mode: str) -> None:
-    with users_folder(IN_MEMORY) as directory:
+    with user_directory(IN_MEMORY) as directory:
         assert anyio.run(escapes, directory, mode, action, SwappingDisk()) == []
 
 
 @pytest.mark.parametrize("action", ["create over a file", "open by name", "list by name"])
 def test_swap_check_detects_brick_that_follows_symlinks(action: str) -> None:
-    with users_folder(IN_MEMORY) as directory:
+    with user_directory(IN_MEMORY) as directory:
         assert anyio.run(escapes, directory, MODES[0], action, FollowsSymlinks())
 
 
@@ -320,7 +328,7 @@ async def _awaited(fop: Callable[..., Awaitable[Any]], *args: Any) -> Any:
 
 async def race(directory: Path, attempts: int) -> tuple[Race, list[str]]:
     canary = make_canary(directory)
-    before = picture(canary)
+    before = snapshot_canary(canary)
     brick = directory / "brick"
     brick.mkdir()
     directories = ("d1", "d2", "d3", "d4", "d5")
@@ -336,15 +344,15 @@ async def race(directory: Path, attempts: int) -> tuple[Race, list[str]]:
         # Directories and files are swapped in separate places. Otherwise the swapper would change the canary itself.
         one, two, files, more = (brick / name for name in ("d1", "d2", "d4", "d5"))
         with (
-            swapping(EXCHANGES, one, brick / "d1.link", files / "f", files / "f.link") as exchanged,
-            swapping(DANCES, two, brick / "d2.link", more / "g", more / "f.link") as renamed,
+            swapping(SWAP_BY_EXCHANGE, one, brick / "d1.link", files / "f", files / "f.link") as exchanged,
+            swapping(SWAP_BY_RENAMES, two, brick / "d2.link", more / "g", more / "f.link") as renamed,
         ):
             while not run.leaks and run.done + run.refused < attempts:
                 for name in directories:
                     await run.write(name)
                     await run.write_by_gfid(vol._caller.call, name.encode())
                 await run.swap_by_fops("d3", "d3.link")
-    violations = run.leaks if picture(canary) == before else [*run.leaks, "the canary has changed"]
+    violations = run.leaks if snapshot_canary(canary) == before else [*run.leaks, "the canary has changed"]
     assert min(*exchanged, *renamed) > 100
     return run, violations
 

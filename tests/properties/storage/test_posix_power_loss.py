@@ -12,7 +12,7 @@ from tests.proofs.power_loss.states import Report, explore, scratch_folder
 from tests.proofs.power_loss.workloads import recordings, starts, words
 from tests.support.cases import soak
 from tests.support.storage.bricks import in_both_modes, needs_xattrs
-from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
 FILE, DIRECTORY = Born(mode_bits.S_IFREG | 0o600), Born(mode_bits.S_IFDIR | 0o755)
@@ -82,8 +82,8 @@ def test_unprivileged_brick_survives_power_loss() -> None:
             healing = explore(recordings("sidecar", scratch, [("heal",)]), scratch, SEED, most=0, mendings=0)
             return "\n".join([str(report), str(healing), *map(str, report.violations + healing.violations)])
 
-    with users_folder(IN_MEMORY) as directory:
-        output = in_a_process_of_its_own(explore_all)
+    with user_directory(IN_MEMORY) as directory:
+        output = run_unprivileged(explore_all)
     print(f"power loss, ordinary user: {output}")
     assert output.count(" 0 violations") == 2, output
 

@@ -8,7 +8,7 @@ import pytest
 from tests.proofs import plugin_bugs
 from tests.support.cases import soak
 from tests.support.kit.plugins import CORRECT, Cache, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
-from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, Placement
 from volgraph.testing import CheckFailed, _options, check_translator
@@ -180,14 +180,14 @@ ORDINARY_USER_CASES = (
 
 @pytest.mark.parametrize("cls", [Cache, Compressor, WriteOnce])
 def test_directory_stage_passes_for_an_ordinary_user(cls):
-    with users_folder() as directory:
+    with user_directory() as directory:
         check = partial(check_translator, **arguments(cls, directory), temp_dir=directory)
         check(replay="directory", examples=1)  # loads the modules, which that user may be unable to read
 
         def run_all():
             return str([check(replay=f"directory: {case}") for case in ("", *ORDINARY_USER_CASES)])
 
-        assert "steps" in in_a_process_of_its_own(run_all)
+        assert "steps" in run_unprivileged(run_all)
 
 
 def test_short_consistency_search_finds_a_cache_that_ignores_other_clients():

@@ -8,7 +8,7 @@ from typing import ClassVar
 import attrs
 import pytest
 
-from tests.support.kit.legs import Forgetful, Header
+from tests.support.kit.replica_wrappers import Header, NoJournal
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, ChildDown
 from volgraph.graph.xdata import MISSED_KEY
@@ -147,7 +147,7 @@ def mapping(fop, old, new):
 @pytest.mark.parametrize(
     ("leg", "contract"),
     [
-        (Forgetful, "xattrop_journals_the_entries_of_a_directory"),
+        (NoJournal, "xattrop_journals_the_entries_of_a_directory"),
         (VolatileJournal, "the_journal_and_the_counters_survive_a_restart"),
         (DropsWithDirectory, "the_journal_outlives_its_directory"),
         (mapping("readv", errno.EBADMSG, errno.EIO), "damage_is_reported_as_ebadmsg_or_euclean"),
@@ -167,12 +167,12 @@ def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, m
 def test_conformance_check_rejects_journal_losing_leg_inside_mirror():
     with pytest.raises(CheckFailed, match="every_leg_of_a_mirror_keeps_the_journal"):
         testing.check_conformance(
-            lambda child: Afr("mirror", [Memory("a"), Forgetful("leg", [child])]), only=journal.contracts
+            lambda child: Afr("mirror", [Memory("a"), NoJournal("leg", [child])]), only=journal.contracts
         )
 
 
 def test_declared_journal_loss_skips_journal_contracts():
-    class Declared(Forgetful):
+    class Declared(NoJournal):
         loses = frozenset({Capability.JOURNAL})
 
     result = testing.check_conformance(lambda child: Declared("leg", [child]), only=journal.contracts)
@@ -187,7 +187,7 @@ def test_leg_that_changes_file_sizes_is_safe_in_mirror():
     assert result.outages >= result.scenarios
 
 
-@pytest.mark.parametrize("leg", [Forgetful, VolatileJournal, DropsWithDirectory])
+@pytest.mark.parametrize("leg", [NoJournal, VolatileJournal, DropsWithDirectory])
 def test_leg_that_loses_journal_fails_mirror_check(leg):
     with pytest.raises(CheckFailed) as caught:
         testing.check_in_mirror(lambda child: leg("leg", [child]), positions=["leg"], examples=1)

@@ -2,7 +2,7 @@
 
 import random
 
-from tests.support.kit.events import MIRROR, did
+from tests.support.kit.events import MIRROR, completed_event
 from volgraph.testing.simulation.history import Event, History, registers
 from volgraph.testing.simulation.linearizability import search, zones
 from volgraph.testing.simulation.plan import Do, Fault, Go
@@ -34,7 +34,9 @@ def random_history(seed: int, honest: bool) -> History:
         elif not honest and rng.random() < 0.2:
             value = rng.choice(past)
         events.append(
-            did(do, now, now + rng.choice((1.0, 1.5)), None if do is Do.SYNC else value, client=f"{number % 2}")
+            completed_event(
+                do, now, now + rng.choice((1.0, 1.5)), None if do is Do.SYNC else value, client=f"{number % 2}"
+            )
         )
     rng = random.Random(seed)
     loss_times = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))

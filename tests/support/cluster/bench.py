@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -13,14 +14,11 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.path_fops import PathFops
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import (
     ROOT_GFID,
     Call,
-    ChildDown,
-    ChildUp,
-    Event,
     Fd,
     Graph,
     Loc,
@@ -31,88 +29,79 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import Features
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
+from volgraph.testing import FaultInjector
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
 
 @attrs.define(eq=False)
-class Switch(Translator):
-    """A child that can be switched off and on, and made to refuse: `refuse(fop name, args) -> OSError or None`.
+class FaultyLink(FaultInjector):
+    """A `FaultInjector` that behaves like one client's connection to a brick.
 
-    It stands for a connection: locks that came over it are given back when it is switched off.
+    It hides the brick's fast paths, and gives its callers their own identity, so that going down releases only their
+    locks. `refuse(fop name, args)` may return an error to inject; unlike `decide`, it sees the arguments. `received`
+    lists the names of all fops.
     """
 
-    on: bool = True
     refuse: Callable[[str, tuple[Any, ...]], OSError | None] = attrs.field(default=lambda name, args: None)
-    seen: list[str] = attrs.field(factory=list, init=False)
-    _callers: set[str] = attrs.field(factory=set, init=False)
-    makes_whole: ClassVar[bool] = False
+    received: list[str] = attrs.field(factory=list, init=False)
+    inline_contents: ClassVar[bool] = False
     """Whether `mknod` may carry the file's contents. GlusterFS bricks do not support that."""
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("inline_contents") if self.makes_whole else inherited.only()
+        return inherited.only("inline_contents") if self.inline_contents else inherited.only()
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
-        name, args = fop.__name__, (self._with_link_identity(args[0]), *args[1:])
-        self.seen.append(name)
-        if not self.on:
-            raise fail(107, self.name)
+        name, args = fop.__name__, (attrs.evolve(args[0], client=self._caller(args[0].client)), *args[1:])
+        self.received.append(name)
+        if not self.reachable:
+            raise fail(errno.ENOTCONN, self.name)
         error = self.refuse(name, args)
         if error is not None:
             raise error
         return super().relay(fop, *args, **kwargs)
 
-    def notify(self, event: Event) -> None:
-        if event.rises and not self.on:
-            self.rise(ChildDown(self, "switched off"))
-        else:
-            super().notify(event)
+    def go_down(self, reason: str = "switched off") -> None:
+        super().go_down(reason)
 
-    def turn(self, on: bool) -> None:
-        """Bring the link up or take it down. The parents are notified immediately."""
-        self.on = on
-        if not on:
-            for caller in sorted(self._callers):
-                self.child.disconnect(caller)
-        self.rise(ChildUp(self) if on else ChildDown(self, "switched off"))
+    def set_reachable(self, reachable: bool) -> None:
+        if reachable:
+            self.come_up()
+        else:
+            self.go_down()
 
     def disconnect(self, client: str) -> None:
         super().disconnect(self._caller(client))
-
-    def _with_link_identity(self, call: Call) -> Call:
-        caller = self._caller(call.client)
-        self._callers.add(caller)
-        return attrs.evolve(call, client=caller)
 
     def _caller(self, client: str) -> str:
         return f"{id(self)}/{client}"
 
 
-class Gate:
+class ReplyGate:
     """Holds one child's replies to the given fops, which the child still executes. Xattr barriers are not held."""
 
-    def __init__(self, switch: Switch, *fops: str) -> None:
+    def __init__(self, link: FaultyLink, *fops: str) -> None:
         self.closed = True
         self._waiting: list[tuple[ReplyFuture[Any], ReadyReply[Any]]] = []
 
         def relay_and_hold(fop: Any, *args: Any, **kwargs: Any) -> Any:
-            reply: Any = Switch.relay(switch, fop, *args, **kwargs)
+            reply: Any = FaultyLink.relay(link, fop, *args, **kwargs)
             if not self.closed or fop.__name__ not in fops or args[0].asked(XATTR_BARRIER_KEY):
                 return reply
             future: ReplyFuture[Any] = ReplyFuture()
             self._waiting.append((future, reply))
             return future
 
-        switch.relay = relay_and_hold  # type: ignore[method-assign]
+        link.relay = relay_and_hold  # type: ignore[method-assign]
 
-    def let_go(self) -> None:
+    def release_held(self) -> None:
         waiting, self._waiting = self._waiting, []
         for future, reply in waiting:
             future.resolve(reply.value)
 
     def open(self) -> None:
         self.closed = False
-        self.let_go()
+        self.release_held()
 
     @property
     def count(self) -> int:
@@ -133,10 +122,10 @@ class Gate:
         """Run a fop in a task, and enter the block once one of its replies is held. Leaving waits for the task."""
         async with anyio.create_task_group() as group:
             group.start_soon(awaiting, fop, *args)
-            await self.arrival()
+            await self.wait_for_reply()
             yield group
 
-    async def arrival(self) -> None:
+    async def wait_for_reply(self) -> None:
         """Wait until a reply is held."""
         with anyio.fail_after(HANG_SECONDS):
             while not self._waiting:
@@ -149,8 +138,8 @@ async def awaiting(fop: Callable[..., Awaitable[object]], *args: Any) -> None:
 
 
 @attrs.define(eq=False)
-class Bench(Paths):
-    switches: list[Switch]
+class Bench(PathFops):
+    links: list[FaultyLink]
     bricks: list[Memory]
     call: Call = attrs.field(factory=lambda: Call(client="test", lk_owner=b"owner000"))
 
@@ -175,30 +164,30 @@ class Bench(Paths):
         return sorted(entry.name.decode() for entry in reply.entries)
 
     @contextmanager
-    def without(self, child: int) -> Iterator[None]:
+    def offline(self, child: int) -> Iterator[None]:
         """Take a child offline during the block."""
-        self.switches[child].turn(False)
+        self.links[child].go_down()
         yield
-        self.switches[child].turn(True)
+        self.links[child].come_up()
 
-    def all_on(self) -> None:
-        for switch in self.switches:
-            if not switch.on:
-                switch.turn(True)
+    def reconnect_all(self) -> None:
+        for link in self.links:
+            if not link.reachable:
+                link.come_up()
 
-    def moment(self) -> list[int]:
+    def fop_counts(self) -> list[int]:
         """Return the number of fops that each child has received, for `fops_since`."""
-        return [len(switch.seen) for switch in self.switches]
+        return [len(link.received) for link in self.links]
 
-    def asked_since(self, moment: list[int]) -> list[list[str]]:
+    def fops_since(self, counts: list[int]) -> list[list[str]]:
         """Return the names of the fops that each child has received since `fop_counts`."""
-        return [switch.seen[start:] for switch, start in zip(self.switches, moment, strict=True)]
+        return [link.received[start:] for link, start in zip(self.links, counts, strict=True)]
 
     def images_equal(self) -> bool:
         first, *others = [brick.image() for brick in self.bricks]
         return all(image == first for image in others)
 
-    def marks(self) -> list[dict[str, tuple[int, ...]]]:
+    def pending_counters(self) -> list[dict[str, tuple[int, ...]]]:
         """Return the nonzero changelog counters of each brick, merged over all objects."""
         return [
             {key: value for keys in brick.marks().values() for key, value in keys.items() if any(value)}
@@ -206,12 +195,12 @@ class Bench(Paths):
         ]
 
 
-QUIET: dict[str, Any] = {"self_heal_daemon": False, "eager_entry_lock": "off"}
+NO_BACKGROUND: dict[str, Any] = {"self_heal_daemon": False, "eager_entry_lock": "off"}
 """The default options of a bench. No fops follow a reply, except on open files."""
 
 
 @attrs.define(eq=False)
-class Clients(Translator):
+class MultiClientRoot(Translator):
     """A root that joins several clients of the same bricks in one graph."""
 
     children_allowed = (1, None)
@@ -220,55 +209,55 @@ class Clients(Translator):
 @asynccontextmanager
 async def clients(count: int = 2, copies: int = 2, **options: Any) -> AsyncIterator[list[Bench]]:
     """Yield one bench per client. The clients share the memory bricks, and each has its own links."""
-    options = QUIET | options
+    options = NO_BACKGROUND | options
     bricks = [Memory(f"m{number}") for number in range(copies)]
-    switches = [[Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)] for _ in range(count)]
-    afrs = [Afr("mirror", each, **options) for each in switches]
-    async with Graph(Clients("clients", afrs)) as graph:
+    links = [[FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)] for _ in range(count)]
+    afrs = [Afr("mirror", each, **options) for each in links]
+    async with Graph(MultiClientRoot("clients", afrs)) as graph:
         yield [
             Bench(graph, afr, each, bricks, Call(client=f"client-{number}", lk_owner=b"owner%03d" % number))
-            for number, (afr, each) in enumerate(zip(afrs, switches, strict=True))
+            for number, (afr, each) in enumerate(zip(afrs, links, strict=True))
         ]
 
 
 @asynccontextmanager
-async def mirror(count: int = 2, off: Iterable[int] = (), **options: Any) -> AsyncIterator[Bench]:
+async def mirror(count: int = 2, offline: Iterable[int] = (), **options: Any) -> AsyncIterator[Bench]:
     """Yield a bench with an afr over `count` memory bricks, each behind its own link."""
-    options = QUIET | options
+    options = NO_BACKGROUND | options
     bricks = [Memory(f"m{number}") for number in range(count)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", switches, **options)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    top = Afr("mirror", links, **options)
     async with Graph(top) as graph:
-        for number in off:
-            switches[number].turn(False)
-        yield Bench(graph, top, switches, bricks)
+        for number in offline:
+            links[number].go_down()
+        yield Bench(graph, top, links, bricks)
 
 
-async def healed(bench: Bench) -> None:
+async def heal_and_check(bench: Bench) -> None:
     """Heal, and assert that the bricks are equal and have no pending counters."""
     report = await afr_of(bench).heal()
 
     assert report.clean, report
     assert bench.images_equal()
-    assert not any(bench.marks())
+    assert not any(bench.pending_counters())
 
 
 async def kill_heal_at(bench: Bench, fop: str) -> None:
     """Start a heal, and cancel it when it sends `fop` to the second replica."""
-    gate = Gate(bench.switches[1], fop)
+    gate = ReplyGate(bench.links[1], fop)
     async with anyio.create_task_group() as group:
         group.start_soon(afr_of(bench).heal)
-        await gate.arrival()
+        await gate.wait_for_reply()
         group.cancel_scope.cancel()
     gate.open()
 
 
-def locks_left(bench: Bench) -> int:
+def lock_count(bench: Bench) -> int:
     """Return the number of held and blocked locks on all bricks."""
     return sum(brick.locks.held + brick.locks.waiting for brick in bench.bricks)
 
 
-async def opened(bench: Bench, content: bytes = b"0123456789", flags: int = os.O_RDWR) -> Fd:
+async def create_open_file(bench: Bench, content: bytes = b"0123456789", flags: int = os.O_RDWR) -> Fd:
     """Create the file `f`, and open it."""
     await bench.write("f", content)
     return await bench.open("f", flags)
@@ -279,24 +268,8 @@ def afr_of(bench: Bench) -> Afr:
     return bench.top
 
 
-__all__ = [
-    "QUIET",
-    "Bench",
-    "Clients",
-    "Gate",
-    "Switch",
-    "afr_of",
-    "awaiting",
-    "clients",
-    "healed",
-    "locks_left",
-    "mirror",
-    "opened",
-]
-
-
 @pytest.fixture(params=[False, True], ids=["step by step", "whole"])
-def made_whole(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+def inline_contents(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Whether `mknod` may carry the contents of a new file. GlusterFS bricks create it empty."""
-    monkeypatch.setattr(Switch, "makes_whole", request.param)
+    monkeypatch.setattr(FaultyLink, "inline_contents", request.param)
     return bool(request.param)

@@ -17,7 +17,7 @@ def simulate(main, seed=1):
     return testing.run(main, seed, steps_max=10**8).value
 
 
-async def seconds(work):
+async def elapsed(work):
     began = anyio.current_time()
     await work
     return anyio.current_time() - began

@@ -11,8 +11,8 @@ from typing import Any
 
 import attrs
 
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.unify_bench import Gate, Plan, error_of
+from tests.support.cluster.path_fops import PathFops
+from tests.support.cluster.unify_bench import FaultPlan, FaultyBrick, error_of
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Graph
 from volgraph.translators import Afr, Distribute, Memory
 from volgraph.translators.cluster.distribute.dir_heal import layout_of
@@ -22,22 +22,22 @@ from volgraph.translators.storage.memory import MemoryStore
 
 
 @attrs.define(eq=False)
-class Bench(Paths):
+class Bench(PathFops):
     top: Distribute
-    gates: list[Gate]
+    children: list[FaultyBrick]
     disks: list[MemoryStore]
-    plan: Plan
+    plan: FaultPlan
 
-    def on(self, path: str) -> dict[int, str]:
+    def types_at(self, path: str) -> dict[int, str]:
         """Return the type of the entry at `path` on each child that has one: `file`, `link`, `directory`, ..."""
-        found = {number: whole(store).get(f"/{path}") for number, store in enumerate(self.disks)}
+        found = {number: image_with_xattrs(store).get(f"/{path}") for number, store in enumerate(self.disks)}
         return {
             number: "link" if LINKTO_KEY in entry.xattrs and entry.mode & 0o7777 == 0o1000 else entry.kind
             for number, entry in found.items()
             if entry is not None
         }
 
-    async def opened_directory(self) -> Fd:
+    async def open_root(self) -> Fd:
         fd = Fd(ROOT_GFID, is_dir=True)
         await self.top.opendir(self.call, ROOT_LOC, fd)
         return fd
@@ -47,7 +47,9 @@ class Bench(Paths):
         layout = await layout_of(self.top.dht, (await self.find(directory)).gfid if directory else ROOT_GFID)
         candidates = (f"n{number}" for number in numbers())
         return (
-            name for name in candidates if child_for(layout, self.top.dht.hash_of(name.encode())) is self.gates[child]
+            name
+            for name in candidates
+            if child_for(layout, self.top.dht.hash_of(name.encode())) is self.children[child]
         )
 
 
@@ -55,46 +57,48 @@ class Bench(Paths):
 async def distributed(
     count: int = 3,
     disks: list[MemoryStore] | None = None,
-    plan: Plan | None = None,
-    off: Sequence[int] = (),
+    plan: FaultPlan | None = None,
+    offline: Sequence[int] = (),
     **more: Any,
 ) -> AsyncIterator[Bench]:
     """Yield a bench with a distribute over `count` bricks. Its children are named c0, c1, ..."""
-    disks, plan = disks or [MemoryStore() for _ in range(count)], plan or Plan()
-    gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan) for number, store in enumerate(disks)]
-    async with Graph(Distribute("dht", gates, **more)) as graph:
-        for number in off:
-            gates[number].turn(False)
+    disks, plan = disks or [MemoryStore() for _ in range(count)], plan or FaultPlan()
+    children = [
+        FaultyBrick(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan) for number, store in enumerate(disks)
+    ]
+    async with Graph(Distribute("dht", children, **more)) as graph:
+        for number in offline:
+            children[number].go_down()
         assert isinstance(graph.top, Distribute)
-        yield Bench(graph, graph.top, gates, disks, plan)
+        yield Bench(graph, graph.top, children, disks, plan)
 
 
-def whole(store: MemoryStore) -> dict[str, Any]:
+def image_with_xattrs(store: MemoryStore) -> dict[str, Any]:
     """Return a brick's image, including the xattrs that `image` omits."""
     xattrs = {path: dict(inode.xattrs) for path, inode in store.walk()}
     return {path: item._replace(xattrs=xattrs[path]) for path, item in store.image().items()}
 
 
-def breaches(disks: Sequence[MemoryStore]) -> list[str]:
+def placement_violations(disks: Sequence[MemoryStore]) -> list[str]:
     """Return the violations of distribute's placement rules.
 
     A file is on exactly one child, and its link files point there. A directory is equal on all children, and its layout
     has no gap.
     """
     found: list[str] = []
-    images = [whole(store) for store in disks]
+    images = [image_with_xattrs(store) for store in disks]
     for path in sorted(set().union(*images)):
         copies = {number: image[path] for number, image in enumerate(images) if path in image}
-        folders = {number: copy for number, copy in copies.items() if copy.kind == "directory"}
-        if folders:
-            if len(folders) < len(disks):
-                found.append(f"{path}: a directory on {sorted(folders)} only")
-            if len({(copy.gfid, copy.mode, copy.uid) for copy in folders.values()}) > 1:
+        directories = {number: copy for number, copy in copies.items() if copy.kind == "directory"}
+        if directories:
+            if len(directories) < len(disks):
+                found.append(f"{path}: a directory on {sorted(directories)} only")
+            if len({(copy.gfid, copy.mode, copy.uid) for copy in directories.values()}) > 1:
                 found.append(f"{path}: the copies of the directory differ")
-            layout = _layout(folders)
+            layout = _layout(directories)
             if not is_complete(layout):
                 found.append(f"{path}: the layout has a gap: {layout}")
-            if path != "/" and [copy.xattrs.get(MDS_KEY) for copy in folders.values()].count(bytes(4)) != 1:
+            if path != "/" and [copy.xattrs.get(MDS_KEY) for copy in directories.values()].count(bytes(4)) != 1:
                 found.append(f"{path}: expected exactly one metadata server")
             continue
         links = {number: copy for number, copy in copies.items() if LINKTO_KEY in copy.xattrs}
@@ -111,8 +115,8 @@ def breaches(disks: Sequence[MemoryStore]) -> list[str]:
     return found
 
 
-def _layout(folders: dict[int, Any]) -> dict[Any, Range]:
-    parts = {number: Range.unpack(copy.xattrs.get(LAYOUT_KEY)) for number, copy in folders.items()}
+def _layout(directories: dict[int, Any]) -> dict[Any, Range]:
+    parts = {number: Range.unpack(copy.xattrs.get(LAYOUT_KEY)) for number, copy in directories.items()}
     return {number: part for number, part in parts.items() if part is not None}
 
 
@@ -120,26 +124,26 @@ Disks = list[MemoryStore]
 
 
 @asynccontextmanager
-async def over_mirrors(disks: list[Disks], plan: Plan | None = None) -> AsyncIterator[Bench]:
+async def over_mirrors(disks: list[Disks], plan: FaultPlan | None = None) -> AsyncIterator[Bench]:
     """Yield a bench in which each child of the distribute is a mirror of its disks."""
-    plan = plan or Plan()
+    plan = plan or FaultPlan()
     mirrors = []
     for child, copies in enumerate(disks):
-        gates = [
-            Gate(f"{child}{copy}", (Memory(f"m{child}{copy}", store=store),), plan=plan)
+        children = [
+            FaultyBrick(f"{child}{copy}", (Memory(f"m{child}{copy}", store=store),), plan=plan)
             for copy, store in enumerate(copies)
         ]
-        mirrors.append(Afr(f"c{child}", gates, self_heal_daemon=False, known_children=False))
+        mirrors.append(Afr(f"c{child}", children, self_heal_daemon=False, known_children=False))
     async with Graph(Distribute("dht", mirrors)) as graph:
         yield Bench(graph, graph.top, mirrors, disks, plan)  # type: ignore[arg-type]
 
 
-SAME = {errno.EEXIST: errno.ENOTEMPTY, errno.EINVAL: errno.ENOTDIR}
+EQUIVALENT_ERRNOS = {errno.EEXIST: errno.ENOTEMPTY, errno.EINVAL: errno.ENOTDIR}
 """Interchangeable errnos of rename: for a non-empty target, and for moving a directory onto a file inside it."""
 PATHS = [f"{above}{name}" for above in ("", "d/", "e/", "d/d/") for name in ("a", "b", "c", "d", "e")]
 
 
-async def step(random: Random, paths: Paths, number: int, among: Sequence[str] = PATHS) -> int | None:
+async def random_change(random: Random, paths: PathFops, number: int, among: Sequence[str] = PATHS) -> int | None:
     """Make one random change. Return its errno, or None."""
     one, two = random.choice(among), random.choice(among)
     steps: list[Callable[[], Awaitable[object]]] = [
@@ -153,4 +157,4 @@ async def step(random: Random, paths: Paths, number: int, among: Sequence[str] =
         lambda: paths.rename(one, two),
     ]
     found = await error_of(random.choice(steps)())
-    return None if found is None else SAME.get(found, found)
+    return None if found is None else EQUIVALENT_ERRNOS.get(found, found)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from tests.support.cluster.bench import Bench, Switch, afr_of
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of
 from volgraph.graph import (
     ROOT_GFID,
     Graph,
@@ -22,24 +22,24 @@ NAMES = ("b0", "b1", "b2")
 
 @asynccontextmanager
 async def mirror_of_stores(
-    stores: Iterable[MemoryStore], off: Iterable[int] = (), **options: Any
+    stores: Iterable[MemoryStore], offline: Iterable[int] = (), **options: Any
 ) -> AsyncIterator[Bench]:
     """Open a new client over existing stores. Some replicas may be offline from the start."""
     options.setdefault("self_heal_daemon", False)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    switches = [Switch(f"b{number}", (brick,), on=number not in off) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", switches, **options)
+    links = [FaultyLink(f"b{number}", (brick,), reachable=number not in offline) for number, brick in enumerate(bricks)]
+    top = Afr("mirror", links, **options)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
-def disks(count: int) -> list[MemoryStore]:
+def blank_stores(count: int) -> list[MemoryStore]:
     return [MemoryStore() for _ in range(count)]
 
 
-async def used(count: int) -> list[MemoryStore]:
+async def populated_stores(count: int) -> list[MemoryStore]:
     """Return the stores of a mirror that holds the file `d/f`."""
-    stores = disks(count)
+    stores = blank_stores(count)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"precious")
@@ -56,7 +56,7 @@ def rejected(afr: Afr) -> dict[str, Reject]:
     return {member.name: member.rejection.reason for member in afr.replicas.members if member.rejection is not None}
 
 
-async def filled(bench: Bench, name: str) -> None:
+async def accept_and_heal(bench: Bench, name: str) -> None:
     """Accept a replica, heal, and assert that all replicas are online and equal."""
     await afr_of(bench).accept(name)
     report = await afr_of(bench).heal(full=True)
@@ -64,5 +64,5 @@ async def filled(bench: Bench, name: str) -> None:
     assert report.clean, report
     assert afr_of(bench).replicas.up == set(range(len(bench.bricks)))
     assert bench.images_equal()
-    assert not any(bench.marks())
+    assert not any(bench.pending_counters())
     assert await bench.read("d/f") == b"precious"

@@ -12,7 +12,7 @@ from volgraph.graph import Graph
 from volgraph.translators import Afr, Client, Memory, Server
 
 
-async def do(vol, step):
+async def try_step(vol, step):
     """Run a step. Return True on success, the errno's name for EIO, ENOTCONN and ESTALE, and otherwise False."""
     name, *paths = step.split()
     try:
@@ -31,12 +31,12 @@ async def tree(vol, top=""):
     found = {}
     for path in [f"{top}/{name}" for name in await vol.listdir(top or "/")]:
         with suppress(FileNotFoundError):  # the first replica lists an entry that the majority lacks
-            is_folder = S_ISDIR((await vol.stat(path)).st_mode)
-            found |= {path: None, **await tree(vol, path)} if is_folder else {path: await vol.read_bytes(path)}
+            is_dir = S_ISDIR((await vol.stat(path)).st_mode)
+            found |= {path: None, **await tree(vol, path)} if is_dir else {path: await vol.read_bytes(path)}
     return found
 
 
-class Mortal(Client):
+class PatchableClient(Client):
     """A client without slots, so that a test can patch the fops of one instance."""
 
 
@@ -49,14 +49,14 @@ async def two_clients(servers, eager=("auto", "auto")):
             await opened.enter_async_context(Graph(server, testing.simulated(1, brick.name, network)))
         volumes = []
         for host, lock in zip(("dying", "living"), eager, strict=True):
-            children = [Mortal(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in servers]
+            children = [PatchableClient(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in servers]
             mirror = Afr("mirror", children, self_heal_daemon=False, eager_entry_lock=lock)
             opening = volgraph.open(mirror, seams=testing.simulated(1, host, network), wait=100)
             volumes.append(await opened.enter_async_context(opening))
         yield network, bricks, *volumes
 
 
-async def take_away(network, servers):
+async def take_offline(network, servers):
     for name in servers:
         network.refuse(name)
         for client in ("dying", "living"):

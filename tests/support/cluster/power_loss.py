@@ -25,21 +25,21 @@ from volgraph.translators.cluster.afr.heal.resync import TRUSTED
 
 def lose_power(bench: Bench, *children: int) -> None:
     for child in children:
-        bench.switches[child].turn(False)
+        bench.links[child].go_down()
         bench.bricks[child].crash("synced")
     for child in children:
         bench.bricks[child].restart()
-        bench.switches[child].turn(True)
+        bench.links[child].come_up()
 
 
-async def pin(bench: Bench, child: int, gfid: Gfid, *, is_dir: bool = False) -> None:
+async def sync_on_brick(bench: Bench, child: int, gfid: Gfid, *, is_dir: bool = False) -> None:
     """Sync an object on one brick."""
     brick, fd = bench.bricks[child], Fd(gfid, is_dir=is_dir)
     await (brick.fsyncdir if is_dir else brick.fsync)(Call(), fd)
 
 
 @attrs.define(eq=False)
-class LostPower(Translator):
+class SuspectBrick(Translator):
     """Simulates a brick after a power loss: its root reports `SUSPECT_KEY` until the healer clears it."""
 
     suspect: bool = True

@@ -13,7 +13,7 @@ import anyio
 import anyio.lowlevel
 import attrs
 
-from tests.support.cluster.by_path import Paths
+from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import (
     ROOT_GFID,
     EntryLockCommand,
@@ -31,7 +31,7 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 
 @attrs.define(eq=False)
-class Plan:
+class FaultPlan:
     """Which fop fails, counted over all bricks of a bench, and how.
 
     refuse: the brick does nothing and returns EIO. lose: it executes the fop, but the reply is lost (ENOTCONN).
@@ -46,7 +46,7 @@ class Plan:
     shared: bool = False
     """Whether the bricks are remote, so that other clients may change them."""
 
-    def strikes(self, node: str, fop: str) -> bool:
+    def is_due(self, node: str, fop: str) -> bool:
         if not self.armed:
             return False
         self.seen.append((node, fop))
@@ -54,32 +54,32 @@ class Plan:
 
 
 @attrs.define(eq=False)
-class Gate(Translator):
+class FaultyBrick(Translator):
     """Forwards fops to a memory brick, and injects the fault of its plan.
 
     Unlike `FaultInjector`, it crashes the brick itself, keeps the client's locks when a reply is lost, and can delay
     fops at random.
     """
 
-    plan: Plan = attrs.field(factory=Plan, kw_only=True)
-    on: bool = True
-    dither: Random | None = None
+    plan: FaultPlan = attrs.field(factory=FaultPlan, kw_only=True)
+    reachable: bool = True
+    jitter: Random | None = None
     """Delays each fop by a random number of loop iterations, to vary the order of tasks."""
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
-        if self.dither is not None:
-            return self._relay_delayed(self.dither.randrange(4), fop, *args, **kwargs)
-        return self._now(fop, *args, **kwargs)
+        if self.jitter is not None:
+            return self._relay_delayed(self.jitter.randrange(4), fop, *args, **kwargs)
+        return self._relay_now(fop, *args, **kwargs)
 
     async def _relay_delayed(self, turns: int, fop: Any, *args: Any, **kwargs: Any) -> Any:
         for _ in range(turns):
             await anyio.lowlevel.checkpoint()
-        return await self._now(fop, *args, **kwargs)
+        return await self._relay_now(fop, *args, **kwargs)
 
-    def _now(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
-        if not self.on or self.plan.dead:
+    def _relay_now(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
+        if not self.reachable or self.plan.dead:
             raise fail(errno.ENOTCONN, self.name)
-        if self.plan.strikes(self.name, fop.__name__):
+        if self.plan.is_due(self.name, fop.__name__):
             self._inject(fop, *args, **kwargs)
         return super().relay(fop, *args, **kwargs)
 
@@ -92,24 +92,29 @@ class Gate(Translator):
             with suppress(OSError):
                 super().relay(fop, *args, **kwargs)
         elif self.plan.fate == "down":
-            self.turn(False)
+            self.go_down()
         elif self.plan.fate == "die":
             self.plan.dead = True
         raise fail(errno.ENOTCONN, self.name)
 
-    def turn(self, on: bool) -> None:
-        """Restart or crash the brick, which then loses its locks. The parents are notified immediately."""
-        self.on = on
-        brick = self.child
-        assert isinstance(brick, Memory)
-        if on:
-            brick.restart()
+    def go_down(self) -> None:
+        """Crash the brick, which loses its locks. The parents are notified immediately."""
+        self.reachable = False
+        self.child.crash()
+
+    def come_up(self) -> None:
+        self.reachable = True
+        self.child.restart()
+
+    def set_reachable(self, reachable: bool) -> None:
+        if reachable:
+            self.come_up()
         else:
-            brick.crash()
+            self.go_down()
 
 
 @attrs.define(eq=False)
-class SharedGate(Gate):
+class RemoteFaultyBrick(FaultyBrick):
     """Declares the brick remote, as a connection to a server does."""
 
     remote: ClassVar[bool] = True
@@ -128,16 +133,16 @@ class Disks:
 
 
 @attrs.define(eq=False)
-class Bench(Paths):
+class Bench(PathFops):
     top: Unify
-    namespace: Gate
-    gates: list[Gate]
+    namespace: FaultyBrick
+    children: list[FaultyBrick]
     disks: Disks
-    plan: Plan
+    plan: FaultPlan
     gfid: Gfid = ROOT_GFID
     """A gfid that a test stores for later steps."""
 
-    async def settled(self) -> None:
+    async def refresh_members(self) -> None:
         """Run the refresh that the unify starts when a member comes up."""
         await self.top._refresh_members()
 
@@ -146,7 +151,7 @@ class Bench(Paths):
         return [number for number, store in enumerate(self.disks.children) if f"/{path}" in store.image()]
 
 
-async def replace(disks: Disks, number: int) -> None:
+async def replace_disk(disks: Disks, number: int) -> None:
     """Replace a child's disk with a blank one, and accept it."""
     disks.children[number] = MemoryStore()
     async with unified(disks=disks, self_heal="off") as bench:
@@ -155,25 +160,29 @@ async def replace(disks: Disks, number: int) -> None:
 
 @asynccontextmanager
 async def unified(
-    count: int = 2, disks: Disks | None = None, plan: Plan | None = None, off: Sequence[int] = (), **options: Any
+    count: int = 2,
+    disks: Disks | None = None,
+    plan: FaultPlan | None = None,
+    offline: Sequence[int] = (),
+    **options: Any,
 ) -> AsyncIterator[Bench]:
     """Yield a bench with a unify over `count` children, c0, c1, ..., and the namespace `names`."""
-    disks, plan = disks or Disks.blank(count), plan or Plan()
-    gate = SharedGate if plan.shared else Gate
-    namespace = gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
-    gates = [
-        gate(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan)
+    disks, plan = disks or Disks.blank(count), plan or FaultPlan()
+    brick_type = RemoteFaultyBrick if plan.shared else FaultyBrick
+    namespace = brick_type("names", (Memory("m-names", store=disks.namespace),), plan=plan)
+    children = [
+        brick_type(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan)
         for number, store in enumerate(disks.children)
     ]
-    top = Unify("one", gates, namespace=namespace, **{"scheduler": "rr", **options})
+    top = Unify("one", children, namespace=namespace, **{"scheduler": "rr", **options})
     async with Graph(top) as graph:
         top._scheduler.turn = 0
-        for number in off:
-            gates[number].turn(False)
-        yield Bench(graph, top, namespace, gates, disks, plan)
+        for number in offline:
+            children[number].go_down()
+        yield Bench(graph, top, namespace, children, disks, plan)
 
 
-def breaches(disks: Disks) -> list[str]:
+def placement_violations(disks: Disks) -> list[str]:
     """Return the violations of unify-placement.
 
     A file is in the namespace and on one child, a directory is everywhere, and types and gfids agree.
@@ -218,7 +227,7 @@ async def error_of(attempt: Awaitable[object]) -> int | None:
     return None
 
 
-class Fork(Translator):
+class MultiClientRoot(Translator):
     """A root that joins several volumes in one graph."""
 
     def notify(self, event: Event) -> None:
@@ -229,34 +238,36 @@ class Fork(Translator):
 @asynccontextmanager
 async def clients(count: int, seed: int, disks: Disks, seams: Seams | None = None) -> AsyncIterator[list[Bench]]:
     """Yield one bench per client of the same bricks. Every fop has a random delay."""
-    dither, plan = Random(seed), Plan()
-    namespace = Gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
-    gates = [Gate(f"c{at}", (Memory(f"m{at}", store=store),), plan=plan) for at, store in enumerate(disks.children)]
-    tops = [Unify("one", gates, namespace=namespace) for _ in range(count)]
-    async with Graph(Fork("fork", tops), seams or Seams()) as graph:
-        for gate in (namespace, *gates):
-            gate.dither = dither
-        yield [Bench(graph, top, namespace, gates, disks, plan) for top in tops]
+    jitter, plan = Random(seed), FaultPlan()
+    namespace = FaultyBrick("names", (Memory("m-names", store=disks.namespace),), plan=plan)
+    children = [
+        FaultyBrick(f"c{at}", (Memory(f"m{at}", store=store),), plan=plan) for at, store in enumerate(disks.children)
+    ]
+    tops = [Unify("one", children, namespace=namespace) for _ in range(count)]
+    async with Graph(MultiClientRoot("fork", tops), seams or Seams()) as graph:
+        for child in (namespace, *children):
+            child.jitter = jitter
+        yield [Bench(graph, top, namespace, children, disks, plan) for top in tops]
 
 
-async def names_of(bench: Bench, path: str = "") -> list[str]:
+async def all_paths(bench: Bench, path: str = "") -> list[str]:
     """Return all paths below a directory, sorted."""
     found = []
     for name, iatt in (await bench.entries(path)).items():
         entry_path = f"{path}/{name}" if path else name
-        found += [entry_path, *(await names_of(bench, entry_path) if iatt is not None and iatt.is_dir else ())]
+        found += [entry_path, *(await all_paths(bench, entry_path) if iatt is not None and iatt.is_dir else ())]
     return sorted(found)
 
 
-def pool(folder: Path, checks: float = 0) -> Unify:
+def pool(directory: Path, checks: float = 0) -> Unify:
     for name in "abn":
-        (folder / name).mkdir(parents=True, exist_ok=True)
+        (directory / name).mkdir(parents=True, exist_ok=True)
     options: dict[str, Any] = {"io_mode": "inline", "health_check_interval": checks}
-    a, b, n = (Posix(name, directory=str(folder / name), **options) for name in "abn")
+    a, b, n = (Posix(name, directory=str(directory / name), **options) for name in "abn")
     return Unify("pool", [a, b], namespace=n)
 
 
-async def filled(disks: Disks) -> None:
+async def populate_disks(disks: Disks) -> None:
     async with unified(disks=disks) as bench:
         await bench.mkdir("d")
         await bench.mkdir("empty")
@@ -264,8 +275,15 @@ async def filled(disks: Disks) -> None:
             await bench.write(path, path.encode())
 
 
-ALL: dict[str, object] = {"d": None, "empty": None, "on0": b"on0", "on1": b"on1", "d/on0": b"d/on0", "d/on1": b"d/on1"}
+POPULATED_TREE: dict[str, object] = {
+    "d": None,
+    "empty": None,
+    "on0": b"on0",
+    "on1": b"on1",
+    "d/on0": b"d/on0",
+    "d/on1": b"d/on1",
+}
 
 
-def but(*without: str, **changed: object) -> dict[str, object]:
-    return {path: what for path, what in (ALL | changed).items() if path not in without}
+def tree_except(*without: str, **changed: object) -> dict[str, object]:
+    return {path: what for path, what in (POPULATED_TREE | changed).items() if path not in without}

@@ -76,11 +76,11 @@ class Tab:
 
 
 @contextmanager
-def browser(folder: Path) -> Iterator[Tab]:
+def browser(directory: Path) -> Iterator[Tab]:
     """Start Chromium with its profile in `directory`."""
     theirs_in, ours_out = os.pipe()
     ours_in, theirs_out = os.pipe()
-    command = f"exec {CHROMIUM} {OPTIONS}{ROOT_OPTIONS} --user-data-dir={shlex.quote(str(folder))}"
+    command = f"exec {CHROMIUM} {OPTIONS}{ROOT_OPTIONS} --user-data-dir={shlex.quote(str(directory))}"
     process = subprocess.Popen(
         ["bash", "-c", f"{command} 3<&{theirs_in} 4>&{theirs_out}"],
         pass_fds=(theirs_in, theirs_out),

@@ -14,33 +14,33 @@ GFID = "trusted.gfid"
 
 Counters = tuple[int, int, int]
 """Data, metadata, entry."""
-Marks = dict[str, Counters]
+CountersByKey = dict[str, Counters]
 """Nonzero counters. The key is `dirty`, the index of a blamed child, or `1 moved` if child 1 missed a move."""
 
 
 @attrs.frozen
-class Found:
+class ObjectState:
     """The type and the counters of one object on one brick."""
 
     kind: str = "nothing"
-    marks: Marks = attrs.field(factory=dict)
+    counters: CountersByKey = attrs.field(factory=dict)
 
 
-NOTHING = Found()
+NOTHING = ObjectState()
 
 
 @attrs.frozen
-class Left:
+class Changelog:
     """The changelog of a tree on one brick. Paths are relative to the top of the tree, which is `.`."""
 
-    objects: dict[str, Found]
+    objects: dict[str, ObjectState]
     indices: dict[str, set[str]]
     """The paths in the indices `xattrop` and `dirty`."""
     changed_names: dict[str, set[str]]
     """The index `entry-changes`: the changed entries of each directory."""
 
 
-def left_on(bricks: Sequence[Path], top: str) -> list[Left]:
+def read_changelogs(bricks: Sequence[Path], top: str) -> list[Changelog]:
     """Return the changelog of the directory `top` on each brick."""
     tops = [brick / top for brick in bricks]
     objects = [paths(each) for each in tops]
@@ -59,7 +59,7 @@ def _names_by_gfid(top: Path, objects: Sequence[Path]) -> dict[bytes, list[str]]
     return names
 
 
-def _read_changelog(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, list[str]]) -> Left:
+def _read_changelog(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, list[str]]) -> Changelog:
     indices = brick / ".glusterfs/indices"
 
     def indexed(index: str) -> dict[str, Path]:
@@ -71,8 +71,8 @@ def _read_changelog(brick: Path, top: Path, objects: Sequence[Path], names: dict
                     found[name] = path
         return found
 
-    return Left(
-        objects={str(path.relative_to(top)): Found(kind_of(path), marks_of(path)) for path in objects},
+    return Changelog(
+        objects={str(path.relative_to(top)): ObjectState(kind_of(path), counters_of(path)) for path in objects},
         indices={index: set(indexed(index)) for index in ("xattrop", "dirty")},
         changed_names={name: set(os.listdir(path)) for name, path in indexed("entry-changes").items()},
     )
@@ -80,8 +80,8 @@ def _read_changelog(brick: Path, top: Path, objects: Sequence[Path], names: dict
 
 def paths(top: Path) -> list[Path]:
     found = [top]
-    for folder, folders, files in os.walk(top):
-        found += [Path(folder, name) for name in (*folders, *files)]
+    for directory, subdirectories, files in os.walk(top):
+        found += [Path(directory, name) for name in (*subdirectories, *files)]
     return found
 
 
@@ -91,8 +91,8 @@ def kind_of(path: Path) -> str:
     return "directory" if path.is_dir() else "file" if path.is_file() else "special file"
 
 
-def marks_of(path: Path) -> Marks:
-    found: Marks = {}
+def counters_of(path: Path) -> CountersByKey:
+    found: CountersByKey = {}
     for name in os.listxattr(path, follow_symlinks=False):
         if name.startswith(PREFIX) and not name.endswith(NO_COUNTERS):
             value = os.getxattr(path, name, follow_symlinks=False)

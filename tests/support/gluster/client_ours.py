@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import volgraph
-from tests.support.gluster.sessions import Verbs
+from tests.support.gluster.sessions import Commands
 from volgraph.translators import Afr
 
 DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
@@ -14,7 +14,7 @@ DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink
 
 
 @contextmanager
-def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs]:
+def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Commands]:
     del log, bricks
     with volgraph.open_sync(volfile) as volume:
         afr = volume.graph.top

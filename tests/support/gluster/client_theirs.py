@@ -6,14 +6,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.gluster.gfapi import Gfapi
-from tests.support.gluster.sessions import Verbs
+from tests.support.gluster.sessions import Commands
 
 DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
 """The commands that map directly to `Gfapi` methods."""
 
 
 @contextmanager
-def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs]:
+def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Commands]:
     client = Gfapi(volfile, log)
     files: dict[int, int] = {}
 

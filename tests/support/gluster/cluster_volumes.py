@@ -8,17 +8,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.gluster.glusterd import Volume
-from tests.support.gluster.real_gluster import Gluster, Kept, Mount
-from tests.support.scenarios.brick_contents import contents, differences, marks, without_links
+from tests.support.gluster.real_gluster import Gluster, KernelCache, Mount
+from tests.support.scenarios.brick_contents import contents, differences, pending_heals, without_links
 
 
 @contextmanager
-def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
-    with Gluster(volume.cluster.folder) as gluster:
-        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile, kernel_keeps)
+def mounted(volume: Volume, kernel_cache: KernelCache = "nothing") -> Iterator[Mount]:
+    with Gluster(volume.cluster.workdir) as gluster:
+        yield gluster.mount(f"mount-{volume.name}-{time.monotonic_ns()}", volume.volfile, kernel_cache)
 
 
-def unequal(bricks: Sequence[Path]) -> list[str]:
+def brick_differences(bricks: Sequence[Path]) -> list[str]:
     """Return the differences between bricks, and their pending counters.
 
     Link counts are ignored: glustershd keeps a replaced file in a private directory until its next crawl, minutes
@@ -26,15 +26,15 @@ def unequal(bricks: Sequence[Path]) -> list[str]:
     """
     first, *others = (without_links(contents(brick)) for brick in bricks)
     found = [line for other in others for line in differences(first, other)]
-    return found + [mark for brick in bricks for mark in marks(brick)]
+    return found + [line for brick in bricks for line in pending_heals(brick)]
 
 
-def mirrored_with_a_directory(volume: Volume, folder: Path) -> str:
-    (folder / "local").mkdir()
+def mirrored_with_a_directory(volume: Volume, directory: Path) -> str:
+    (directory / "local").mkdir()
     shown = subprocess.run(
         [sys.executable, "-m", "volgraph", "show", "--format", "vol", volume.url], capture_output=True, text=True
     )
     local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
     mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
-    (folder / "both.vol").write_text(shown.stdout + local + mirror)
-    return f"{folder}/both.vol"
+    (directory / "both.vol").write_text(shown.stdout + local + mirror)
+    return f"{directory}/both.vol"

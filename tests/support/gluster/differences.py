@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 import attrs
 
-from tests.support.gluster.changelogs import Counters, Found, Marks
+from tests.support.gluster.changelogs import Counters, CountersByKey, ObjectState
 from tests.support.gluster.histories import HISTORIES, WHILE_OPEN, History
 from tests.support.paths import ROOT
 
@@ -18,39 +18,39 @@ class Difference:
 
     name: str
     why: str
-    holds: Callable[[Found, Found], bool]
+    holds: Callable[[ObjectState, ObjectState], bool]
 
 
 # --- everywhere ------------------------------------------------------------------------------------------------------
 
-NAMES_TWICE = "entry operations also count as data"
-NAMES_TWICE_WHY = (
+ENTRIES_AS_DATA = "entry operations also count as data"
+ENTRIES_AS_DATA_WHY = (
     "GlusterFS's healer checks only the entries in its `entry-changes` index, unless the directory's data counter is "
     "set. volgraph's bricks do not expose that index, so volgraph sets the data counter."
 )
 
 
-def names_twice(found: Found) -> Found:
+def with_entries_as_data(found: ObjectState) -> ObjectState:
     """Convert GlusterFS's counters to volgraph's, in which entry changes also count as data."""
     if found.kind != "directory":
         return found
-    marks: Marks = {
+    converted: CountersByKey = {
         key: (counters[2] or counters[0], *counters[1:]) if key != "dirty" else counters
-        for key, counters in found.marks.items()
+        for key, counters in found.counters.items()
     }
-    return Found(found.kind, marks)
+    return ObjectState(found.kind, converted)
 
 
-PARTS_MARKED = "incomplete files are flagged"
-PARTS_MARKED_WHY = (
+INCOMPLETE_FLAG = "incomplete files are flagged"
+INCOMPLETE_FLAG_WHY = (
     "A copy that refused a write, or missed one and then takes more, is flagged until it is healed, and is never "
     "read alone. GlusterFS reads it if no other replica is reachable."
 )
 
 
-def without_mark_of_parts(found: Found) -> Found:
+def without_incomplete_flag(found: ObjectState) -> ObjectState:
     """Remove volgraph's `incomplete` flag."""
-    return Found(found.kind, {key: counters for key, counters in found.marks.items() if key != "incomplete"})
+    return ObjectState(found.kind, {key: counters for key, counters in found.counters.items() if key != "incomplete"})
 
 
 # --- single objects --------------------------------------------------------------------------------------------------
@@ -60,31 +60,31 @@ def sign(counters: Counters) -> tuple[bool, ...]:
     return tuple(map(bool, counters))
 
 
-def same_signs(theirs: Marks, ours: Marks) -> bool:
+def same_signs(theirs: CountersByKey, ours: CountersByKey) -> bool:
     return {key: sign(value) for key, value in theirs.items()} == {key: sign(value) for key, value in ours.items()}
 
 
-def counted_once(theirs: Found, ours: Found) -> bool:
-    doubled = {key: (2 * data, 2 * metadata, 2 * entry) for key, (data, metadata, entry) in ours.marks.items()}
-    return theirs == Found(ours.kind, doubled)
+def counted_once(theirs: ObjectState, ours: ObjectState) -> bool:
+    doubled = {key: (2 * data, 2 * metadata, 2 * entry) for key, (data, metadata, entry) in ours.counters.items()}
+    return theirs == ObjectState(ours.kind, doubled)
 
 
-def told_once(theirs: Found, ours: Found) -> bool:
+def blamed_once(theirs: ObjectState, ours: ObjectState) -> bool:
     """Return whether volgraph's counter is exactly 1 wherever GlusterFS's is nonzero."""
-    return same_signs(theirs.marks, ours.marks) and all(sum(counters) == 1 for counters in ours.marks.values())
+    return same_signs(theirs.counters, ours.counters) and all(sum(counters) == 1 for counters in ours.counters.values())
 
 
-def only_ours_dirty(theirs: Found, ours: Found) -> bool:
-    dirty = ours.marks.get("dirty", (0, 0, 0))
-    return theirs == Found(ours.kind, without_dirty(ours)) and sum(dirty) == 1
+def only_ours_dirty(theirs: ObjectState, ours: ObjectState) -> bool:
+    dirty = ours.counters.get("dirty", (0, 0, 0))
+    return theirs == ObjectState(ours.kind, without_dirty(ours)) and sum(dirty) == 1
 
 
-def only_theirs_dirty(theirs: Found, ours: Found) -> bool:
-    return ours == Found(theirs.kind, without_dirty(theirs))
+def only_theirs_dirty(theirs: ObjectState, ours: ObjectState) -> bool:
+    return ours == ObjectState(theirs.kind, without_dirty(theirs))
 
 
-def without_dirty(found: Found) -> Marks:
-    return {key: counters for key, counters in found.marks.items() if key != "dirty"}
+def without_dirty(found: ObjectState) -> CountersByKey:
+    return {key: counters for key, counters in found.counters.items() if key != "dirty"}
 
 
 RENAMED_ONCE = Difference(
@@ -92,19 +92,19 @@ RENAMED_ONCE = Difference(
     "GlusterFS counts a rename within one directory twice, once for each name.",
     counted_once,
 )
-TOLD_ONCE = Difference(
+BLAMED_ONCE = Difference(
     "missed writes count once",
     "A replica that misses several writes to an open file is blamed once, before the first returns. GlusterFS counts "
     "each write that does not join another.",
-    told_once,
+    blamed_once,
 )
-ANNOUNCED = Difference(
+PRE_OP_REQUIRED = Difference(
     "optimistic changes need good replicas",
     "With `optimistic-change-log` on, volgraph skips the pre-op only while all replicas are good. So a brick that "
     "refuses a second entry operation keeps a dirty flag.",
     only_ours_dirty,
 )
-MARKED = Difference(
+STAYS_DIRTY = Difference(
     "failed changes stay dirty",
     "With `optimistic-change-log` on, a change that misses its quorum leaves a dirty flag on every replica involved. "
     "GlusterFS sets one only where an entry operation succeeded, so no healer finds attributes that changed on too "
@@ -127,7 +127,7 @@ HEALED_BY_LOOKUP = Difference(
     "healer, and blames the replica again.",
     lambda theirs, ours: theirs != ours,
 )
-COMES_BACK = Difference(
+RESURRECTED = Difference(
     "a refused unlink stays removed",
     "If one brick refuses an unlink, GlusterFS then treats the entry as existing (EEXIST), and may recreate it on "
     "the other replica. volgraph follows the blame on the directory.",
@@ -135,9 +135,9 @@ COMES_BACK = Difference(
 )
 
 
-def blamed_for_the_sync(theirs: Found, ours: Found) -> bool:
-    data, metadata, entry = theirs.marks.get("1", (0, 0, 0))
-    return ours == Found(theirs.kind, {**theirs.marks, "1": (data + 1, metadata, entry)})
+def blamed_for_the_sync(theirs: ObjectState, ours: ObjectState) -> bool:
+    data, metadata, entry = theirs.counters.get("1", (0, 0, 0))
+    return ours == ObjectState(theirs.kind, {**theirs.counters, "1": (data + 1, metadata, entry)})
 
 
 UNSYNCED = Difference(
@@ -149,22 +149,22 @@ UNSYNCED = Difference(
 MISSED_LINK = Difference(
     "a missed link is counted on the file",
     "On its own bricks, volgraph records which replica has a stale link count, so that readers avoid it.",
-    lambda theirs, ours: ours == Found(theirs.kind, {**theirs.marks, "1 moved": (0, 0, 1)}),
+    lambda theirs, ours: ours == ObjectState(theirs.kind, {**theirs.counters, "1 moved": (0, 0, 1)}),
 )
 
 DIFFERENCES = (
     RENAMED_ONCE,
-    TOLD_ONCE,
-    ANNOUNCED,
-    MARKED,
+    BLAMED_ONCE,
+    PRE_OP_REQUIRED,
+    STAYS_DIRTY,
     FSYNC_ENDS,
     TRUNCATE_JOINS,
     HEALED_BY_LOOKUP,
-    COMES_BACK,
+    RESURRECTED,
     UNSYNCED,
     MISSED_LINK,
 )
-OTHER_ANSWERS = (COMES_BACK,)
+VISIBLE_TO_CALLERS = (RESURRECTED,)
 """The differences that change the result of a call."""
 
 ALL = "*"
@@ -174,21 +174,21 @@ RENAMES = {"rename": RENAMED_ONCE, "rename-over": RENAMED_ONCE}
 LINKS = dict.fromkeys(
     ("link/f", "link/g", "link-elsewhere/f", "link-elsewhere/d/g", "unlink-one-of-two/g"), MISSED_LINK
 )
-MISSING_LINKS = ("second_copy_away", "one_refuses", "brick_killed_in_the_midst")
+MISSING_LINKS = ("second_replica_offline", "one_refuses", "brick_killed_mid_change")
 """The histories in which a link succeeds without the second replica."""
 REFUSED = {
     **RENAMES,
-    "one-open-file/f": TOLD_ONCE,
-    "unlink-and-create": COMES_BACK,
-    "unlink-and-create/f": COMES_BACK,
+    "one-open-file/f": BLAMED_ONCE,
+    "unlink-and-create": RESURRECTED,
+    "unlink-and-create/f": RESURRECTED,
 }
-WITHOUT_SHORTCUT: Mapping[str, Mapping[str, Difference]] = {
-    "second_copy_away": RENAMES,
-    "first_copy_away": RENAMES,
-    "third_copy_away": RENAMES,
-    "away_and_back": dict.fromkeys(("create-and-write/f", "rename", "rename/h"), HEALED_BY_LOOKUP),
-    "one_away_then_the_other": {"rename": RENAMED_ONCE},
-    "open_files_lose_a_copy": dict.fromkeys((f"{name}/f" for name in WHILE_OPEN), UNSYNCED),
+PESSIMISTIC: Mapping[str, Mapping[str, Difference]] = {
+    "second_replica_offline": RENAMES,
+    "first_replica_offline": RENAMES,
+    "third_replica_offline": RENAMES,
+    "replica_returns_unhealed": dict.fromkeys(("create-and-write/f", "rename", "rename/h"), HEALED_BY_LOOKUP),
+    "alternating_outages": {"rename": RENAMED_ONCE},
+    "open_files_lose_a_replica": dict.fromkeys((f"{name}/f" for name in WHILE_OPEN), UNSYNCED),
     "client_killed_after_writes": {
         "fsync/f": FSYNC_ENDS,
         "write-and-fsync/f": FSYNC_ENDS,
@@ -196,23 +196,23 @@ WITHOUT_SHORTCUT: Mapping[str, Mapping[str, Difference]] = {
     },
     "one_refuses": REFUSED,
     "both_refuse_differently": RENAMES,
-    "brick_killed_in_the_midst": RENAMES,
-    "brick_and_client_killed_in_the_midst": RENAMES,
+    "brick_killed_mid_change": RENAMES,
+    "brick_and_client_killed_mid_change": RENAMES,
     "two_of_three_refuse": RENAMES,
-    "one_of_three_away_one_refuses": RENAMES,
+    "one_of_three_offline_one_refuses": RENAMES,
 }
-WITH_SHORTCUT: Mapping[str, Mapping[str, Difference]] = {
-    "second_copy_away": RENAMES,
-    "one_refuses": {**REFUSED, "create-two": ANNOUNCED, "create-and-unlink": ANNOUNCED},
-    "both_refuse_differently": {ALL: MARKED},
-    "two_of_three_refuse": {ALL: MARKED},
+OPTIMISTIC: Mapping[str, Mapping[str, Difference]] = {
+    "second_replica_offline": RENAMES,
+    "one_refuses": {**REFUSED, "create-two": PRE_OP_REQUIRED, "create-and-unlink": PRE_OP_REQUIRED},
+    "both_refuse_differently": {ALL: STAYS_DIRTY},
+    "two_of_three_refuse": {ALL: STAYS_DIRTY},
 }
 
 
 def differences_of(history: History, optimistic: bool) -> Mapping[str, Difference]:
     """Return the expected differences of a history, by path."""
-    known = (WITH_SHORTCUT if optimistic else WITHOUT_SHORTCUT).get(history.name, {})
-    return {**known, **LINKS} if history.troubled and history.name in MISSING_LINKS else known
+    known = (OPTIMISTIC if optimistic else PESSIMISTIC).get(history.name, {})
+    return {**known, **LINKS} if history.faulty and history.name in MISSING_LINKS else known
 
 
 # --- the page --------------------------------------------------------------------------------------------------------
@@ -233,14 +233,14 @@ def tables() -> str:
         for optimistic in history.optimistic:
             names = sorted({each.name for each in differences_of(history, optimistic).values()})
             cells = (
-                history.told,
+                history.description,
                 str(history.copies),
-                "volgraph" if history.troubled else "GlusterFS",
+                "volgraph" if history.faulty else "GlusterFS",
                 "on" if optimistic else "off",
                 "; ".join(names),
             )
             rows.append(f"| {' | '.join(cells)} |")
-    everywhere = ((NAMES_TWICE, NAMES_TWICE_WHY), (PARTS_MARKED, PARTS_MARKED_WHY))
+    everywhere = ((ENTRIES_AS_DATA, ENTRIES_AS_DATA_WHY), (INCOMPLETE_FLAG, INCOMPLETE_FLAG_WHY))
     explanations = [f"- **{name}** (in all scenarios). {why}" for name, why in everywhere]
     explanations += [f"- **{each.name}**. {each.why}" for each in DIFFERENCES]
     return "\n" + "\n".join(rows) + "\n\n### Explanations\n\n" + "\n".join(explanations) + "\n\n"

@@ -7,11 +7,11 @@ import pytest
 
 
 @contextmanager
-def mounted(image, folder):
-    done = subprocess.run(["mount", "-o", "loop", image, folder], capture_output=True, text=True)
+def mounted(image, directory):
+    done = subprocess.run(["mount", "-o", "loop", image, directory], capture_output=True, text=True)
     if done.returncode:
         pytest.skip(f"cannot mount a file system here: {done.stderr.strip()}")
     try:
-        yield folder
+        yield directory
     finally:
-        subprocess.run(["umount", folder], check=True)
+        subprocess.run(["umount", directory], check=True)

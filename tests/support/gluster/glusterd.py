@@ -48,7 +48,7 @@ class Volume:
     @property
     def volfile(self) -> str:
         """The volfile that glusterd serves to remote clients."""
-        return (self.cluster.folder / "state/vols" / self.name / f"{self.name}.tcp-fuse.vol").read_text()
+        return (self.cluster.workdir / "state/vols" / self.name / f"{self.name}.tcp-fuse.vol").read_text()
 
     def set(self, **options: str) -> None:
         """`set(performance_write_behind="off")`: the first underscore stands for the dot, the others for hyphens."""
@@ -68,7 +68,7 @@ class Volume:
         pid = self.pids()[self.bricks[number]]
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: self.bricks[number] not in self.pids(), f"glusterd to notice the exit of brick {number}")
-        for file in self.cluster.folder.glob("run/**/*.pid"):
+        for file in self.cluster.workdir.glob("run/**/*.pid"):
             if file.read_text().strip() == str(pid):
                 file.unlink()
 
@@ -85,11 +85,11 @@ class Cluster(Daemon):
 
     def start(self) -> None:
         for name in ("state", "run", "bricks"):
-            (self.folder / name).mkdir(exist_ok=True)
+            (self.workdir / name).mkdir(exist_ok=True)
         options: dict[str, str | int | Path] = {
-            "working-directory": self.folder / "state",
-            "run-directory": self.folder / "run",
-            "glusterd-sockfile": self.folder / "cli.sock",
+            "working-directory": self.workdir / "state",
+            "run-directory": self.workdir / "run",
+            "glusterd-sockfile": self.workdir / "cli.sock",
             "transport-type": "socket",
             "transport.address-family": "inet",
             "transport.socket.bind-address": self.host,
@@ -98,20 +98,20 @@ class Cluster(Daemon):
             "max-port": BRICK_PORTS[-1],
         }
         self.volfile.write_text(volume("management", "mgmt/glusterd", options))
-        self.run("glusterd", "-p", self.folder / "glusterd.pid")
+        self.run("glusterd", "-p", self.workdir / "glusterd.pid")
         wait_until(self._is_listening, "glusterd to listen")
 
     def _is_listening(self) -> bool:
         """Probe the CLI socket directly, because `gluster` waits for seconds if it gets no reply."""
         self.check_alive()
         with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
-            probe.connect(str(self.folder / "cli.sock"))
+            probe.connect(str(self.workdir / "cli.sock"))
             return True
         return False
 
     def gluster(self, *words: str | Path) -> str:
         """Run the `gluster` command, and return its output. Raise RuntimeError if it fails."""
-        command = ["gluster", "--mode=script", f"--glusterd-sock={self.folder}/cli.sock", f"--log-file={self.log}.cli"]
+        command = ["gluster", "--mode=script", f"--glusterd-sock={self.workdir}/cli.sock", f"--log-file={self.log}.cli"]
         done = subprocess.run([*command, *words], capture_output=True, text=True, timeout=60)
         if done.returncode:
             raise RuntimeError(f"gluster {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
@@ -119,7 +119,7 @@ class Cluster(Daemon):
 
     def volume(self, name: str, *kind: str, bricks: int, start: bool = True, **options: str) -> Volume:
         """Create a volume: `cluster.volume("photos", "replica", "3", bricks=3)`. See `Volume.set` for `options`."""
-        created = Volume(name, self, [self.folder / "bricks" / f"{name}{number}" for number in range(bricks)])
+        created = Volume(name, self, [self.workdir / "bricks" / f"{name}{number}" for number in range(bricks)])
         self.gluster("volume", "create", name, *kind, *(f"{self.host}:{brick}" for brick in created.bricks), "force")
         if options:
             created.set(**options)
@@ -134,11 +134,11 @@ class Cluster(Daemon):
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS
-        while any(map(lives, pids)) and time.monotonic() < deadline:
+        while any(map(is_alive, pids)) and time.monotonic() < deadline:
             time.sleep(0.02)
-        for pid in filter(lives, pids):
+        for pid in filter(is_alive, pids):
             os.kill(pid, signal.SIGKILL)
-        for log in LOGS.glob(str(self.folder / "bricks").strip("/").replace("/", "-") + "*"):
+        for log in LOGS.glob(str(self.workdir / "bricks").strip("/").replace("/", "-") + "*"):
             log.unlink()
 
     def started_pids(self) -> list[int]:
@@ -152,7 +152,7 @@ class Cluster(Daemon):
         return found
 
 
-def lives(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Return whether a process exists and is not a zombie."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -170,13 +170,13 @@ def free_address() -> str:
 
 
 @contextmanager
-def running_cluster(folder: Path) -> Iterator[Cluster]:
+def running_cluster(directory: Path) -> Iterator[Cluster]:
     """Start a cluster, or raise `Missing` if it cannot run here."""
-    require_gluster(folder)
+    require_gluster(directory)
     for program in ("glusterd", "gluster"):
         if shutil.which(program) is None:
             raise Missing(program)
-    cluster = Cluster("glusterd", folder)
+    cluster = Cluster("glusterd", directory)
     try:
         cluster.start()
         yield cluster

@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 
 from tests.support.gluster.changelogs import paths
-from tests.support.gluster.mirrors import Play, Step
+from tests.support.gluster.mirrors import Driver, Step
 from tests.support.waiting import wait_until
 
 
@@ -31,7 +31,7 @@ class Operation:
         return sum(step[0] not in ("open", "close") for step in self.steps) == 1
 
     @property
-    def of_contents(self) -> bool:
+    def writes_data(self) -> bool:
         return any(step[0] == "write" for step in self.steps)
 
 
@@ -81,188 +81,189 @@ OPERATIONS = [
 
 
 SINGLE = [operation for operation in OPERATIONS if operation.single]
-OF_CONTENTS = [operation for operation in OPERATIONS if operation.of_contents]
+WITH_WRITES = [operation for operation in OPERATIONS if operation.writes_data]
 REPEATED = [operation for operation in OPERATIONS if operation.again]
 
 
-def prepare(play: Play, operations: Sequence[Operation] = OPERATIONS) -> None:
+def prepare(driver: Driver, operations: Sequence[Operation] = OPERATIONS) -> None:
     """Run the setup of each operation on a healthy mirror, and wait for all post-ops."""
-    play.client()
-    play.do("", ("mkdir", ""))
+    driver.client()
+    driver.do("", ("mkdir", ""))
     for operation in operations:
-        play.do("", ("mkdir", operation.name))
-        play.do(operation.name, *operation.before)
-    play.settle()
+        driver.do("", ("mkdir", operation.name))
+        driver.do(operation.name, *operation.before)
+    driver.settle()
 
 
-def operate(play: Play, operations: Sequence[Operation] = OPERATIONS) -> None:
+def operate(driver: Driver, operations: Sequence[Operation] = OPERATIONS) -> None:
     for operation in operations:
-        play.do(operation.name, *operation.steps)
+        driver.do(operation.name, *operation.steps)
 
 
 # --- offline replicas ------------------------------------------------------------------------------------------------
 
 
-def all_well(play: Play) -> None:
+def no_faults(driver: Driver) -> None:
     """Nothing fails."""
-    prepare(play)
-    operate(play)
-    play.settle()
+    prepare(driver)
+    operate(driver)
+    driver.settle()
 
 
-def second_copy_away(play: Play) -> None:
+def second_replica_offline(driver: Driver) -> None:
     """The second replica is offline."""
-    prepare(play)
-    play.lose(1)
-    operate(play)
+    prepare(driver)
+    driver.take_offline(1)
+    operate(driver)
 
 
-def first_copy_away(play: Play) -> None:
+def first_replica_offline(driver: Driver) -> None:
     """The first replica is offline."""
-    prepare(play)
-    play.lose(0)
-    operate(play)
+    prepare(driver)
+    driver.take_offline(0)
+    operate(driver)
 
 
-def third_copy_away(play: Play) -> None:
+def third_replica_offline(driver: Driver) -> None:
     """One of three replicas is offline."""
-    prepare(play, SINGLE)
-    play.lose(2)
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.take_offline(2)
+    operate(driver, SINGLE)
 
 
-def two_of_three_away(play: Play) -> None:
+def two_of_three_offline(driver: Driver) -> None:
     """Two of three replicas are offline."""
-    prepare(play, SINGLE)
-    play.lose(1)
-    play.lose(2)
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.take_offline(1)
+    driver.take_offline(2)
+    operate(driver, SINGLE)
 
 
-def away_and_back(play: Play) -> None:
+def replica_returns_unhealed(driver: Driver) -> None:
     """The second replica goes offline and returns unhealed, and everything is changed again."""
-    prepare(play, REPEATED)
-    play.lose(1)
-    operate(play, REPEATED)
-    play.back(1)
+    prepare(driver, REPEATED)
+    driver.take_offline(1)
+    operate(driver, REPEATED)
+    driver.restart(1)
     for operation in REPEATED:
-        play.do(operation.name, *operation.again)
+        driver.do(operation.name, *operation.again)
 
 
-def one_away_then_the_other(play: Play) -> None:
+def alternating_outages(driver: Driver) -> None:
     """The second replica returns unhealed, the first goes offline, and everything is changed again."""
-    prepare(play, REPEATED)
-    play.lose(1)
-    operate(play, REPEATED)
-    play.back(1)
-    play.lose(0)
+    prepare(driver, REPEATED)
+    driver.take_offline(1)
+    operate(driver, REPEATED)
+    driver.restart(1)
+    driver.take_offline(0)
     for operation in REPEATED:
-        play.do(operation.name, *operation.again)
+        driver.do(operation.name, *operation.again)
 
 
 # --- bricks that refuse ----------------------------------------------------------------------------------------------
 
 
-def one_refuses(play: Play) -> None:
+def one_refuses(driver: Driver) -> None:
     """The second brick fails every change with ENOSPC."""
-    prepare(play)
-    play.turn(1, "ENOSPC")
-    operate(play)
+    prepare(driver)
+    driver.set_faults(1, "ENOSPC")
+    operate(driver)
 
 
-def both_refuse(play: Play) -> None:
+def both_refuse(driver: Driver) -> None:
     """Both bricks fail every change with ENOSPC."""
-    prepare(play, SINGLE)
-    play.turn(0, "ENOSPC")
-    play.turn(1, "ENOSPC")
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.set_faults(0, "ENOSPC")
+    driver.set_faults(1, "ENOSPC")
+    operate(driver, SINGLE)
 
 
-def both_refuse_differently(play: Play) -> None:
+def both_refuse_differently(driver: Driver) -> None:
     """The first brick fails every change with ENOSPC, the second with EIO."""
-    prepare(play, SINGLE)
-    play.turn(0, "ENOSPC")
-    play.turn(1, "EIO")
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.set_faults(0, "ENOSPC")
+    driver.set_faults(1, "EIO")
+    operate(driver, SINGLE)
 
 
-def short_writes(play: Play) -> None:
+def short_writes(driver: Driver) -> None:
     """The second brick writes half of what it is given."""
-    prepare(play, OF_CONTENTS)
-    play.turn(1, "short-write")
-    operate(play, OF_CONTENTS)
+    prepare(driver, WITH_WRITES)
+    driver.set_faults(1, "short-write")
+    operate(driver, WITH_WRITES)
 
 
-def two_of_three_refuse(play: Play) -> None:
+def two_of_three_refuse(driver: Driver) -> None:
     """The second of three bricks fails every change with ENOSPC, the third with EIO."""
-    prepare(play, SINGLE)
-    play.turn(1, "ENOSPC")
-    play.turn(2, "EIO")
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.set_faults(1, "ENOSPC")
+    driver.set_faults(2, "EIO")
+    operate(driver, SINGLE)
 
 
-def one_of_three_away_one_refuses(play: Play) -> None:
+def one_of_three_offline_one_refuses(driver: Driver) -> None:
     """The second of three replicas is offline, and the third fails every change with EIO."""
-    prepare(play, SINGLE)
-    play.lose(1)
-    play.turn(2, "EIO")
-    operate(play, SINGLE)
+    prepare(driver, SINGLE)
+    driver.take_offline(1)
+    driver.set_faults(2, "EIO")
+    operate(driver, SINGLE)
 
 
 # --- interrupted changes ---------------------------------------------------------------------------------------------
 
 
-def brick_killed_in_the_midst(play: Play) -> None:
+def brick_killed_mid_change(driver: Driver) -> None:
     """The second brick is killed before it applies changes that the first has applied."""
-    prepare(play, SINGLE)
-    files = begin_all(play)
-    play.kill(1)
-    play.ended()
-    play.do("", *(("close", number) for number in files))
+    prepare(driver, SINGLE)
+    files = begin_all(driver)
+    driver.kill(1)
+    driver.join()
+    driver.do("", *(("close", number) for number in files))
 
 
-def brick_and_client_killed_in_the_midst(play: Play) -> None:
+def brick_and_client_killed_mid_change(driver: Driver) -> None:
     """The client and the second brick are killed after only the first has applied changes."""
-    prepare(play, SINGLE)
-    begin_all(play)
-    play.kill_client()
-    play.kill(1)
+    prepare(driver, SINGLE)
+    begin_all(driver)
+    driver.kill_client()
+    driver.kill(1)
 
 
-def begin_all(play: Play) -> list[int]:
+def begin_all(driver: Driver) -> list[int]:
     """Start every single change, and wait until only the first brick has applied it. Return the open files."""
-    play.turn(1, "late")
-    before = {operation.name: snapshot(play.on(0, operation.name)) for operation in SINGLE}
+    driver.set_faults(1, "late")
+    before = {operation.name: snapshot(driver.brick_path(0, operation.name)) for operation in SINGLE}
     files = []
     for number, operation in enumerate(SINGLE):
         for step in operation.steps:
             if step == OPENED:
-                play.do(operation.name, ("open", "f", number))
+                driver.do(operation.name, ("open", "f", number))
                 files.append(number)
             elif step != CLOSED:
-                play.begin(operation.name, *(number if word == 1 else word for word in step))
+                driver.begin(operation.name, *(number if word == 1 else word for word in step))
     wait_until(
-        lambda: all(snapshot(play.on(0, name)) != was for name, was in before.items()), "all changes on the first brick"
+        lambda: all(snapshot(driver.brick_path(0, name)) != was for name, was in before.items()),
+        "all changes on the first brick",
     )
     return files
 
 
-def open_files_lose_a_copy(play: Play) -> None:
+def open_files_lose_a_replica(driver: Driver) -> None:
     """Files are open and have just been written when the second brick is killed."""
-    names = open_and_write(play)
-    play.kill(1)
-    play.sees()
+    names = open_and_write(driver)
+    driver.kill(1)
+    driver.wait_for_children()
     for number, name in enumerate(names):
-        play.do(name, *WHILE_OPEN[name](number), ("close", number))
-    play.settle(WHILE_OPEN_SECONDS if play.kind == "theirs" else 0)  # GlusterFS may delay a post-op past close
+        driver.do(name, *WHILE_OPEN[name](number), ("close", number))
+    driver.settle(WHILE_OPEN_SECONDS if driver.kind == "theirs" else 0)  # GlusterFS may delay a post-op past close
 
 
-def client_killed_after_writes(play: Play) -> None:
+def client_killed_after_writes(driver: Driver) -> None:
     """The client is killed when it has just written files that are open."""
-    names = open_and_write(play)
+    names = open_and_write(driver)
     for number, name in enumerate(names):
-        play.do(name, *WHILE_OPEN[name](number))
-    play.kill_client()
+        driver.do(name, *WHILE_OPEN[name](number))
+    driver.kill_client()
 
 
 WHILE_OPEN: dict[str, Callable[[int], list[Step]]] = {
@@ -276,23 +277,23 @@ WHILE_OPEN: dict[str, Callable[[int], list[Step]]] = {
 }
 
 
-def open_and_write(play: Play) -> list[str]:
-    play.options["post-op-delay-secs"] = WHILE_OPEN_SECONDS
-    play.client()
-    play.do("", ("mkdir", ""))
+def open_and_write(driver: Driver) -> list[str]:
+    driver.options["post-op-delay-secs"] = WHILE_OPEN_SECONDS
+    driver.client()
+    driver.do("", ("mkdir", ""))
     for name in WHILE_OPEN:
-        play.do("", ("mkdir", name))
-        play.do(name, *FILE)
-    play.settle()
+        driver.do("", ("mkdir", name))
+        driver.do(name, *FILE)
+    driver.settle()
     for number, name in enumerate(WHILE_OPEN):
-        play.do(name, ("open", "f", number), ("write", number, "new", 0))
+        driver.do(name, ("open", "f", number), ("write", number, "new", 0))
     return list(WHILE_OPEN)
 
 
-def snapshot(folder: Path) -> list[tuple[object, ...]]:
+def snapshot(directory: Path) -> list[tuple[object, ...]]:
     """Return everything below a directory that an operation can change."""
     found: list[tuple[object, ...]] = []
-    for path in paths(folder):
+    for path in paths(directory):
         with suppress(FileNotFoundError):  # removed since the listing
             st = path.lstat()
             xattrs = [name for name in os.listxattr(path, follow_symlinks=False) if name.startswith("user.")]
@@ -308,40 +309,40 @@ def snapshot(folder: Path) -> list[tuple[object, ...]]:
 class History:
     """A history and its mirror. With `faulty`, the bricks are volgraph's and inject faults; otherwise GlusterFS's."""
 
-    play: Callable[[Play], None]
+    script: Callable[[Driver], None]
     copies: int = 2
-    troubled: bool = False
+    faulty: bool = False
     optimistic: Sequence[bool] = (False,)
     """The values of `optimistic-change-log` to test."""
 
     @property
     def name(self) -> str:
-        return self.play.__name__
+        return self.script.__name__
 
     @property
-    def told(self) -> str:
-        return (self.play.__doc__ or "").strip()
+    def description(self) -> str:
+        return (self.script.__doc__ or "").strip()
 
 
 BOTH = (False, True)
 
 HISTORIES = [
-    History(all_well),
-    History(second_copy_away, optimistic=BOTH),
-    History(first_copy_away),
-    History(second_copy_away, troubled=True),
-    History(third_copy_away, 3),
-    History(two_of_three_away, 3),
-    History(away_and_back),
-    History(one_away_then_the_other),
-    History(open_files_lose_a_copy),
+    History(no_faults),
+    History(second_replica_offline, optimistic=BOTH),
+    History(first_replica_offline),
+    History(second_replica_offline, faulty=True),
+    History(third_replica_offline, 3),
+    History(two_of_three_offline, 3),
+    History(replica_returns_unhealed),
+    History(alternating_outages),
+    History(open_files_lose_a_replica),
     History(client_killed_after_writes),
-    History(one_refuses, troubled=True, optimistic=BOTH),
-    History(both_refuse, troubled=True),
-    History(both_refuse_differently, troubled=True, optimistic=BOTH),
-    History(short_writes, troubled=True),
-    History(brick_killed_in_the_midst, troubled=True),
-    History(brick_and_client_killed_in_the_midst, troubled=True, optimistic=BOTH),
-    History(two_of_three_refuse, 3, troubled=True, optimistic=BOTH),
-    History(one_of_three_away_one_refuses, 3, troubled=True),
+    History(one_refuses, faulty=True, optimistic=BOTH),
+    History(both_refuse, faulty=True),
+    History(both_refuse_differently, faulty=True, optimistic=BOTH),
+    History(short_writes, faulty=True),
+    History(brick_killed_mid_change, faulty=True),
+    History(brick_and_client_killed_mid_change, faulty=True, optimistic=BOTH),
+    History(two_of_three_refuse, 3, faulty=True, optimistic=BOTH),
+    History(one_of_three_offline_one_refuses, 3, faulty=True),
 ]

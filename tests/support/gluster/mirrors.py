@@ -12,14 +12,14 @@ from pathlib import Path
 
 import attrs
 
-from tests.support.gluster.changelogs import Left, left_on
+from tests.support.gluster.changelogs import Changelog, read_changelogs
+from tests.support.gluster.faulty_bricks import FaultyServer
 from tests.support.gluster.real_gluster import Brick, Gluster
-from tests.support.gluster.sessions import Kind, Session, Word
-from tests.support.gluster.troubled_bricks import TroubledBrick
+from tests.support.gluster.sessions import Argument, Kind, Session
 from tests.support.gluster.volfiles import Option, replicate_volfile
 from tests.support.waiting import HANG_SECONDS, wait_until
 
-Step = tuple[Word, ...]
+Step = tuple[Argument, ...]
 """A client command and its arguments. Paths are relative to the operation's directory."""
 
 QUIET_SECONDS = 1.2
@@ -30,46 +30,46 @@ PATHS = {"rename": 2, "link": 2, "write": 0, "close": 0, "fsync": 0, "ftruncate"
 
 @attrs.define(eq=False)
 class Mirror:
-    folder: Path
-    bricks: Sequence[Brick | TroubledBrick]
+    workdir: Path
+    bricks: Sequence[Brick | FaultyServer]
 
     @property
     def directories(self) -> list[Path]:
         return [brick.directory for brick in self.bricks]
 
-    def mend(self) -> None:
+    def reset(self) -> None:
         """Disable all faults, and restart the stopped bricks."""
         for brick in self.bricks:
-            if isinstance(brick, TroubledBrick):
-                brick.turn()
+            if isinstance(brick, FaultyServer):
+                brick.set_faults()
             if brick.process is None:
                 brick.start()
 
 
 @contextmanager
-def running_mirror(folder: Path, copies: int, *, troubled: bool) -> Iterator[Mirror]:
+def running_mirror(directory: Path, copies: int, *, faulty: bool) -> Iterator[Mirror]:
     """Start a mirror of GlusterFS bricks or, with `faulty`, of volgraph bricks that can inject faults."""
-    folder.mkdir()
+    directory.mkdir()
     names = [f"b{number}" for number in range(copies)]
-    with Gluster(folder) as gluster, ExitStack() as running:
-        bricks: list[Brick | TroubledBrick] = []
-        if troubled:
+    with Gluster(directory) as gluster, ExitStack() as running:
+        bricks: list[Brick | FaultyServer] = []
+        if faulty:
             with ThreadPoolExecutor() as threads:
-                bricks += threads.map(running.enter_context, [TroubledBrick.of(folder, name) for name in names])
+                bricks += threads.map(running.enter_context, [FaultyServer.of(directory, name) for name in names])
         else:
             bricks += map(gluster.brick, names)
-        yield Mirror(folder, bricks)
+        yield Mirror(directory, bricks)
 
 
 @attrs.define(eq=False)
-class Play:
+class Driver:
     """Runs one history in the directory `/<top>` of a mirror."""
 
     kind: Kind
     mirror: Mirror
     top: str
     options: dict[str, Option]
-    answers: list[tuple[Step, str]] = attrs.field(init=False, factory=list)
+    results: list[tuple[Step, str]] = attrs.field(init=False, factory=list)
     _session: Session | None = attrs.field(init=False, default=None)
     _running: ExitStack = attrs.field(init=False, factory=ExitStack)
     _dirty_before: set[str] = attrs.field(init=False)
@@ -84,15 +84,15 @@ class Play:
 
         Eager entry locks are off unless `options` enable them, because glustershd does not know their dirty flag.
         """
-        self.leave()
-        volfile = self.mirror.folder / "client.vol"
+        self.stop_client()
+        volfile = self.mirror.workdir / "client.vol"
         options = {"eager-entry-lock": "off", **self.options} if self.kind == "ours" else self.options
         volfile.write_text(replicate_volfile([brick.remote for brick in self.mirror.bricks], more=options))
-        log = self.mirror.folder / f"{self.top}.log"
+        log = self.mirror.workdir / f"{self.top}.log"
         self._session = self._running.enter_context(Session.started(self.kind, volfile, log, self.mirror.directories))
-        self.sees()
+        self.wait_for_children()
 
-    def leave(self) -> None:
+    def stop_client(self) -> None:
         """Stop the client cleanly."""
         self._session = None
         self._running.close()
@@ -100,28 +100,28 @@ class Play:
     def finish(self) -> None:
         """Stop the client after its last post-op. Ours completes them when it closes the volume; libgfapi may not."""
         if self.kind == "theirs" and self._session is not None:
-            self.quiet()
-        self.leave()
+            self.wait_until_stable()
+        self.stop_client()
 
     def kill_client(self) -> None:
-        self.quiet()
+        self.wait_until_stable()
         self._client.kill()
-        self.leave()
+        self.stop_client()
 
     def do(self, subdirectory: str, *steps: Step) -> None:
         """Run steps in a subdirectory, and record their results."""
         for step in steps:
-            self.answers.append(
+            self.results.append(
                 ((subdirectory, *step), self._client.do(*self._with_absolute_paths(subdirectory, step)))
             )
 
-    def begin(self, subdirectory: str, *step: Word) -> None:
+    def begin(self, subdirectory: str, *step: Argument) -> None:
         """Start a step without waiting for its result."""
         self._client.begin(*self._with_absolute_paths(subdirectory, step))
 
-    def ended(self) -> None:
+    def join(self) -> None:
         """Wait for all steps that `begin` has started."""
-        self.answers.append((("background steps",), self._client.do("ended")))
+        self.results.append((("background steps",), self._client.do("ended")))
 
     @property
     def _client(self) -> Session:
@@ -129,53 +129,53 @@ class Play:
         return self._session
 
     def _with_absolute_paths(self, subdirectory: str, step: Step) -> Step:
-        verb, *words = step
-        folder = f"/{self.top}/{subdirectory}".rstrip("/")
+        verb, *args = step
+        directory = f"/{self.top}/{subdirectory}".rstrip("/")
         if verb == "symlink":
-            return verb, words[0], f"{folder}/{words[1]}"
+            return verb, args[0], f"{directory}/{args[1]}"
         paths = PATHS.get(str(verb), 1)
-        return verb, *(f"{folder}/{word}".rstrip("/") for word in words[:paths]), *words[paths:]
+        return verb, *(f"{directory}/{word}".rstrip("/") for word in args[:paths]), *args[paths:]
 
-    def sees(self) -> None:
+    def wait_for_children(self) -> None:
         """Wait until the client uses exactly the running bricks."""
         running = [number for number, brick in enumerate(self.mirror.bricks) if brick.process is not None]
-        self._client.sees(running)
+        self._client.wait_for_children(running)
 
     # --- the bricks --------------------------------------------------------------------------------------------------
 
-    def lose(self, number: int) -> None:
+    def take_offline(self, number: int) -> None:
         """Kill a brick while no change is in flight, and wait until the client notices."""
         self.settle()
         self.mirror.bricks[number].kill()
-        self.sees()
+        self.wait_for_children()
 
     def kill(self, number: int) -> None:
         """Kill a brick immediately, even if changes are in flight."""
         self.mirror.bricks[number].kill()
 
-    def back(self, number: int) -> None:
+    def restart(self, number: int) -> None:
         """Restart a brick. The client is restarted as well, to avoid its reconnect delay."""
         self.finish()
         self.mirror.bricks[number].start()
         self.client()
 
-    def turn(self, number: int, *faults: str) -> None:
+    def set_faults(self, number: int, *faults: str) -> None:
         """Enable exactly these faults on a brick."""
         brick = self.mirror.bricks[number]
-        assert isinstance(brick, TroubledBrick)
-        brick.turn(*faults)
+        assert isinstance(brick, FaultyServer)
+        brick.set_faults(*faults)
 
     def settle(self, longer: float = 0) -> None:
         """Wait for the post-ops, which may follow the replies. `longer` extends the timeout, in seconds."""
         wait_until(lambda: self._dirty() <= self._dirty_before, "all post-ops", HANG_SECONDS + longer)
 
-    def quiet(self) -> None:
+    def wait_until_stable(self) -> None:
         """Wait until the changelogs stop changing. Unlike `settle`, this allows dirty flags to remain."""
-        seen: list[list[Left]] = [[], left_on(self.mirror.directories, self.top)]
+        seen: list[list[Changelog]] = [[], read_changelogs(self.mirror.directories, self.top)]
 
         def unchanged() -> bool:
             time.sleep(QUIET_SECONDS)  # there is no event to wait for
-            seen[:] = [seen[1], left_on(self.mirror.directories, self.top)]
+            seen[:] = [seen[1], read_changelogs(self.mirror.directories, self.top)]
             return seen[0] == seen[1]
 
         wait_until(unchanged, "stable changelogs")
@@ -187,6 +187,6 @@ class Play:
         names = [name for index in indices if index.is_dir() for name in os.listdir(index)]
         return {name for name in names if not name.startswith("dirty-")}
 
-    def on(self, number: int, subdirectory: str) -> Path:
+    def brick_path(self, number: int, subdirectory: str) -> Path:
         """Return the path of a subdirectory on one brick."""
         return self.mirror.directories[number] / self.top / subdirectory

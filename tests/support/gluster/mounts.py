@@ -23,14 +23,16 @@ from tests.support.cases import soak_except
 from tests.support.gluster.volfiles import volume
 from tests.support.waiting import wait_until
 
-PATIENCE = 90.0
-NEW = "initialized a new mirror on a and b\nhint: if you expected existing data, check that the disks are mounted\n"
+TIMEOUT_SECONDS = 90.0
+NEW_MIRROR_MESSAGE = (
+    "initialized a new mirror on a and b\nhint: if you expected existing data, check that the disks are mounted\n"
+)
 VOLGRAPH = (sys.executable, "-m", "volgraph")
 
 
 def bricks(names: str) -> str:
     """Return the spec of one posix brick per letter, on the directory of that name."""
-    return "".join(volume(name, "storage/posix", {"directory": f"{{folder}}/{name}"}) for name in names)
+    return "".join(volume(name, "storage/posix", {"directory": f"{{workdir}}/{name}"}) for name in names)
 
 
 def afr_volume(name: str, children: str) -> str:
@@ -45,22 +47,22 @@ STACKS = ("disks", "a disk and a server", "a unify of mirrors", *STRICT_STACKS)
 STACK_CASES = soak_except(STACKS, ci=[stack for stack in STACKS if stack not in STRICT_STACKS])
 
 
-def need_fuse() -> None:
+def require_fuse() -> None:
     if not os.path.exists("/dev/fuse"):
         pytest.skip("NOT RUN: /dev/fuse, for volgraph mount")
     if os.geteuid():
         pytest.skip("NOT RUN: volgraph mount, as root")
 
 
-def volgraph(*words: str | Path, seconds: float = 60) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*VOLGRAPH, *map(str, words)], capture_output=True, text=True, timeout=seconds)
+def volgraph(*args: str | Path, seconds: float = 60) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*VOLGRAPH, *map(str, args)], capture_output=True, text=True, timeout=seconds)
 
 
 @attrs.define(eq=False)
 class Mounted:
     """`path` is the mount, `plain` a directory on the same disk."""
 
-    folder: Path
+    workdir: Path
     process: subprocess.Popen[str]
     steps: int = 0
     """A test with many subtests increments this to restart the watchdog's timer."""
@@ -71,19 +73,19 @@ class Mounted:
     def path(self) -> Path:
         """The mount point. After an abort it is a plain directory, in which later tests would wrongly pass."""
         assert not self.aborted_in, f"the mount was aborted in {self.aborted_in}"
-        return self.folder / "mnt"
+        return self.workdir / "mnt"
 
     @property
     def plain(self) -> Path:
-        return self.folder / "plain"
+        return self.workdir / "plain"
 
     @property
     def log(self) -> str:
-        return (self.folder / "log").read_text()
+        return (self.workdir / "log").read_text()
 
     @property
     def spec(self) -> Path:
-        return self.folder / "mirror.vol"
+        return self.workdir / "mirror.vol"
 
     def lose_b(self) -> None:
         """Move the brick b away, and wait until the mount has noticed."""
@@ -94,58 +96,58 @@ class Mounted:
 
     def _move(self, old: str, new: str, message: str) -> None:
         before = self.log.count(message)
-        (self.folder / old).rename(self.folder / new)
+        (self.workdir / old).rename(self.workdir / new)
         wait_until(lambda: self.log.count(message) > before, f"the mount to log '{message}'")
 
-    def end(self) -> int:
+    def interrupt(self) -> int:
         """Send SIGINT, and return the exit status."""
         self.process.send_signal(signal.SIGINT)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT_SECONDS)
 
 
-def prepared(folder: Path, spec: str = MIRROR) -> Path:
+def prepare_workdir(workdir: Path, spec: str = MIRROR) -> Path:
     for name in ("a", "b", "c", "d", "e", "f", "mnt", "plain"):
-        (folder / name).mkdir(exist_ok=True)
-    (folder / "mirror.vol").write_text(spec.format(folder=folder))
-    return folder
+        (workdir / name).mkdir(exist_ok=True)
+    (workdir / "mirror.vol").write_text(spec.format(workdir=workdir))
+    return workdir
 
 
-def open_to_all(folder: Path) -> Path:
+def open_to_all(workdir: Path) -> Path:
     """Let other users reach a directory, which pytest creates as private."""
-    for path in (folder, *folder.parents):
+    for path in (workdir, *workdir.parents):
         if "pytest" in str(path):
             path.chmod(0o755)
-    return folder
+    return workdir
 
 
 @contextmanager
-def served(folder: Path, names: str, changed: Callable[[str], str] = str) -> Iterator[str]:
+def served(workdir: Path, names: str, changed: Callable[[str], str] = str) -> Iterator[str]:
     """Run `volgraph serve` with one brick per letter. Yield the spec of their clients, which have the same names."""
     allowed = {f"auth.addr.{name}.allow": "127.0.0.1" for name in names}
     spec = changed(bricks(names)) + volume("server", "protocol/server", {"listen-port": 0, **allowed}, *names)
-    (prepared(folder) / "served.vol").write_text(spec.format(folder=folder))
-    server = subprocess.Popen([*VOLGRAPH, "serve", str(folder / "served.vol")], stdout=subprocess.PIPE, text=True)
+    (prepare_workdir(workdir) / "served.vol").write_text(spec.format(workdir=workdir))
+    server = subprocess.Popen([*VOLGRAPH, "serve", str(workdir / "served.vol")], stdout=subprocess.PIPE, text=True)
     try:
         assert server.stdout is not None
         address = {"remote-host": "127.0.0.1", "remote-port": re.findall(r":(\d+)", server.stdout.readline())[0]}
         yield "".join(volume(name, "protocol/client", {**address, "remote-subvolume": name}) for name in names)
     finally:
         server.terminate()
-        server.communicate(timeout=PATIENCE)
+        server.communicate(timeout=TIMEOUT_SECONDS)
 
 
 @contextmanager
-def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted]:
-    need_fuse()
-    prepared(folder, spec)
-    command = [*VOLGRAPH, "mount", *options, str(folder / "mirror.vol"), str(folder / "mnt")]
-    with open(folder / "log", "w") as log:
+def mounted(workdir: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted]:
+    require_fuse()
+    prepare_workdir(workdir, spec)
+    command = [*VOLGRAPH, "mount", *options, str(workdir / "mirror.vol"), str(workdir / "mnt")]
+    with open(workdir / "log", "w") as log:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
-    mount, finished = Mounted(folder, process), threading.Event()
-    watchdog = threading.Thread(target=abort_when_late, args=[mount, finished])
+    mount, finished = Mounted(workdir, process), threading.Event()
+    watchdog = threading.Thread(target=abort_on_timeout, args=[mount, finished])
     try:
         assert process.stdout is not None
-        assert "is mounted" in process.stdout.readline(), (folder / "log").read_text()
+        assert "is mounted" in process.stdout.readline(), (workdir / "log").read_text()
         watchdog.start()
         yield mount
     finally:
@@ -157,19 +159,19 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-        abort(folder / "mnt")
+        abort(workdir / "mnt")
         process.stdout.close()
 
 
 @contextmanager
-def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
+def stack_mounted(stack: str, workdir: Path, *options: str) -> Iterator[Mounted]:
     """Mount one of `STACKS`. In each, the directories a and b are replicas of one mirror."""
     with ExitStack() as exits:
         spec = _with_fast_health_check(UNIFY if stack == "a unify of mirrors" else MIRROR)
         if stack == "a disk and a server":
             spec = (
                 bricks("a")
-                + exits.enter_context(served(folder, "b", _with_fast_health_check))
+                + exits.enter_context(served(workdir, "b", _with_fast_health_check))
                 + afr_volume("mirror", "ab")
             )
         elif stack == "strict disks":
@@ -177,18 +179,18 @@ def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
                 "mirror", "cluster/afr", {"strict-writes": "on"}, *"abc"
             )
         elif stack == "strict servers":
-            spec = exits.enter_context(served(folder, "abc", _with_fast_health_check))
+            spec = exits.enter_context(served(workdir, "abc", _with_fast_health_check))
             spec += volume("mirror", "cluster/afr", {"strict-writes": "on", "strict-reads": "on"}, *"abc")
-        yield exits.enter_context(mounted(folder, *options, spec=spec))
+        yield exits.enter_context(mounted(workdir, *options, spec=spec))
 
 
 def _with_fast_health_check(spec: str) -> str:
     """Make brick b notice promptly that its directory is gone."""
-    return spec.replace("{folder}/b\n", "{folder}/b\n  option health-check-interval 0.2\n")
+    return spec.replace("{workdir}/b\n", "{workdir}/b\n  option health-check-interval 0.2\n")
 
 
 @contextmanager
-def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
+def flapping_replica(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
     """Take the replica b offline and bring it back, at least once. Each state lasts `seconds` after it is noticed."""
     finished = threading.Event()
 
@@ -209,16 +211,16 @@ def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
         cycling.result()
 
 
-def abort_when_late(mount: Mounted, finished: threading.Event) -> None:
+def abort_on_timeout(mount: Mounted, finished: threading.Event) -> None:
     """Abort the mount if a test takes too long. Each test that shares the mount gets the full timeout."""
     test, begun = None, time.monotonic()
     while not finished.wait(0.5):
         running = os.environ.get("PYTEST_CURRENT_TEST")
         if (running, mount.steps) != test:
             test, begun = (running, mount.steps), time.monotonic()
-        elif running and time.monotonic() > begun + PATIENCE:  # a benchmark may take longer
+        elif running and time.monotonic() > begun + TIMEOUT_SECONDS:  # a benchmark may take longer
             mount.aborted_in = running
-            abort(mount.folder / "mnt")
+            abort(mount.workdir / "mnt")
             return
 
 
@@ -227,7 +229,7 @@ def abort(directory: Path) -> None:
     ctypes.CDLL(None).umount2(os.fsencode(directory), 3)
 
 
-def failed(call: Callable[..., object], *args: object) -> int:
+def errno_of(call: Callable[..., object], *args: object) -> int:
     """Return the errno of a call, or 0 if it succeeds."""
     try:
         call(*args)
@@ -243,14 +245,14 @@ def wait_for_lock_request(pid: int, directory: Path) -> None:
     os.statvfs(directory)  # the kernel hands out requests in order
 
 
-def python(program: str, *words: str | Path | int) -> subprocess.CompletedProcess[str]:
+def python(program: str, *args: str | Path | int) -> subprocess.CompletedProcess[str]:
     """Run Python source in a new process."""
-    command = [sys.executable, "-I", "-c", program, *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    command = [sys.executable, "-I", "-c", program, *map(str, args)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
 
 
-def shell(script: str, *words: Path, user: int, groups: Sequence[int] = ()) -> subprocess.CompletedProcess[str]:
+def shell(script: str, *args: Path, user: int, groups: Sequence[int] = ()) -> subprocess.CompletedProcess[str]:
     """Run a shell script with arguments as another user."""
-    command = ["/bin/sh", "-c", script, "sh", *map(str, words)]
+    command = ["/bin/sh", "-c", script, "sh", *map(str, args)]
     credentials = {"user": user, "group": user, "extra_groups": groups}
-    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, **credentials)
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, **credentials)

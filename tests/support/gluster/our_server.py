@@ -17,7 +17,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 class OurServer:
     """Serves `directory` as the volume `brick`."""
 
-    folder: Path
+    workdir: Path
     directory: Path
     process: "subprocess.Popen[str]"
     port: int
@@ -39,7 +39,7 @@ def brick_spec(directory: Path, port: int = 0, spec_for_clients: Path | None = N
 
 @contextmanager
 def our_server(
-    folder: Path,
+    workdir: Path,
     name: str = "ours",
     port: int = 0,
     spec_for_clients: Path | None = None,
@@ -47,11 +47,11 @@ def our_server(
     text: str = "",
 ) -> Iterator[OurServer]:
     """Serve a directory of that name, or the spec `text`. `checkout` is the source tree of another release to run."""
-    directory = folder / name
+    directory = workdir / name
     directory.mkdir(exist_ok=True)
-    spec = folder / f"{name}.vol"
+    spec = workdir / f"{name}.vol"
     spec.write_text(text or brick_spec(directory, port, spec_for_clients))
-    with (folder / f"{name}.log").open("ab") as log:
+    with (workdir / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(
             [sys.executable, "-m", "volgraph", "serve", spec],
             stdout=subprocess.PIPE,
@@ -63,8 +63,8 @@ def our_server(
         assert process.stdout is not None
         line = process.stdout.readline()
         if not line.startswith("serving"):
-            raise RuntimeError((folder / f"{name}.log").read_text())
-        yield OurServer(folder, directory, process, int(line.rpartition(":")[2]))
+            raise RuntimeError((workdir / f"{name}.log").read_text())
+        yield OurServer(workdir, directory, process, int(line.rpartition(":")[2]))
     finally:
         process.terminate()
         try:
@@ -77,14 +77,14 @@ def our_server(
 
 
 @attrs.define(eq=False)
-class ToldMount(Mount):
+class VolfileServerMount(Mount):
     """A GlusterFS mount that fetches its volfile from a server."""
 
     port: int
 
     def start(self) -> None:
         self.path.mkdir(exist_ok=True)
-        with self.folder.joinpath(f"{self.name}.out").open("ab") as output:
+        with self.workdir.joinpath(f"{self.name}.out").open("ab") as output:
             self.process = subprocess.Popen(
                 [
                     *("glusterfs", "-N", "--volfile-server=127.0.0.1", f"--volfile-server-port={self.port}"),
@@ -95,4 +95,4 @@ class ToldMount(Mount):
                 stderr=output,
                 start_new_session=True,
             )
-        wait_until(self.answers, f"the mount at {self.path}")
+        wait_until(self.responds, f"the mount at {self.path}")

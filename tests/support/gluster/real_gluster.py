@@ -50,7 +50,7 @@ class Missing(unittest.SkipTest):
         super().__init__(f"NOT RUN: {program} ({why})")
 
 
-def require_gluster(folder: Path) -> None:
+def require_gluster(workdir: Path) -> None:
     """Raise `Missing` unless GlusterFS is installed, the user is root, and `trusted.*` xattrs work."""
     for program in ("glusterfsd", "glusterfs"):
         if shutil.which(program) is None:
@@ -58,15 +58,15 @@ def require_gluster(folder: Path) -> None:
     if os.geteuid() != 0:
         raise Missing("glusterfsd", "needs root")
     try:
-        os.setxattr(folder, "trusted.volgraph-probe", b"1")
-        os.removexattr(folder, "trusted.volgraph-probe")
+        os.setxattr(workdir, "trusted.volgraph-probe", b"1")
+        os.removexattr(workdir, "trusted.volgraph-probe")
     except OSError as error:
         if error.errno not in {errno.EPERM, errno.EOPNOTSUPP}:
             raise
         raise Missing("glusterfsd", "no trusted xattrs in the temporary directory") from None
 
 
-def program(*command: str | Path) -> str:
+def run_command(*command: str | Path) -> str:
     """Run a command and return its output. Unlike a system call of the test, it can be killed if a mount hangs."""
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=PROGRAM_SECONDS).stdout
 
@@ -96,16 +96,16 @@ class Daemon:
     """A GlusterFS process, with its volfile and log in `workdir`."""
 
     name: str
-    folder: Path
+    workdir: Path
     process: "subprocess.Popen[bytes] | None" = attrs.field(default=None, init=False)
 
     @property
     def volfile(self) -> Path:
-        return self.folder / f"{self.name}.vol"
+        return self.workdir / f"{self.name}.vol"
 
     @property
     def log(self) -> Path:
-        return self.folder / f"{self.name}.log"
+        return self.workdir / f"{self.name}.log"
 
     @property
     def pid(self) -> int:
@@ -116,7 +116,7 @@ class Daemon:
         """Start the process in its own process group, without waiting until it is ready."""
         assert self.process is None, f"{self.name} is running"
         foreground = [*command, "-N", "-f", self.volfile, "-l", self.log]
-        with self.folder.joinpath(f"{self.name}.out").open("ab") as output:
+        with self.workdir.joinpath(f"{self.name}.out").open("ab") as output:
             self.process = subprocess.Popen(
                 foreground, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
@@ -168,7 +168,7 @@ class Brick(Daemon):
 
     directory: Path
     port: int = attrs.field(factory=free_port)
-    tells_changes: bool = False
+    cache_invalidation: bool = False
     transport: Mapping[str, Option] = attrs.field(factory=dict)
     """More options of its protocol/server, such as those of TLS."""
 
@@ -180,10 +180,10 @@ class Brick(Daemon):
     def start(self) -> None:
         # features/index starts before storage/posix, and needs its directory.
         self.directory.joinpath(".glusterfs/indices").mkdir(parents=True, exist_ok=True)
-        self.volfile.write_text(brick_volfile(self.directory, self.port, self.tells_changes, self.transport))
+        self.volfile.write_text(brick_volfile(self.directory, self.port, self.cache_invalidation, self.transport))
         self.run(
             "glusterfsd",
-            *("-p", self.folder / f"{self.name}.pid"),
+            *("-p", self.workdir / f"{self.name}.pid"),
             *("--brick-name", self.directory),
             *("--brick-port", str(self.port)),
             *("--process-name", "brick"),
@@ -197,8 +197,8 @@ class Brick(Daemon):
         return False
 
 
-Kept = Literal["nothing", "contents", "all"]
-CACHE_OPTIONS: dict[Kept, tuple[str, ...]] = {
+KernelCache = Literal["nothing", "contents", "all"]
+CACHE_OPTIONS: dict[KernelCache, tuple[str, ...]] = {
     "nothing": ("--attribute-timeout=0", "--entry-timeout=0", "--fopen-keep-cache=off"),
     "contents": ("--attribute-timeout=0", "--entry-timeout=0"),
     "all": (),
@@ -216,15 +216,15 @@ class Mount(Daemon):
 
     path: Path
     spec: str
-    kernel_keeps: Kept = attrs.field(default="nothing", kw_only=True)
+    kernel_cache: KernelCache = attrs.field(default="nothing", kw_only=True)
 
     def start(self) -> None:
         self.path.mkdir(exist_ok=True)
         self.volfile.write_text(self.spec)
-        self.run("glusterfs", "--process-name", "fuse", *CACHE_OPTIONS[self.kernel_keeps], self.path)
-        wait_until(self.answers, f"the mount at {self.path}")
+        self.run("glusterfs", "--process-name", "fuse", *CACHE_OPTIONS[self.kernel_cache], self.path)
+        wait_until(self.responds, f"the mount at {self.path}")
 
-    def answers(self) -> bool:
+    def responds(self) -> bool:
         """Return whether the mount responds. The probe is a subprocess, which can be killed if a brick hangs."""
         self.check_alive()
         if not os.path.ismount(self.path):
@@ -272,11 +272,11 @@ def is_mount_point(path: Path) -> bool:
 class Gluster:
     """Owns the GlusterFS processes of one test, whose files are below `workdir`."""
 
-    folder: Path
+    workdir: Path
     _owned: ExitStack = attrs.field(factory=ExitStack, init=False)
 
     def __enter__(self) -> "Gluster":
-        require_gluster(self.folder)
+        require_gluster(self.workdir)
         return self
 
     def __exit__(
@@ -288,28 +288,32 @@ class Gluster:
         self,
         name: str,
         directory: Path | None = None,
-        tells_changes: bool = False,
+        cache_invalidation: bool = False,
         transport: Mapping[str, Option] | None = None,
     ) -> Brick:
         """Start a brick on a directory, by default a new one called `name`."""
         brick = Brick(
-            name, self.folder, directory or self.folder / name, tells_changes=tells_changes, transport=transport or {}
+            name,
+            self.workdir,
+            directory or self.workdir / name,
+            cache_invalidation=cache_invalidation,
+            transport=transport or {},
         )
         self._own(brick)
         brick.start()
         return brick
 
-    def mount(self, name: str, spec: str, kernel_keeps: Kept = "nothing") -> Mount:
+    def mount(self, name: str, spec: str, kernel_cache: KernelCache = "nothing") -> Mount:
         """Mount a client volfile. Its last volume is the top."""
         require_fuse()
-        mount = Mount(name, self.folder, self.folder / name, spec, kernel_keeps=kernel_keeps)
+        mount = Mount(name, self.workdir, self.workdir / name, spec, kernel_cache=kernel_cache)
         self._own(mount)
         mount.start()
         return mount
 
     def heal_daemon(self, name: str, spec: str) -> HealDaemon:
         """Start a self-heal daemon with a `heal_daemon_volfile`."""
-        daemon = HealDaemon(name, self.folder, spec)
+        daemon = HealDaemon(name, self.workdir, spec)
         self._own(daemon)
         daemon.start()
         return daemon

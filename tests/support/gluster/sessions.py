@@ -31,7 +31,7 @@ from tests.support.waiting import HANG_SECONDS
 THREADS = 32
 
 Kind = Literal["ours", "theirs"]
-Word = str | int
+Argument = str | int
 
 
 @attrs.define(eq=False)
@@ -62,18 +62,18 @@ class Session:
         try:
             yield session
         finally:
-            session.end()
+            session.close()
 
-    def do(self, *command: Word) -> str:
+    def do(self, *command: Argument) -> str:
         """Run a command. Return `ok`, or the name of an errno."""
         self._send(*command)
         return self._receive()
 
-    def begin(self, *command: Word) -> None:
+    def begin(self, *command: Argument) -> None:
         """Start a command in the background. `do("ended")` waits for all such commands."""
         self._send("begin", *command)
 
-    def _send(self, *command: Word) -> None:
+    def _send(self, *command: Argument) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(command) + "\n")
         self.process.stdin.flush()
@@ -86,16 +86,16 @@ class Session:
             raise RuntimeError(f"{self.kind}: no reply")
         return line
 
-    def sees(self, children: Sequence[int]) -> None:
+    def wait_for_children(self, children: Sequence[int]) -> None:
         """Wait until the client uses exactly these children."""
         reply = self.do("sees", *children)
         assert reply == "ok", reply
 
     def kill(self) -> None:
         self.process.kill()
-        self.end()
+        self.close()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Close the client's stdin, which makes it exit even if it has open files."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
@@ -110,33 +110,33 @@ class Session:
 
 # --- in the process --------------------------------------------------------------------------------------------------
 
-Verbs = Mapping[str, Callable[..., object]]
+Commands = Mapping[str, Callable[..., object]]
 """The commands of a client. `up` returns the active children.
 
 The caller numbers the files that it opens. An unknown number raises KeyError.
 """
 
 
-def serve(verbs: Verbs) -> None:
+def serve(commands: Commands) -> None:
     """Execute commands from stdin until EOF."""
     background: list[Future[str]] = []
     with ThreadPoolExecutor(THREADS) as threads:
         for line in sys.stdin:
-            verb, *words = json.loads(line)
+            verb, *args = json.loads(line)
             if verb == "begin":
-                background.append(threads.submit(execute, verbs, *words))
+                background.append(threads.submit(execute, commands, *args))
             elif verb == "ended":
                 print(" ".join(sorted({each.result() for each in background})), flush=True)
             else:
-                print(execute(verbs, verb, *words), flush=True)
+                print(execute(commands, verb, *args), flush=True)
 
 
-def execute(verbs: Verbs, verb: str, *words: Word) -> str:
+def execute(commands: Commands, verb: str, *args: Argument) -> str:
     try:
         if verb == "sees":
-            poll_children(verbs, list(words))
+            poll_children(commands, list(args))
         else:
-            verbs[verb](*words)
+            commands[verb](*args)
     except OSError as error:
         return errno.errorcode[error.errno or 0]
     except KeyError:
@@ -144,17 +144,17 @@ def execute(verbs: Verbs, verb: str, *words: Word) -> str:
     return "ok"
 
 
-def poll_children(verbs: Verbs, children: list[Word]) -> None:
+def poll_children(commands: Commands, children: list[Argument]) -> None:
     deadline = time.monotonic() + HANG_SECONDS
-    while (up := active_children(verbs)) != children:
+    while (up := active_children(commands)) != children:
         if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, f"the active children are {up}, expected {children}")
         time.sleep(0.01)
 
 
-def active_children(verbs: Verbs) -> object:
+def active_children(commands: Commands) -> object:
     try:
-        return verbs["up"]()
+        return commands["up"]()
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
@@ -164,8 +164,8 @@ def active_children(verbs: Verbs) -> object:
 def main(kind: str, volfile: str, log: str, *bricks: str) -> None:
     os.umask(0)
     client = importlib.import_module(f"tests.support.gluster.client_{kind}")
-    with client.connected(Path(volfile), Path(log), bricks) as verbs:
-        serve(verbs)
+    with client.connected(Path(volfile), Path(log), bricks) as commands:
+        serve(commands)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def fill(root: Path) -> None:
     set_times(root)
 
 
-def fill_a_little(root: Path) -> None:
+def fill_shallow(root: Path) -> None:
     """Like `fill`, without the deep directories, which are slow on an uncached mount."""
     files(root)
     special_files(root)
@@ -75,17 +75,17 @@ def files(root: Path) -> None:
 
 
 def special_files(root: Path) -> None:
-    folder = root / "special"
-    folder.mkdir()
-    os.mkfifo(folder / "fifo", 0o640)
-    os.mknod(folder / "socket", stat.S_IFSOCK | 0o600)
-    os.mknod(folder / "character", stat.S_IFCHR | 0o666, os.makedev(1, 3))
-    os.mknod(folder / "block", stat.S_IFBLK | 0o660, os.makedev(7, 99))
-    os.symlink("../plain", folder / "relative")
-    os.symlink("/nowhere/" + "x" * 1000, folder / "dangling")
-    os.symlink(os.fsdecode(b"\xff\n"), folder / "no text")
-    os.symlink("../d", folder / "to a directory")
-    os.link(folder / "dangling", folder / "dangling too", follow_symlinks=False)
+    directory = root / "special"
+    directory.mkdir()
+    os.mkfifo(directory / "fifo", 0o640)
+    os.mknod(directory / "socket", stat.S_IFSOCK | 0o600)
+    os.mknod(directory / "character", stat.S_IFCHR | 0o666, os.makedev(1, 3))
+    os.mknod(directory / "block", stat.S_IFBLK | 0o660, os.makedev(7, 99))
+    os.symlink("../plain", directory / "relative")
+    os.symlink("/nowhere/" + "x" * 1000, directory / "dangling")
+    os.symlink(os.fsdecode(b"\xff\n"), directory / "no text")
+    os.symlink("../d", directory / "to a directory")
+    os.link(directory / "dangling", directory / "dangling too", follow_symlinks=False)
 
 
 def directories(root: Path) -> None:
@@ -109,10 +109,10 @@ def attributes(root: Path) -> None:
         os.chown(file, 12, 34)
         os.chmod(file, mode)
     for name, mode in (("1777", 0o1777), ("2775", 0o2775), ("0000", 0o000)):
-        folder = root / f"directory {name}"
-        folder.mkdir()
-        os.chown(folder, 56, 78)
-        os.chmod(folder, mode)
+        directory = root / f"directory {name}"
+        directory.mkdir()
+        os.chown(directory, 56, 78)
+        os.chmod(directory, mode)
     (root / "directory 2775" / "inherits the group").touch()
     os.chown(root / "special" / "dangling", 12, 34, follow_symlinks=False)
     for path in (root / "plain", root / "d"):
@@ -125,7 +125,7 @@ def attributes(root: Path) -> None:
 def set_times(root: Path) -> None:
     """Give each inode a distinct, reproducible mtime with nanosecond precision."""
     inodes: dict[int, int] = {}
-    with closing(Local(root)) as tree:
+    with closing(LocalReader(root)) as tree:
         for number, path in enumerate(sorted(all_paths(tree))):
             mtime = inodes.setdefault(tree.lstat(path).st_ino, MTIME + number * 1_000_000_007)
             os.utime(tree.at(path), ns=(ATIME, mtime), follow_symlinks=False)
@@ -159,7 +159,7 @@ def hold_and_remove(root: Path) -> None:
 # --- snapshots -------------------------------------------------------------------------------------------------------
 
 
-class Reading(Protocol):
+class TreeReader(Protocol):
     """The calls that a snapshot needs. Paths are relative, with "" for the root."""
 
     def listdir(self, path: str) -> list[str]: ...
@@ -169,7 +169,7 @@ class Reading(Protocol):
     def xattrs(self, path: str) -> dict[str, bytes]: ...
 
 
-class Local:
+class LocalReader:
     """Reads a local tree. Directories stay open, because an uncached mount needs a round trip per component."""
 
     def __init__(self, root: Path) -> None:
@@ -180,10 +180,10 @@ class Local:
         """Return a path that reaches the entry through its open parent directory."""
         if not path:
             return str(self.root)
-        folder, _, name = path.rpartition("/")
-        if folder not in self._open:
-            self._open[folder] = os.open(self.at(folder), os.O_PATH | os.O_DIRECTORY)
-        return f"/proc/self/fd/{self._open[folder]}/{name}"
+        directory, _, name = path.rpartition("/")
+        if directory not in self._open:
+            self._open[directory] = os.open(self.at(directory), os.O_PATH | os.O_DIRECTORY)
+        return f"/proc/self/fd/{self._open[directory]}/{name}"
 
     def close(self) -> None:
         while self._open:
@@ -206,12 +206,12 @@ class Local:
         return {name: os.getxattr(at, name, follow_symlinks=False) for name in os.listxattr(at, follow_symlinks=False)}
 
 
-def seen(root: Path) -> Tree:
-    with closing(Local(root)) as tree:
-        return told(tree)
+def local_snapshot(root: Path) -> Tree:
+    with closing(LocalReader(root)) as tree:
+        return snapshot_tree(tree)
 
 
-def all_paths(tree: Reading) -> Iterator[str]:
+def all_paths(tree: TreeReader) -> Iterator[str]:
     """Yield all paths, parents first, except for a brick's `.glusterfs`."""
     todo = [""]
     while todo:
@@ -221,12 +221,12 @@ def all_paths(tree: Reading) -> Iterator[str]:
             todo += [f"{path}/{name}".lstrip("/") for name in tree.listdir(path) if path or name != ".glusterfs"]
 
 
-def told(tree: Reading) -> Tree:
+def snapshot_tree(tree: TreeReader) -> Tree:
     """Describe every object by path. Omit ctimes, which cannot be set, and the link counts of directories."""
     return {path: _describe(tree, path) for path in all_paths(tree)}
 
 
-def _describe(tree: Reading, path: str) -> dict[str, Any]:
+def _describe(tree: TreeReader, path: str) -> dict[str, Any]:
     st = tree.lstat(path)
     fields: dict[str, Any] = {"uid": st.st_uid, "gid": st.st_gid, "mode": f"{st.st_mode:o}"}
     fields["mtime"], fields["atime"] = st.st_mtime_ns, st.st_atime_ns
@@ -245,7 +245,7 @@ def _describe(tree: Reading, path: str) -> dict[str, Any]:
 
 def all_times(root: Path) -> dict[str, list[int]]:
     """Return the ctime, mtime and atime of each object."""
-    with closing(Local(root)) as tree:
+    with closing(LocalReader(root)) as tree:
         stats = {path: tree.lstat(path) for path in all_paths(tree)}
     return {path: [st.st_ctime_ns, st.st_mtime_ns, st.st_atime_ns] for path, st in stats.items()}
 

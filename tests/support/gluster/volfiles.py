@@ -19,7 +19,7 @@ def volume(name: str, kind: str, options: dict[str, Option], *subvolumes: str) -
 
 
 def brick_volfile(
-    directory: Path, port: int, tells_changes: bool = False, transport: Mapping[str, Option] | None = None
+    directory: Path, port: int, cache_invalidation: bool = False, transport: Mapping[str, Option] | None = None
 ) -> str:
     """Return the parts of glusterd's brick volfile that replication needs. The export is named after `directory`.
 
@@ -44,7 +44,7 @@ def brick_volfile(
         [
             volume("posix", "storage/posix", {"directory": directory}),
             volume("locks", "features/locks", {}, "posix"),
-            volume("upcall", "features/upcall", {"cache-invalidation": "on" if tells_changes else "off"}, "locks"),
+            volume("upcall", "features/upcall", {"cache-invalidation": "on" if cache_invalidation else "off"}, "locks"),
             volume("io-threads", "performance/io-threads", {"thread-count": 4}, "upcall"),
             volume("index", "features/index", index, "io-threads"),
             volume(exported, "debug/io-stats", {}, "index"),

@@ -12,6 +12,6 @@ G, H = Gfid(b"g" * 16), Gfid(b"h" * 16)
 MIRROR = afr("mirror", brick("a"), brick("b"))
 
 
-def did(do: Do, called: float, returned: float, value: bytes | None = None, **fields: object) -> Event:
+def completed_event(do: Do, called: float, returned: float, value: bytes | None = None, **fields: object) -> Event:
     event = Event("c", do, b"x", called, returned=returned, gfid=G, value=value, tried=True)
     return attrs.evolve(event, **fields)  # type: ignore[arg-type]

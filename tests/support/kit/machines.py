@@ -71,5 +71,5 @@ def above(plugin):
     return lambda bricks: plugin("plugin", [mirror(bricks)])
 
 
-def on_legs(plugin, names):
+def on_replicas(plugin, names):
     return lambda bricks: mirror([plugin(f"{b.name}-leg", [b]) if b.name in names else b for b in bricks])

@@ -4,7 +4,7 @@ import os
 import shutil
 import tempfile
 
-from tests.support.kit.programs import fsync
+from tests.support.kit.applications import fsync
 
 
 def write(path, text, sync=False):
@@ -28,7 +28,7 @@ def rename(path, text):
     os.replace(f"{path}.new", path)
 
 
-def rename_and_fsync_the_folder(path, text):
+def rename_and_fsync_the_directory(path, text):
     rename(path, text)
     fsync(path.parent)
 
@@ -43,7 +43,7 @@ def fsync_and_rename(path, text):
     os.replace(f"{path}.new", path)
 
 
-def fsync_rename_and_fsync_the_folder(path, text):
+def fsync_rename_and_fsync_the_directory(path, text):
     fsync_and_rename(path, text)
     fsync(path.parent)
 
@@ -67,10 +67,10 @@ RECIPES = {
     "overwrite in place": in_place,
     "overwrite in place; fsync": in_place_and_fsync,
     "write a new file; rename": rename,
-    "write a new file; rename; fsync the directory": rename_and_fsync_the_folder,
+    "write a new file; rename; fsync the directory": rename_and_fsync_the_directory,
     "write a new file; rename; fsync the file": rename_and_fsync_the_file,
     "write a new file; fsync; rename": fsync_and_rename,
-    "**write a new file; fsync; rename; fsync the directory**": fsync_rename_and_fsync_the_folder,
+    "**write a new file; fsync; rename; fsync the directory**": fsync_rename_and_fsync_the_directory,
     "write a new file; fsync; remove the old one; rename; fsync the directory": remove_the_old_file_first,
     "write a new file in `/tmp`; fsync; `shutil.move`": move_from_another_disk,
 }
@@ -79,20 +79,20 @@ RECIPES = {
 def saving(recipe):
     """Return a `work` function that stores an old version durably, and then saves a new one with `recipe`."""
 
-    def work(folder):
-        fsync_rename_and_fsync_the_folder(folder / "settings", "old")
+    def work(directory):
+        fsync_rename_and_fsync_the_directory(directory / "settings", "old")
         yield "old"
-        recipe(folder / "settings", "the new version")
+        recipe(directory / "settings", "the new version")
         yield "the new version"
 
     return work
 
 
-def is_whole(folder, promised):
+def check_atomic(directory, promised):
     if promised:
-        assert (folder / "settings").read_text() in ("old", "the new version")
+        assert (directory / "settings").read_text() in ("old", "the new version")
 
 
-def is_kept(folder, promised):
+def check_durable(directory, promised):
     if len(promised) == 2:
-        assert (folder / "settings").read_text() == "the new version"
+        assert (directory / "settings").read_text() == "the new version"

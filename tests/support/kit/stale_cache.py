@@ -5,7 +5,7 @@ from typing import Any
 from volgraph.graph import FOPS, Data, FopKind, Translator
 
 
-class Remembers(Translator):
+class StaleCache(Translator):
     """Invalidates its cache when a change begins, and so keeps stale data that is read during the change."""
 
     def __init__(self, name: str, children: list[Translator]) -> None:

@@ -9,7 +9,7 @@ from volgraph.graph.features import Features, PathQuery
 from volgraph.translators import Memory
 
 
-class KeepsOldBytes(Memory):
+class TruncateKeepsData(Memory):
     """A truncated file exposes its old data when it grows again."""
 
     def _resize(self, call: Call, inode: Any, size: int, now: int) -> None:
@@ -20,7 +20,7 @@ class KeepsOldBytes(Memory):
             super()._resize(call, inode, size, now)
 
 
-class ForgetsTheReplaced(Memory):
+class RenameKeepsLinkCount(Memory):
     """A file that a rename replaces keeps its link count."""
 
     def rename(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:
@@ -31,7 +31,7 @@ class ForgetsTheReplaced(Memory):
             return super().rename(call, old, new)
 
 
-class SkipsWhenGoingOn(Translator):
+class ReaddirSkipsEntry(Translator):
     """A resumed listing skips an entry."""
 
     async def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
@@ -39,7 +39,7 @@ class SkipsWhenGoingOn(Translator):
         return Entries(reply.entries[1:] or reply.entries, reply.end) if offset else reply
 
 
-class LosesTheUnlinked(Translator):
+class UnlinkedFileUnreadable(Translator):
     """An unlinked open file is unreadable, because readv resolves its gfid."""
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Any:
@@ -47,7 +47,7 @@ class LosesTheUnlinked(Translator):
         return await self.child.readv(call, fd, size, offset, flags)
 
 
-class ForgetsTheTime(Translator):
+class TruncateKeepsMtime(Translator):
     """ftruncate does not update the mtime."""
 
     async def ftruncate(self, call: Call, fd: Fd, size: int) -> Any:
@@ -57,7 +57,7 @@ class ForgetsTheTime(Translator):
         return changed
 
 
-class MovesTheOffset(Translator):
+class AppendUsesOffset(Translator):
     """A write to an O_APPEND fd uses its offset."""
 
     async def writev(self, call: Call, fd: Fd, data: Any, offset: int, flags: int = 0) -> Any:
@@ -66,7 +66,7 @@ class MovesTheOffset(Translator):
         return await self.child.writev(call, Fd(fd.gfid), data, offset, flags & ~os.O_APPEND)
 
 
-class RemembersNames(Translator):
+class StaleResolveCache(Translator):
     """Resolves paths from a cache that a rename does not invalidate."""
 
     async def lookup(self, call: Call, loc: Loc) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from tests.support.cluster.bench import Bench, Switch
+from tests.support.cluster.bench import Bench, FaultyLink
 from volgraph.graph import Graph, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -30,15 +30,15 @@ def changes(names: Sequence[str]) -> list[st.SearchStrategy[Step]]:
     ]
 
 
-def two(bricks: list[Switch]) -> Translator:
+def two(bricks: list[FaultyLink]) -> Translator:
     return Afr("top", bricks[:2], self_heal_daemon=False)
 
 
-def three(bricks: list[Switch]) -> Translator:
+def three(bricks: list[FaultyLink]) -> Translator:
     return Afr("top", bricks[:3], self_heal_daemon=False)
 
 
-def tree(bricks: list[Switch]) -> Translator:
+def tree(bricks: list[FaultyLink]) -> Translator:
     left = Afr("left", bricks[:2], self_heal_daemon=False, known_children=False)
     right = Afr("right", bricks[2:4], self_heal_daemon=False, known_children=False)
     return Afr("top", [left, right], self_heal_daemon=False, known_children=False)
@@ -109,7 +109,7 @@ def expected_rename(model: Model, old: str, new: str) -> int:
     return 0
 
 
-SAME = {(errno.ENOTDIR, errno.ENOENT), (errno.EISDIR, errno.ENOTEMPTY), (errno.ENOTEMPTY, errno.EISDIR)}
+EQUIVALENT_ERRNOS = {(errno.ENOTDIR, errno.ENOENT), (errno.EISDIR, errno.ENOTEMPTY), (errno.ENOTEMPTY, errno.EISDIR)}
 """Pairs of errnos of which either may be reported when both apply."""
 
 
@@ -126,7 +126,7 @@ async def heal(bench: Bench, model: Model) -> None:
             assert not any(any(value) for keys in brick.marks().values() for value in keys.values())
 
 
-async def look(bench: Bench, model: Model) -> None:
+async def assert_matches_model(bench: Bench, model: Model) -> None:
     """Assert that the volume's entries and contents match the model."""
     seen: Model = {}
     for path in ["", *(path for path, content in model.items() if content is None)]:
@@ -136,28 +136,30 @@ async def look(bench: Bench, model: Model) -> None:
     assert seen == model
 
 
-async def play(stack: Any, history: list[Step]) -> None:
+async def run_history(stack: Any, history: list[Step]) -> None:
     bricks = [Memory(f"m{number}") for number in range(4)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    async with Graph(stack(switches)) as graph:
-        used = [switch for switch in switches if switch in graph.nodes]
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    async with Graph(stack(links)) as graph:
+        used = [link for link in links if link in graph.nodes]
         bench = Bench(graph, graph.top, used, bricks)
         model: Model = {}
-        stale: Switch | None = None
+        stale: FaultyLink | None = None
         """The only replica that may go offline before the next heal. Another outage could hide its blame."""
         for step in [*history, ("heal",)]:
-            await look(bench, model)
-            if step[0] == "away":
+            await assert_matches_model(bench, model)
+            if step[0] == "offline":
                 stale = stale or used[step[1] % len(used)]
-                if stale.on:
-                    stale.turn(False)
-            elif step[0] in ("back", "heal"):
-                if stale is not None and not stale.on:
-                    stale.turn(True)
+                if stale.reachable:
+                    stale.go_down()
+            elif step[0] in ("online", "heal"):
+                if stale is not None and not stale.reachable:
+                    stale.come_up()
                 if step[0] == "heal":
                     stale = None
                     await heal(bench, model)
             else:
                 wanted, actual = expected(model, step), await attempt(bench, step)
-                assert actual == wanted or (actual, wanted) in SAME or (wanted, actual) in SAME, (step, actual, wanted)
-        await look(bench, model)
+                assert (
+                    actual == wanted or (actual, wanted) in EQUIVALENT_ERRNOS or (wanted, actual) in EQUIVALENT_ERRNOS
+                ), (step, actual, wanted)
+        await assert_matches_model(bench, model)

@@ -1,34 +1,26 @@
-"""A brick wrapper that kills its client after a given number of fops."""
+"""Simulate a client that is killed after a given number of fops."""
 
-from __future__ import annotations
-
+import errno
 from collections.abc import Container
-from typing import Any
 
 import attrs
 
-from volgraph.graph import FOPS, Translator, fail
+from volgraph.graph import FOPS
+from volgraph.testing.sweeps.injection import OK, Fate, Moment, failing
 
 
 @attrs.define
-class Life:
-    """Of a process: after so many fops it reaches no disk any more."""
+class FopBudget:
+    """The number of fops that a client may still send. Pass `decide` to the `FaultInjector` above each brick."""
 
     left: int | None = None
+    """None means no limit. It is negative once a fop has been refused."""
     counted: Container[str] = FOPS
     """The fops that count against `left`. Once it is used up, every fop fails."""
 
-
-@attrs.define(eq=False)
-class Mortal(Translator):
-    """Stands between a mirror and a disk."""
-
-    life: Life = attrs.field(factory=Life)
-
-    def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
-        if self.life.left is not None:
-            if self.life.left <= 0 or fop.__name__ in self.life.counted:
-                self.life.left -= 1
-            if self.life.left < 0:
-                raise fail(107, self.name)
-        return super().relay(fop, *args, **kwargs)
+    def decide(self, moment: Moment) -> Fate:
+        if self.left is None:
+            return OK
+        if self.left <= 0 or moment.fop in self.counted:
+            self.left -= 1
+        return failing(errno.ENOTCONN) if self.left < 0 else OK

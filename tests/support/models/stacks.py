@@ -1,56 +1,52 @@
 """The stacks that are compared with a plain directory."""
 
-import errno
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import attrs
 import pytest
 
 from tests.support.models.directory_mutants import (
-    KeepsOldBytes,
+    TruncateKeepsData,
 )
 from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES
-from tests.support.storage.ordinary_user import in_a_process_of_its_own
+from tests.support.storage.unprivileged import run_unprivileged
 from tests.support.strict_stacks import strict_volume
 from volgraph import testing
-from volgraph.graph import ChildDown, Translator, fail
+from volgraph.graph import Translator
 from volgraph.testing.model.runner import Tally
+from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, FaultInjector, Moment
 from volgraph.translators import Afr, Index, Locks, Memory, Posix, Trace, Unify
 
-on_both = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
+def going_offline(name: str, children: list[Translator], fops_left: int = 60) -> FaultInjector:
+    """Return a fault injector that goes down instead of forwarding fop number `fops_left`, and stays down."""
+    numbers = itertools.count(1)
 
-@attrs.define(eq=False, repr=False)
-class Falling(Translator):
-    """A child that goes down after so many fops, and stays down."""
+    def decide(_: Moment) -> Fate:
+        if next(numbers) < fops_left:
+            return OK
+        injector.go_down()
+        return REQUEST_LOST
 
-    fops_left: int = 60
-
-    def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Awaitable[Any]:
-        if self.fops_left == 1:
-            self.rise(ChildDown(self, "fallen"))
-        self.fops_left = max(0, self.fops_left - 1)
-        if not self.fops_left:
-            raise fail(errno.ENOTCONN, self.name)
-        return super().relay(fop, *args, **kwargs)
+    injector = FaultInjector(name, children, decide=decide)
+    return injector
 
 
 class Bricks:
     """Creates posix bricks, each in a new directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, workdir: Path) -> None:
+        self.workdir = workdir
         self._numbers = itertools.count()
 
     def posix(self, **options: Any) -> Posix:
         number = next(self._numbers)
-        directory = self.folder / f"brick-{number}"
+        directory = self.workdir / f"brick-{number}"
         directory.mkdir()
         return Posix(f"brick-{number}", directory=str(directory), **options)
 
@@ -67,8 +63,8 @@ STACKS: dict[str, Stack] = {
         "mirror", [bricks.posix(), Memory("b"), bricks.posix()], replicate="*:2"
     ),
     "afr of two behind clients and servers": lambda bricks: Afr("mirror", [wired(bricks.posix(), n) for n in "12"]),
-    "afr of three, one falls": lambda bricks: Afr(
-        "m", [bricks.posix(), Falling("fall", [Memory("b")]), bricks.posix()]
+    "afr of three, one goes offline": lambda bricks: Afr(
+        "m", [bricks.posix(), going_offline("fall", [Memory("b")]), bricks.posix()]
     ),
     "unify": lambda bricks: Unify("all", [bricks.posix(), bricks.posix()], namespace=bricks.posix()),
     "strict": lambda bricks: strict_volume([bricks.posix(), bricks.posix(metadata="sidecar"), Memory("c")]),
@@ -78,22 +74,22 @@ STACKS: dict[str, Stack] = {
 }
 
 
-def play(stack: Stack, folder: Path, backend: str, steps: int, seed: int | None, **more: Any) -> Tally:
-    bricks = Bricks(folder)
-    given = dict(backend=backend, seed=seed, folder=folder, **more)
+def compare_stack(stack: Stack, workdir: Path, backend: str, steps: int, seed: int | None, **more: Any) -> Tally:
+    bricks = Bricks(workdir)
+    given = dict(backend=backend, seed=seed, folder=workdir, **more)
     return testing.like_a_directory(lambda brick: brick, brick=lambda: stack(bricks), steps=steps, **given)
 
 
 @cache
 def _preload_modules(backend: str) -> None:
     """Import the modules that the unprivileged process needs but may be unable to read."""
-    with TemporaryDirectory() as folder:
-        play(lambda bricks: bricks.posix(metadata="sidecar"), Path(folder), backend, 100, 1)
+    with TemporaryDirectory() as workdir:
+        compare_stack(lambda bricks: bricks.posix(metadata="sidecar"), Path(workdir), backend, 100, 1)
         with pytest.raises(AssertionError):
-            play(lambda _: KeepsOldBytes("m"), Path(folder), backend, 20_000, 7)
+            compare_stack(lambda _: TruncateKeepsData("m"), Path(workdir), backend, 20_000, 7)
 
 
-def as_user(stack: Stack, folder: Path, backend: str, steps: int, seed: int | None, **more: Any) -> str:
+def compare_as_user(stack: Stack, workdir: Path, backend: str, steps: int, seed: int | None, **more: Any) -> str:
     """Run the comparison as the unprivileged user, and return the tally as text."""
     _preload_modules(backend)
-    return in_a_process_of_its_own(lambda: str(play(stack, folder, backend, steps, seed, **more)))
+    return run_unprivileged(lambda: str(compare_stack(stack, workdir, backend, steps, seed, **more)))

@@ -26,7 +26,7 @@ from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
 from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS, is_served
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 
 PING_TIMEOUT = 2
@@ -126,7 +126,7 @@ class Run(ExitStack):
         listening = f"bind-address {LOOPBACK}", "listen-port {port}", f"auth.addr.{name}.allow {LOOPBACK}"
         spec = volume_block(name, "storage/posix", [f"directory {self.directory / name}"])
         spec += volume_block("server", "protocol/server", [*listening, f"lock-grace {LOCK_GRACE}"], [name])
-        server = self.servers[name] = Served(self.directory, name, spec)
+        server = self.servers[name] = ServerProcess(self.directory, name, spec)
         self.callback(server.kill)
         server.start()
 

@@ -10,15 +10,15 @@ import pytest
 class Authority:
     """A certificate authority. Its own certificate is `<name>.pem` in its directory."""
 
-    def __init__(self, folder: Path, name: str = "ca") -> None:
+    def __init__(self, directory: Path, name: str = "ca") -> None:
         if shutil.which("openssl") is None:
             pytest.skip("NOT RUN: openssl")
-        self.folder, self.name = folder, name
+        self.directory, self.name = directory, name
         self._run("req", "-x509", *self._new(name), "-days", "2")
 
-    def signed(self, name: str, host: str = "") -> dict[str, str]:
+    def issue(self, name: str, host: str = "") -> dict[str, str]:
         """Issue a certificate for this name and host, and return the TLS options that use it."""
-        extension = self.folder / f"{name}.ext"
+        extension = self.directory / f"{name}.ext"
         extension.write_text(f"subjectAltName = {host}\n" if host else "")
         self._run("req", *self._new(name), "-out", f"{name}.csr")
         signing = ("-CA", f"{self.name}.pem", "-CAkey", f"{self.name}.key", "-CAcreateserial")
@@ -29,12 +29,12 @@ class Authority:
 
     def options(self, name: str) -> dict[str, str]:
         files = {"own-cert": f"{name}.pem", "private-key": f"{name}.key", "ca-list": f"{self.name}.pem"}
-        return {"enabled": "on", **{key: str(self.folder / file) for key, file in files.items()}}
+        return {"enabled": "on", **{key: str(self.directory / file) for key, file in files.items()}}
 
     def _new(self, name: str) -> tuple[str, ...]:
         key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", f"{name}.key")
         return (*key, "-subj", f"/CN={name}", *(("-out", f"{name}.pem") if name == self.name else ()))
 
-    def _run(self, *words: str | Path) -> None:
-        done = subprocess.run(["openssl", *words], cwd=self.folder, capture_output=True, text=True)
+    def _run(self, *args: str | Path) -> None:
+        done = subprocess.run(["openssl", *args], cwd=self.directory, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr

@@ -38,7 +38,7 @@ async def served(bricks, top=mirror, bytes_per_second=GIGABIT):
         yield volume
 
 
-async def seconds(work):
+async def elapsed(work):
     began = anyio.current_time()
     await work
     return anyio.current_time() - began

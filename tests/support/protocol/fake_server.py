@@ -12,17 +12,17 @@ from volgraph.translators.protocol.wire.handshake import Program
 from volgraph.translators.protocol.wire.xdr import Reader, Records
 
 ATTACHED = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1})
-Answer = Callable[["Liar", rpc.CallHeader, Reader], bytes | None]
+Responder = Callable[["ScriptedServer", rpc.CallHeader, Reader], bytes | None]
 
 
 @attrs.define(eq=False)
-class Liar:
+class ScriptedServer:
     """Completes the handshake correctly, and replies to fops with the records that `respond` returns."""
 
-    lie: Answer
+    respond: Responder
     programs: tuple[Program, ...] = handshake.SUPPORTED_PROGRAMS
     attached: bytes = ATTACHED
-    behind_it: bytes = b""
+    after_handshake: bytes = b""
     ports: dict[str, int] = attrs.field(factory=dict)
     connection: Connection | None = None
     _records: Records = attrs.field(factory=Records)
@@ -33,9 +33,9 @@ class Liar:
             header = rpc.parse_call(reader)
             result = self._handshake(header, reader)
             if result is not None:
-                self.say(rpc.reply(header.xid, len(result)) + result + self._trailer(header))
-            elif header.program == rpc.FOPS_PROGRAM and (scripted := self.lie(self, header, reader)) is not None:
-                self.say(scripted)
+                self.send(rpc.reply(header.xid, len(result)) + result + self._trailer(header))
+            elif header.program == rpc.FOPS_PROGRAM and (scripted := self.respond(self, header, reader)) is not None:
+                self.send(scripted)
 
     def _handshake(self, header: rpc.CallHeader, reader: Reader) -> bytes | None:
         if header.program == rpc.DUMP_PROGRAM:
@@ -48,7 +48,7 @@ class Liar:
         return None
 
     def _trailer(self, header: rpc.CallHeader) -> bytes:
-        return self.behind_it if header.program == rpc.HANDSHAKE_PROGRAM else b""
+        return self.after_handshake if header.program == rpc.HANDSHAKE_PROGRAM else b""
 
     def drained(self) -> None:
         pass
@@ -56,12 +56,12 @@ class Liar:
     def lost(self, error: OSError | None) -> None:
         pass
 
-    def say(self, raw: bytes) -> None:
+    def send(self, raw: bytes) -> None:
         assert self.connection is not None
         self.connection.send((raw,))
 
 
-def whole(xid: int, result: bytes) -> bytes:
+def reply_record(xid: int, result: bytes) -> bytes:
     return rpc.reply(xid, len(result)) + result
 
 

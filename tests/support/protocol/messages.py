@@ -139,7 +139,7 @@ def argument(fop: str, name: str) -> st.SearchStrategy[Any]:
     return PARAMETERS.get(name, u32)
 
 
-ANSWERS: dict[type[Any], st.SearchStrategy[Any]] = {
+REPLIES: dict[type[Any], st.SearchStrategy[Any]] = {
     Acknowledged: st.builds(Acknowledged, xdata),
     Attributes: st.builds(Attributes, iatts, xdata),
     Changed: st.builds(Changed, maybe_iatt, maybe_iatt, xdata),
@@ -159,11 +159,11 @@ ANSWERS: dict[type[Any], st.SearchStrategy[Any]] = {
 }
 
 
-def answer(fop: str, kind: type[Any]) -> st.SearchStrategy[Any]:
+def reply_strategy(fop: str, kind: type[Any]) -> st.SearchStrategy[Any]:
     if kind is Entries:
         entries = listed_plus if fop == "readdirp" else listed
         return st.builds(Entries, st.lists(entries, max_size=5), st.booleans(), xdata)
-    return ANSWERS[kind]
+    return REPLIES[kind]
 
 
 def plain(value: Any) -> Any:

@@ -22,7 +22,7 @@ from volgraph.translators.protocol.wire.xdr import Reader
 A, B, OTHER = (Gfid(bytes([number] * 16)) for number in (ord("/"), 2, 3))
 
 
-def way(*components: tuple[Gfid, bytes]) -> PathHint:
+def path_hint(*components: tuple[Gfid, bytes]) -> PathHint:
     """Return the path hint for these components, from the root down. The last one is looked up."""
     parents = [ROOT_GFID, *(gfid for gfid, _ in components)]
     return [Loc(gfid, parent, name) for parent, (gfid, name) in zip(parents, components, strict=False)]

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import anyio
 
-from tests.support.protocol.distance import FarHosts
+from tests.support.protocol.fixed_latency import FixedLatencyNetwork
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Client, Memory, Server
@@ -14,8 +14,8 @@ CALL = Call(lk_owner=b"application")
 
 
 @asynccontextmanager
-async def far_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memory]]]:
-    network = FarHosts()
+async def remote_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memory]]]:
+    network = FixedLatencyNetwork()
     bricks = [Memory("a"), Memory("b")]
 
     def seams() -> Seams:
@@ -40,7 +40,7 @@ async def far_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memory]
             yield mirror, bricks
 
 
-async def rounds(work: Awaitable[object]) -> float:
+async def count_round_trips(work: Awaitable[object]) -> float:
     began = anyio.current_time()
     await work
     return anyio.current_time() - began

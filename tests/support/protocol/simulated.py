@@ -25,7 +25,7 @@ CALL = Call(pid=77)
 
 
 @attrs.define(eq=False)
-class World:
+class ServedBrick:
     """The host `server`, which exports `brick`, and a factory for clients on other hosts."""
 
     network: SimNetwork
@@ -57,7 +57,9 @@ def serving(
     return Graph(server, simulated(seed, "server", network))
 
 
-def in_a_world(test: Callable[[World], Awaitable[None]], backend: str, seed: int = 1, **options: Any) -> float:
+def run_with_server(
+    test: Callable[[ServedBrick], Awaitable[None]], backend: str, seed: int = 1, **options: Any
+) -> float:
     """Run a test on a served memory brick, and return its duration in virtual seconds."""
 
     async def main() -> None:
@@ -67,7 +69,7 @@ def in_a_world(test: Callable[[World], Awaitable[None]], backend: str, seed: int
             server = graph.top
             assert isinstance(server, Server)
             with anyio.fail_after(SECONDS_MAX):  # in virtual time
-                await test(World(network, server, brick, seed))
+                await test(ServedBrick(network, server, brick, seed))
 
     return run(main, seed, backend).seconds
 
@@ -83,7 +85,7 @@ def client_of(graph: Graph) -> Client:
     return client
 
 
-async def made(client: Client, name: bytes = b"f", contents: bytes = b"contents", flags: int = os.O_RDWR) -> Fd:
+async def create_file(client: Client, name: bytes = b"f", contents: bytes = b"contents", flags: int = os.O_RDWR) -> Fd:
     """Create a file in the root, and return its open fd."""
     fd = Fd(flags=flags)
     gfid = client.seams.new_gfid()
@@ -101,7 +103,7 @@ class RawPeer:
     network: SimNetwork
     host: str = "raw"
     records: list[bytes] = attrs.field(factory=list)
-    over: bool = False
+    closed: bool = False
     _parts: Records = attrs.field(factory=Records)
     _connection: Connection | None = None
     _changed: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
@@ -118,7 +120,7 @@ class RawPeer:
         pass
 
     def lost(self, error: OSError | None) -> None:
-        self.over = True
+        self.closed = True
         self._wake()
 
     def _wake(self) -> None:
@@ -137,26 +139,26 @@ class RawPeer:
         assert self._connection is not None
         self._connection.stop_reading()
 
-    def read_on(self) -> None:
+    def resume_reading(self) -> None:
         assert self._connection is not None
         self._connection.read_on()
 
-    async def answer(self) -> bytes:
+    async def next_record(self) -> bytes:
         """Return the next record. Raise EOFError if the connection is closed."""
         while not self.records:
-            if self.over:
+            if self.closed:
                 raise EOFError
             await self._changed
         return self.records.pop(0)
 
-    async def ended(self) -> None:
-        while not self.over:
+    async def wait_closed(self) -> None:
+        while not self.closed:
             await self._changed
 
     async def call(self, program: int, version: int, procedure: int, body: bytes) -> tuple[int, bytes]:
         """Make one RPC call, and return its accept status and result."""
         self.send(rpc.plain_call(9, program, version, procedure, body))
-        reader = Reader(await self.answer())
+        reader = Reader(await self.next_record())
         xid, kind, accepted = rpc.parse_reply(reader)
         assert (xid, kind) == (9, rpc.REPLY)
         return accepted, bytes(reader.rest())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import attrs
 
-OWN = b".glusterfs"
+INTERNAL_DIRECTORY = b".glusterfs"
 JOURNAL = b".volgraph-journal"
 """The file that an open unify keeps in its namespace."""
 GFID = "trusted.gfid"
@@ -43,12 +43,12 @@ def contents(brick: Path, *, is_brick: bool = True) -> Contents:
     """Return every object below a directory by path, except for the root and a brick's internal files."""
     found: Contents = {}
     root = os.fsencode(brick)
-    for folder, folders, files in os.walk(root):
-        if folder == root:
-            folders[:] = [name for name in folders if not name.startswith(OWN)]
+    for directory, subdirectories, files in os.walk(root):
+        if directory == root:
+            subdirectories[:] = [name for name in subdirectories if not name.startswith(INTERNAL_DIRECTORY)]
             files = [name for name in files if name != JOURNAL]
-        for name in (*folders, *files):
-            path = os.path.join(folder, name)
+        for name in (*subdirectories, *files):
+            path = os.path.join(directory, name)
             with suppress(FileNotFoundError):  # removed since the listing
                 found[os.path.relpath(path, root)] = _object(path, is_brick)
     return found
@@ -92,7 +92,7 @@ def differences(left: Contents, right: Contents) -> list[str]:
     return found
 
 
-def spread(bricks: Iterable[Path]) -> tuple[Contents, list[str]]:
+def union_of(bricks: Iterable[Path]) -> tuple[Contents, list[str]]:
     """Return the union of a unify's children, and any placement violations.
 
     A file must be on exactly one child. A directory must be on all, with the same gfid and mode.
@@ -120,13 +120,13 @@ def entries(found: Contents, *, xattrs: bool) -> Contents:
     return stripped if xattrs else {path: attrs.evolve(each, xattrs=()) for path, each in stripped.items()}
 
 
-def marks(brick: Path) -> list[str]:
+def pending_heals(brick: Path) -> list[str]:
     """Return the nonzero changelog counters and the heal index entries. Only root can see the counters."""
     found = []
-    for folder, folders, files in os.walk(os.fsencode(brick)):
-        folders[:] = [name for name in folders if not name.startswith(OWN)]
-        links = [name for name in folders if os.path.islink(os.path.join(folder, name))]
-        for path in (folder, *(os.path.join(folder, name) for name in (*links, *files))):
+    for directory, subdirectories, files in os.walk(os.fsencode(brick)):
+        subdirectories[:] = [name for name in subdirectories if not name.startswith(INTERNAL_DIRECTORY)]
+        links = [name for name in subdirectories if os.path.islink(os.path.join(directory, name))]
+        for path in (directory, *(os.path.join(directory, name) for name in (*links, *files))):
             with suppress(FileNotFoundError, NotADirectoryError):  # a healer may remove it or replace its parent
                 found += _counters(path)
     for index in ("xattrop", "dirty"):

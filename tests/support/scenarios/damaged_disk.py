@@ -22,7 +22,7 @@ class DamagedDisk(SickDisk):
     def damage(self, path: Path) -> None:
         self._damaged.add(path.stat().st_ino)
 
-    def spoil_bytes(self, path: Path) -> None:
+    def add_bad_sector(self, path: Path) -> None:
         """Simulate a bad sector: reading the file fails until it is written again."""
         self._with_bad_sector = path.stat().st_ino
 

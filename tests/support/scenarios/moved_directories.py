@@ -12,7 +12,7 @@ def opened(disks, mode, **options):
     return volgraph.open_sync(Afr("mirror", bricks, self_heal_daemon=False, **options) if bricks[1:] else bricks[0])
 
 
-def in_use(stack, disks, mode, is_running, by_hand):
+def in_use(stack, disks, mode, is_running, out_of_band):
     vol = stack.enter_context(opened(disks, mode))
     vol.makedirs("/up/p/s")
     for name, data in BEFORE.items():
@@ -22,7 +22,7 @@ def in_use(stack, disks, mode, is_running, by_hand):
     vol.fsync("/up/p/s")
     if not is_running:
         stack.close()
-    by_hand()
+    out_of_band()
     return vol if is_running else stack.enter_context(opened(disks, mode))
 
 

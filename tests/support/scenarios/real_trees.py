@@ -61,11 +61,11 @@ class Files(Protocol):
 # --- the tree ----------------------------------------------------------------------------------------------------
 
 
-def make_tree(folder: Path, files: int, seed: int = 1) -> None:
+def make_tree(directory: Path, files: int, seed: int = 1) -> None:
     """Create nested directories with symlinks and `files` regular files of various sizes, modes and names."""
     rng = random.Random(seed)
-    folder.mkdir()
-    directories = [os.fsencode(folder)]
+    directory.mkdir()
+    directories = [os.fsencode(directory)]
     for number in range(max(16, files // FILES_PER_DIRECTORY)):
         path = os.path.join(rng.choice(directories[:12]), b"d%d" % number)
         os.mkdir(path)
@@ -75,7 +75,7 @@ def make_tree(folder: Path, files: int, seed: int = 1) -> None:
         name = names.pop() if names and number % 5 == 0 else b"f%d" % number
         _write(os.path.join(rng.choice(directories), name), content(rng, number))
     _make_links(directories, rng)
-    for number, path in enumerate(sorted(_files_below(folder))):
+    for number, path in enumerate(sorted(_files_below(directory))):
         os.chmod(path, MODES[number % len(MODES)])
     for number, path in enumerate(directories[1:]):
         os.chmod(path, DIRECTORY_MODES[number % len(DIRECTORY_MODES)])
@@ -99,9 +99,9 @@ def _write(path: bytes, data: bytes) -> None:
         file.write(data)
 
 
-def _files_below(folder: Path) -> list[bytes]:
+def _files_below(directory: Path) -> list[bytes]:
     found = []
-    for path, _, names in os.walk(os.fsencode(folder)):
+    for path, _, names in os.walk(os.fsencode(directory)):
         found += [os.path.join(path, name) for name in names]
     return [path for path in found if not os.path.islink(path)]
 
@@ -109,10 +109,10 @@ def _files_below(folder: Path) -> list[bytes]:
 # --- the changes -------------------------------------------------------------------------------------------------
 
 
-def plan(folder: Path, seed: int = 2) -> "Plan":
+def plan(directory: Path, seed: int = 2) -> "Plan":
     """Choose the changes for the tree in this directory."""
-    root = os.fsencode(folder)
-    files = [os.path.relpath(path, root) for path in sorted(_files_below(folder))]
+    root = os.fsencode(directory)
+    files = [os.path.relpath(path, root) for path in sorted(_files_below(directory))]
     directories = [
         os.path.relpath(os.path.join(path, name), root)
         for path, names, _ in os.walk(root)
@@ -139,7 +139,7 @@ class Plan:
         for name in self.groups[7]:
             await tree.setxattr(root + name, "user.from-before", b"to be removed")
 
-    async def carry_out(self, tree: Files, root: bytes) -> None:
+    async def apply(self, tree: Files, root: bytes) -> None:
         """Make all changes below `root`. Every call makes the same ones."""
         state = self.rng.getstate()
         await self._change_contents(tree, root)
@@ -231,8 +231,8 @@ class LocalFile:
 class LocalFiles:
     """Implements `Files` on a local directory, as the reference for a volume."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = os.fsencode(folder)
+    def __init__(self, directory: Path) -> None:
+        self.directory = os.fsencode(directory)
 
     @asynccontextmanager
     async def open(self, path: bytes, mode: str) -> AsyncIterator[OpenFile]:
@@ -240,7 +240,7 @@ class LocalFiles:
             yield LocalFile(file.fileno())
 
     def at(self, path: bytes) -> bytes:
-        return os.path.join(self.folder, path.lstrip(b"/"))
+        return os.path.join(self.directory, path.lstrip(b"/"))
 
     async def write_bytes(self, path: bytes, data: bytes) -> int:
         _write(self.at(path), data)
@@ -287,7 +287,7 @@ def main(step: str, tree: str, target: str) -> None:
         shutil.copytree(tree, target, symlinks=True)
         asyncio.run(changes.prepare(files, b""))
     else:
-        asyncio.run(changes.carry_out(files, b""))
+        asyncio.run(changes.apply(files, b""))
 
 
 if __name__ == "__main__":

@@ -51,28 +51,28 @@ end-volume
 
 
 @attrs.define(eq=False)
-class Served:
+class ServerProcess:
     """A `volgraph serve` process.
 
     `spec` is its volfile, with a `{port}` placeholder. The first start picks a free port, and restarts reuse it.
     """
 
-    folder: Path
+    workdir: Path
     name: str
     spec: str
     port: int = 0
     process: "subprocess.Popen[bytes] | None" = None
 
     @classmethod
-    def brick(cls, directory: Path) -> "Served":
+    def brick(cls, directory: Path) -> "ServerProcess":
         """Return a server that exports one directory as the volume `brick`."""
         return cls(directory.parent, directory.name, BRICK.replace("{directory}", str(directory)))
 
     def start(self) -> None:
         """Start the server, and wait until it listens."""
-        spec = self.folder / f"{self.name}.vol"
+        spec = self.workdir / f"{self.name}.vol"
         spec.write_text(self.spec.replace("{port}", str(self.port)))
-        with (self.folder / f"{self.name}.log").open("ab") as log:
+        with (self.workdir / f"{self.name}.log").open("ab") as log:
             command = [sys.executable, "-m", "volgraph", "serve", str(spec)]
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
         self.port = int(self._first_line().rpartition(":")[2])
@@ -83,7 +83,7 @@ class Served:
         ready, _, _ = select.select([self.process.stdout], [], [], HANG_SECONDS)
         line = self.process.stdout.readline().decode() if ready else ""
         if not line.startswith("serving"):
-            raise RuntimeError(f"{self.name} did not start: " + (self.folder / f"{self.name}.log").read_text())
+            raise RuntimeError(f"{self.name} did not start: " + (self.workdir / f"{self.name}.log").read_text())
         return line
 
     def kill(self) -> None:
@@ -119,7 +119,7 @@ class Served:
             process.wait(HANG_SECONDS)
         process.stdout.close()
 
-    def __enter__(self) -> "Served":
+    def __enter__(self) -> "ServerProcess":
         self.start()
         return self
 
@@ -129,12 +129,12 @@ class Served:
         self.stop()
 
 
-def mirror_of(a: Served, b: Served) -> str:
+def mirror_of(a: ServerProcess, b: ServerProcess) -> str:
     """Return the spec of a mirror of two served directories."""
     return MIRROR.format(a=a.port, b=b.port)
 
 
-def client(name: str, server: Served, volume: str = "brick", timeout: float = 42.0) -> Client:
+def client(name: str, server: ServerProcess, volume: str = "brick", timeout: float = 42.0) -> Client:
     """Return a client of an exported volume. `timeout` is its ping timeout."""
     return Client(
         name,
@@ -146,7 +146,7 @@ def client(name: str, server: Served, volume: str = "brick", timeout: float = 42
     )
 
 
-def client_mirror(*servers: Served, **options: object) -> Afr:
+def client_mirror(*servers: ServerProcess, **options: object) -> Afr:
     """Return an afr over one client per served brick. The clients are named c1, c2 and so on."""
     return Afr("mirror", [client(f"c{number}", server) for number, server in enumerate(servers, 1)], **options)
 

@@ -26,7 +26,7 @@ CHILD_SECONDS = 3.0
 
 
 @attrs.define
-class Promised:
+class Acknowledged:
     files: dict[str, str] = attrs.field(factory=dict)
     """The text of each file of this writer."""
     appended: list[str] = attrs.field(factory=list)
@@ -39,7 +39,7 @@ class Promised:
 class Writer:
     def __init__(self, volume: volgraph.VolumeSync, name: str, seed: int) -> None:
         self.volume, self.name, self.random = volume, name, random.Random(seed)
-        self.number, self.promised = 0, Promised()
+        self.number, self.acked = 0, Acknowledged()
 
     def step(self) -> None:
         self.number += 1
@@ -51,11 +51,11 @@ class Writer:
         try:
             with self.volume.open(LOG, "ab") as file:
                 file.write(f"{line}\n".encode())
-            self.promised.appended.append(line)
+            self.acked.appended.append(line)
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            self.promised.in_doubt.append(line)
+            self.acked.in_doubt.append(line)
 
     def count(self) -> None:
         """Increment the counter. If the lock is lost with the owner, further calls on the open file fail."""
@@ -63,7 +63,7 @@ class Writer:
             with self.volume.open(COUNT, "r+b", buffering=0) as file, file.lock():
                 after = int(file.pread(8, 0)) + 1
                 file.pwrite(b"%08d" % after, 0)
-            self.promised.counted.append(after)
+            self.acked.counted.append(after)
         except OSError as error:
             if error.errno not in (errno.EBADF, errno.EBADFD):
                 raise
@@ -71,35 +71,35 @@ class Writer:
     def write(self) -> None:
         path, text = f"/{self.name}-{self.random.randrange(20)}", f"{self.number}" * self.random.randrange(1, 2000)
         self.volume.write_bytes(path, text.encode())
-        self.promised.files[path] = text
+        self.acked.files[path] = text
         self.check(path)
 
     def rename(self) -> None:
-        if self.promised.files:
-            old = self.random.choice(list(self.promised.files))
+        if self.acked.files:
+            old = self.random.choice(list(self.acked.files))
             new = f"/{self.name}-{self.random.randrange(20)}"
             self.volume.rename(old, new)
-            self.promised.files[new] = self.promised.files.pop(old)
+            self.acked.files[new] = self.acked.files.pop(old)
             self.check(new)
 
     def remove(self) -> None:
-        if self.promised.files:
-            path = self.random.choice(list(self.promised.files))
+        if self.acked.files:
+            path = self.random.choice(list(self.acked.files))
             self.volume.unlink(path)
-            del self.promised.files[path]
+            del self.acked.files[path]
             assert not self.volume.exists(path), path
 
     def read(self) -> None:
-        if self.promised.files:
-            self.check(self.random.choice(list(self.promised.files)))
+        if self.acked.files:
+            self.check(self.random.choice(list(self.acked.files)))
 
     def check(self, path: str) -> None:
         found = self.volume.read_bytes(path).decode()
-        assert found == self.promised.files[path], f"{path}: {found[:20]} for {self.promised.files[path][:20]}"
+        assert found == self.acked.files[path], f"{path}: {found[:20]} for {self.acked.files[path][:20]}"
 
     def fork(self) -> None:
         """Check that a forked child inherits neither locks nor connections."""
-        self.promised.children += 1
+        self.acked.children += 1
         if os.fork():
             return
         status = 1
@@ -117,9 +117,9 @@ def main(spec: str, name: str, seed: str) -> None:
         print("open", flush=True)
         while not select.select([sys.stdin], [], [], 0)[0]:
             writer.step()
-        for _ in range(writer.promised.children):
+        for _ in range(writer.acked.children):
             assert os.wait()[1] == 0, "a forked child could use the volume of its parent"
-        print(json.dumps(attrs.asdict(writer.promised)), flush=True)
+        print(json.dumps(attrs.asdict(writer.acked)), flush=True)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.support.gluster.glusterd import lives
+from tests.support.gluster.glusterd import is_alive
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from volgraph import Translator
@@ -73,4 +73,4 @@ def stop_successor(brick):
     if " keep --until-idle " in record and "clean 1" not in record:
         pid = owner_pid(brick)
         os.kill(pid, signal.SIGTERM)
-        wait_until(lambda: not lives(pid), "the successor to exit")
+        wait_until(lambda: not is_alive(pid), "the successor to exit")

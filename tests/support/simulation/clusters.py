@@ -25,6 +25,6 @@ TREES = {
 }
 
 
-def drawn(tree: Tree, seed: int, backend: str = "asyncio", count: int = 6) -> History:
+def simulate_seed(tree: Tree, seed: int, backend: str = "asyncio", count: int = 6) -> History:
     """Simulate the workload and the `count` faults that `seed` determines."""
     return simulate(tree, draw_workload(seed), draw_faults(seed, tree, count=count), seed, backend)

@@ -14,18 +14,18 @@ class Quorum:
         self.disks, self.majority = disks, len(disks) // 2 + 1
 
     async def put(self, key, value):
-        number, _, _ = max(await self.ask(self.read, key))
-        await self.ask(self.write, key, (number + 1, random.getrandbits(20), value))
+        number, _, _ = max(await self.call_majority(self.read, key))
+        await self.call_majority(self.write, key, (number + 1, random.getrandbits(20), value))
 
     async def get(self, key):
-        if self.without == "most of the disks":
+        if self.without == "majority reads":
             return (await self.read(self.disks[0], key))[2] or None
-        newest = max(await self.ask(self.read, key))
+        newest = max(await self.call_majority(self.read, key))
         if newest != NOTHING and self.without != "writing back":
-            await self.ask(self.write, key, newest)
+            await self.call_majority(self.write, key, newest)
         return newest[2] or None
 
-    async def ask(self, call, *args):
+    async def call_majority(self, call, *args):
         """Call all disks, and return the first replies of a majority."""
         replies, enough = [], anyio.Event()
 

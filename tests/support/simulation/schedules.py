@@ -169,7 +169,7 @@ def parse(line):
 
 
 @mock.patch.object(sweep, "DEGRADED_DELAY_SECONDS", sweep.DELAY_SECONDS)
-def play(schedule, seed=0):
+def run_schedule(schedule, seed=0):
     """Return the history of a schedule. The mirror has five replicas if a client reaches d or e."""
     replicas = "abcde" if re.search("[de]:", schedule) else "abc"
     lines = [f"{replicas}: {SETUP}", *schedule.split(";")]
@@ -189,7 +189,7 @@ def play(schedule, seed=0):
 
 def failures(schedule):
     """Return the violations of a schedule. All its traps must be reached, and its last line must be served."""
-    history = play(schedule)
+    history = run_schedule(schedule)
     if found := violations(history):
         return found
     assert not history.happened["unused trap"], history

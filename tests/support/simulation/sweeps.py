@@ -32,7 +32,7 @@ EACH_KIND = (WRITEV, SETATTR, CREATE, UNLINK, REPLACE, MKDIR)
 """One change of each kind: data, metadata, create, unlink, rename and directory."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
 """While a reply is outstanding, one client may see a failed change and the next may not, unless reads are strict."""
-AN_UNLOCK_IS_NEVER_REFUSED = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST)}
+WITHOUT_UNLOCK_ERRORS = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST)}
 """A refused unlock would leave the lock held, and the next lock of another level would block forever."""
 
 
@@ -60,14 +60,14 @@ def sweeps(budget: str, *, ci: Budgets, soak: Budgets) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("operation", budget), cases, ids=name_of)
 
 
-def nothing_broken(report: SweepReport) -> None:
+def assert_no_violations(report: SweepReport) -> None:
     print(report)  # shows the counts under `pytest -s`
 
     assert not report.violations, str(report)
     assert report.acked > 0
 
 
-def late(
+def sweep_late_replies(
     operation: Operation,
     copies: int,
     quorum: str = "none",

@@ -12,7 +12,7 @@ from unittest import mock
 import anyio
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.served_tree import PORT, contents_of_bricks, empty_tree, put, served_tree
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, XattropKind, fail
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
@@ -49,7 +49,7 @@ async def replace(vol):
     return {"log": b"other text"}
 
 
-def a_server_that_was_slow_once_brings_nothing_back(depth, change):
+def slow_server_does_not_resurrect_old_data(depth, change):
     async def main():
         async with served_tree(depth) as tree:
             async with await tree.vol.open("/log", "a") as file:
@@ -64,7 +64,7 @@ def a_server_that_was_slow_once_brings_nothing_back(depth, change):
     run(main, seed=1)
 
 
-def an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf):
+def inner_mirror_reports_unchanged_only_if_all_replicas_do(leaf):
     async def main():
         async with served_tree(2) as tree:
             await put(tree.vol, "/log")
@@ -83,7 +83,7 @@ def an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf):
     run(main, seed=1)
 
 
-def an_edit_on_an_offline_replica_survives_the_removal():
+def edit_on_offline_replica_survives_unlink():
     async def main():
         async with served_tree(1) as tree:
             await put(tree.vol, "/log", "w", b"text")
@@ -96,7 +96,7 @@ def an_edit_on_an_offline_replica_survives_the_removal():
     run(main, seed=1)
 
 
-def a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, verify):
+def write_bypassing_outer_mirror_counts_as_edit(through, verify):
     async def main():
         async with served_tree(2) as tree:
             await put(tree.vol, "/log", "w", b"text")
@@ -113,21 +113,21 @@ def a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, v
     run(main, seed=1)
 
 
-def a_stamped_write_that_is_newer_than_its_accuser_is_kept():
+def stamped_write_newer_than_its_blame_is_kept():
     """Brick b is as a rollback leaves it: it blames a for an old change, and lacks a later write."""
 
     async def main():
         a, b = Memory("a"), Memory("b")
-        to_a = Switch("to-a", [a])
+        to_a = FaultyLink("to-a", [a])
         async with volgraph.open(Afr("m", [to_a, b], self_heal_daemon=False), seams=simulated(1)) as vol:
             await put(vol, "/log", "w", b"first")
-            to_a.turn(False)
+            to_a.go_down()
             await put(vol, "/log", "a", b", second")
             await anyio.sleep(10)
             as_a_mirror = Call(xdata={"trusted.afr.dirty": 12})
             gfid = (await a.lookup(as_a_mirror, Loc(parent=ROOT_GFID, name=b"log"))).iatt.gfid
             await a.writev(Call(), Fd(gfid, os.O_RDWR), b"the third version", 0)
-            to_a.turn(True)
+            to_a.come_up()
             await vol.heal()
             assert b"the third version" in (await contents(vol)).values()
 
@@ -145,7 +145,7 @@ def decode_late(chain, procedure, caller, request):
 
 
 @mock.patch.object(ServedChain, "_decode", decode_late)
-def a_release_does_not_overtake_an_unlock_on_an_older_server():
+def release_does_not_overtake_unlock_on_older_server():
     async def main():
         async with served_tree(2) as tree:
             await put(tree.vol, "/f")
@@ -160,7 +160,7 @@ def a_release_does_not_overtake_an_unlock_on_an_older_server():
     run(main, seed=1)
 
 
-def a_subtree_that_missed_a_replacement_does_not_move_the_old_file():
+def stale_subtree_does_not_rename_replaced_file():
     async def main():
         async with served_tree(2, self_heal_daemon=False) as tree:
             vol = tree.vol
@@ -178,7 +178,7 @@ def a_subtree_that_missed_a_replacement_does_not_move_the_old_file():
 
 
 @mock.patch.object(scan, "ENTRY_BYTES", 50_000)  # several pages
-def a_heal_finds_missed_writes_through_the_index_of_a_served_mirror():
+def heal_finds_missed_writes_in_served_mirror_index():
     async def main():
         async with served_tree(2, self_heal_daemon=False) as tree:
             vol, paths = tree.vol, [f"/f{number}" for number in range(7)]
@@ -203,7 +203,7 @@ FLAG = "trusted.afr.top.dirty"
 async def inner_mirror(replicas):
     """A mirror with one file, its bricks, and the location of the file."""
     bricks = [Memory(f"m{number}") for number in range(replicas)]
-    inner = Afr("inner", [Switch(f"s{each.name}", [each]) for each in bricks], self_heal_daemon=False)
+    inner = Afr("inner", [FaultyLink(f"s{each.name}", [each]) for each in bricks], self_heal_daemon=False)
     async with volgraph.open(inner, seams=simulated(1)) as vol:
         await put(vol, "/f")
         yield inner, bricks, Loc((await inner.lookup(Call(), at(b"f"))).iatt.gfid)
@@ -217,7 +217,7 @@ async def flag_of(node, loc):
     return unpacked(((await node.lookup(Call(xdata={FLAG: 12}), loc)).xdata or {}).get(FLAG))[Kind.DATA]
 
 
-def a_replica_that_misses_a_change_of_a_flag_is_healed(amount):
+def replica_that_missed_flag_update_is_healed(amount):
     async def main():
         async with inner_mirror(2) as (inner, bricks, loc):
             await add_to_flag(inner, loc, 1)
@@ -231,7 +231,7 @@ def a_replica_that_misses_a_change_of_a_flag_is_healed(amount):
     run(main, seed=1)
 
 
-def a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder):
+def surplus_flag_is_reported_and_removable(holder):
     """An inner server has died after it sent the flag to one replica."""
 
     async def main():
@@ -245,7 +245,7 @@ def a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder):
     run(main, seed=1)
 
 
-def an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahead):
+def inner_mirror_settles_interrupted_write_before_outer_heal(ahead):
     """The server of n0 has died in a write that reached one of its bricks. Both mirrors must choose a version."""
 
     async def main():
@@ -267,7 +267,7 @@ def an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahe
     run(main, seed=1)
 
 
-def what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites):
+def outer_mirror_heals_power_loss_of_served_mirror(sites):
     """The inner mirrors have healed their own bricks long before the mirror above is back."""
 
     async def sync(leaf):
@@ -298,7 +298,7 @@ def what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites):
     run(main, seed=1)
 
 
-def served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself():
+def inner_mirrors_heal_first_after_total_power_loss():
     """Otherwise the mirror above would compare a replica that the inner mirror then overwrites."""
 
     async def main():
@@ -324,7 +324,7 @@ def served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_i
     run(main, seed=1)
 
 
-def a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, last):
+def diverged_pair_is_not_mistaken_for_restored_backup(served, last):
     """Each replica has stored other generation numbers for the mirror above, so their roots are in split-brain."""
 
     async def main():
@@ -334,7 +334,10 @@ def a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, la
         @asynccontextmanager
         async def opened(offline=None):
             async with empty_tree() as tree:
-                pair = [Switch(f"to-{name}", [Memory(name, store=stores[name])], on=name != offline) for name in "ab"]
+                pair = [
+                    FaultyLink(f"to-{name}", [Memory(name, store=stores[name])], reachable=name != offline)
+                    for name in "ab"
+                ]
                 inner = Afr("pair", pair)
                 top = Afr("n", [await tree.serve(inner) if served else inner, Memory("c", store=stores["c"])])
                 await tree.open(top, host=next(hosts))
@@ -355,7 +358,7 @@ def a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, la
     run(main, seed=1)
 
 
-def changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision):
+def changes_on_lost_leaf_are_restored_from_another_site(quorum, decision):
     """Leaf n01 misses an overwrite and a removal. Then n00 is lost, and with it the journal of both."""
 
     def leaf_server(tree):

@@ -32,7 +32,7 @@ in_both_modes = pytest.mark.parametrize("mode", [pytest.param("xattr", marks=nee
 _numbers = itertools.count(1)
 
 
-class Hand:
+class PosixBench:
     """A running posix brick, with shortcuts for common fops."""
 
     def __init__(self, brick: Posix, directory: Path) -> None:
@@ -88,10 +88,10 @@ class Hand:
 @asynccontextmanager
 async def running(
     directory: Path, mode: str = "auto", seams: Seams | None = None, **options: Any
-) -> AsyncIterator[Hand]:
+) -> AsyncIterator[PosixBench]:
     brick = Posix("brick", directory=str(directory), metadata=mode, **options)
     async with Graph(brick, seams or Seams()):
-        yield Hand(brick, directory)
+        yield PosixBench(brick, directory)
 
 
 @contextmanager

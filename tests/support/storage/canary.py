@@ -25,11 +25,11 @@ def exchange(one: Path, other: Path) -> None:
 def make_canary(parent: Path) -> Path:
     """Create a tree outside the brick, with the same names as the one inside and recognizable contents."""
     canary = parent / "outside"
-    for folder in (canary, canary / "s"):
-        folder.mkdir()
+    for directory in (canary, canary / "s"):
+        directory.mkdir()
         for name in ("f", "g", "CANARY-name"):
-            (folder / name).write_bytes(CANARY)
-            (folder / name).chmod(0o666)
+            (directory / name).write_bytes(CANARY)
+            (directory / name).chmod(0o666)
     os.symlink("CANARY", canary / "link")
     (canary / "empty").mkdir()
     for path in [canary, *canary.rglob("*")]:
@@ -37,7 +37,7 @@ def make_canary(parent: Path) -> Path:
     return canary
 
 
-def picture(canary: Path) -> dict[str, Any]:
+def snapshot_canary(canary: Path) -> dict[str, Any]:
     """Return everything in the tree that a fop could change."""
     seen = {}
     for path in sorted([canary, *canary.rglob("*")]):
@@ -48,7 +48,7 @@ def picture(canary: Path) -> dict[str, Any]:
     return seen
 
 
-EXCHANGES = """
+SWAP_BY_EXCHANGE = """
 import ctypes, os, signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(print(count)))
 swap, count = ctypes.CDLL(None).renameat2, 0
@@ -60,7 +60,7 @@ while True:
 """
 """A script that swaps pairs of entries in a loop. On SIGTERM it prints the number of swaps."""
 
-DANCES = """
+SWAP_BY_RENAMES = """
 import os, signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(print(count)))
 count = 0

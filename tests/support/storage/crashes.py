@@ -10,7 +10,7 @@ from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 
 
-class Watched(Disk):
+class RecordingDisk(Disk):
     """Records sync and scandir calls. The call named by `refused` fails with EIO."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ def seams_on(disk: Disk) -> Seams:
     return Seams(blocking=Pool(disk=disk))
 
 
-def killed(directory: Path) -> None:
+def mark_unclean(directory: Path) -> None:
     """Make this closed brick look as if its last owner had been killed."""
     record = directory / ".glusterfs" / "volgraph.owner"
     record.write_bytes(record.read_bytes().replace(b"clean 1", b"clean 0"))

@@ -37,26 +37,26 @@ class Disk:
     """The storage of one kind of brick, which persists across restarts."""
 
     kind: str
-    folder: Path
+    directory: Path
     stores: list[MemoryStore] = attrs.field(factory=lambda: [MemoryStore() for _ in range(3)])
 
     def node(self) -> Translator:
         if self.kind in MODES:
-            return Posix("brick", directory=str(self.folder), metadata=self.kind)
+            return Posix("brick", directory=str(self.directory), metadata=self.kind)
         first, second, names = (Memory(f"brick{at}", store=store) for at, store in enumerate(self.stores))
         if self.kind == "unify":
             return Unify("all", [first, second], namespace=names)
         return wired(first) if self.kind == "served" else first
 
     @asynccontextmanager
-    async def brick(self) -> AsyncIterator["Hand"]:
+    async def brick(self) -> AsyncIterator["JournalBench"]:
         node = self.node()
         async with Graph(node) as graph:
             assert await graph.up(10)
-            yield Hand(node)
+            yield JournalBench(node)
 
 
-class Hand(FopBench):
+class JournalBench(FopBench):
     """A brick, with the calls that afr uses for its journal."""
 
     async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: MissedChange, uid: int = 0) -> None:

@@ -28,7 +28,7 @@ ANN = Call(client="one", lk_owner=b"ann")
 BOB = Call(client="one", lk_owner=b"bob")
 CAT = Call(client="two", lk_owner=b"ann")  # the owner bytes of ann, but another connection
 
-Answer = ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]
+LockReply = ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]
 
 
 def inodelk(
@@ -40,7 +40,7 @@ def inodelk(
     command: int = SET,
     domain: str = "d",
     gfid: Gfid = FILE,
-) -> Answer:
+) -> LockReply:
     return table.inodelk(call, domain, gfid, command, Flock(type, start, length))
 
 
@@ -51,7 +51,7 @@ def entrylk(
     command: int = TRY,
     type: int = WRITE,
     domain: str = "d",
-) -> Answer:
+) -> LockReply:
     return table.entrylk(call, domain, DIRECTORY, name, command, type)
 
 

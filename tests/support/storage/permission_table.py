@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from volgraph.translators.storage import permissions as acls
 
-CALLER, STRANGER = 1001, 1009
+CALLER, OTHER_USER = 1001, 1009
 GROUP, SECOND_GROUP, FOREIGN_GROUP = 2001, 2002, 2009
 LONG_AGO = 10**18
 TRUSTED, SECURITY, USER = "trusted.a", "security.a", "user.a"
 
 
-class Thing(NamedTuple):
+class Permissions(NamedTuple):
     """The permissions of one object. `acl` has (tag, id, rights) of named entries; the mask is the group bits."""
 
     owner: int
@@ -51,36 +51,36 @@ class Case(NamedTuple):
     The caller has full access to another directory, `e`, whose entries `e/g` and `e/t` belong to another user.
     """
 
-    d: Thing
-    f: Thing
-    s: Thing
+    d: Permissions
+    f: Permissions
+    s: Permissions
     operation: str
 
 
-OPEN = Thing(0, 0, 0o777)
-PLAIN = Thing(STRANGER, FOREIGN_GROUP, 0o644)
+OPEN = Permissions(0, 0, 0o777)
+PLAIN = Permissions(OTHER_USER, FOREIGN_GROUP, 0o644)
 
 OWNERS = (
     (CALLER, GROUP),
     (CALLER, FOREIGN_GROUP),
-    (STRANGER, GROUP),
-    (STRANGER, SECOND_GROUP),
-    (STRANGER, FOREIGN_GROUP),
+    (OTHER_USER, GROUP),
+    (OTHER_USER, SECOND_GROUP),
+    (OTHER_USER, FOREIGN_GROUP),
 )
 MODES = (0, 0o400, 0o200, 0o600, 0o040, 0o020, 0o060, 0o004, 0o002, 0o006, 0o070, 0o707, 0o770, 0o777)
-PROGRAMS = (0o4755, 0o2755, 0o2745, 0o6777, 0o6666, 0o1777, 0o3777)
+SPECIAL_MODES = (0o4755, 0o2755, 0o2745, 0o6777, 0o6666, 0o1777, 0o3777)
 ACLS: tuple[tuple[tuple[int, int, int], ...], ...] = (
     (),
     *(((acls.USER, CALLER, rights),) for rights in (0, 4, 6, 7)),
     *(((acls.GROUP, SECOND_GROUP, rights),) for rights in (0, 2, 7)),
-    ((acls.USER, STRANGER, 7), (acls.GROUP, FOREIGN_GROUP, 7)),
+    ((acls.USER, OTHER_USER, 7), (acls.GROUP, FOREIGN_GROUP, 7)),
     ((acls.GROUP, GROUP, 4), (acls.GROUP, SECOND_GROUP, 2)),
 )
 
 
-def things() -> Iterator[Thing]:
-    for (owner, group), mode, acl in itertools.product(OWNERS, MODES + PROGRAMS, ACLS):
-        yield Thing(owner, group, mode, acl)
+def all_permissions() -> Iterator[Permissions]:
+    for (owner, group), mode, acl in itertools.product(OWNERS, MODES + SPECIAL_MODES, ACLS):
+        yield Permissions(owner, group, mode, acl)
 
 
 # --- what the caller tries: by path, for the kernel ------------------------------------------------------------------
@@ -103,7 +103,7 @@ def _access(path: str, mask: int) -> None:
         raise PermissionError(errno.EACCES, path)
 
 
-LIST = acls.packed([acls.AclEntry(tag, rights) for tag, rights in ((1, 6), (4, 4), (0x20, 4))])
+SAMPLE_ACL = acls.packed([acls.AclEntry(tag, rights) for tag, rights in ((1, 6), (4, 4), (0x20, 4))])
 
 ON_AN_OBJECT: dict[str, Callable[[str], object]] = {
     "open to read": lambda path: _open(path, os.O_RDONLY),
@@ -120,7 +120,7 @@ ON_AN_OBJECT: dict[str, Callable[[str], object]] = {
     "chmod": lambda path: os.chmod(path, 0o640),
     "chmod with set-group-id": lambda path: os.chmod(path, 0o2770),
     "chown to itself": lambda path: os.chown(path, CALLER, -1),
-    "chown to a stranger": lambda path: os.chown(path, STRANGER, -1),
+    "chown to a stranger": lambda path: os.chown(path, OTHER_USER, -1),
     "chgrp to a group of its own": lambda path: os.chown(path, -1, SECOND_GROUP),
     "chgrp to a foreign group": lambda path: os.chown(path, -1, FOREIGN_GROUP),
     "touch": lambda path: os.utime(path),
@@ -132,9 +132,9 @@ ON_AN_OBJECT: dict[str, Callable[[str], object]] = {
     "set trusted xattr": lambda path: os.setxattr(path, TRUSTED, b"2"),
     "remove trusted xattr": lambda path: os.removexattr(path, TRUSTED),
     "set security xattr": lambda path: os.setxattr(path, SECURITY, b"2"),
-    "set access list": lambda path: os.setxattr(path, acls.ACCESS, LIST),
+    "set access list": lambda path: os.setxattr(path, acls.ACCESS, SAMPLE_ACL),
 }
-FILES_ALONE = frozenset(("open to write", "open for both", "open and empty", "write", "truncate"))
+FILES_ONLY = frozenset(("open to write", "open for both", "open and empty", "write", "truncate"))
 """Operations that fail on every directory, whatever its mode."""
 
 IN_A_DIRECTORY: dict[str, Callable[[str], object]] = {
@@ -184,15 +184,15 @@ def cases(count: int | None, seed: int = 1) -> list[Case]:
 
 
 def _all_cases() -> Iterator[Case]:
-    for permissions in things():
+    for permissions in all_permissions():
         for operation in ON_AN_OBJECT:
             yield Case(OPEN, permissions, PLAIN, f"file: {operation}")
-            if operation not in FILES_ALONE:
+            if operation not in FILES_ONLY:
                 yield Case(OPEN, PLAIN, permissions, f"directory: {operation}")
         for operation in IN_A_DIRECTORY:
             if operation.startswith("link out"):
                 yield Case(OPEN, permissions, PLAIN, operation)
-            for inside in (PLAIN, Thing(CALLER, GROUP, 0o755), Thing(STRANGER, FOREIGN_GROUP, 0o777)):
+            for inside in (PLAIN, Permissions(CALLER, GROUP, 0o755), Permissions(OTHER_USER, FOREIGN_GROUP, 0o777)):
                 yield Case(permissions, inside, inside, operation)
 
 

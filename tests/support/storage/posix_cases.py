@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 
 from tests.proofs.power_loss.failing_disk import FailingDisk
-from tests.support.storage.bricks import Hand
+from tests.support.storage.bricks import PosixBench
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -30,11 +30,11 @@ from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 
 ONE, MINUS = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8)
-MARK = "trusted.afr.other"
+PENDING_KEY = "trusted.afr.other"
 
 
 @attrs.define(eq=False)
-class World(Hand):
+class PopulatedBrick(PosixBench):
     """A brick with one object of each type, an open file and an open directory."""
 
     brick: Posix
@@ -63,8 +63,8 @@ class World(Hand):
         await missed(self, ROOT_GFID, b"known")
         self.new = self.gfid()
 
-    def making(self) -> Call:
-        return Call(xdata={"gfid-req": self.new, "user.made": b"so", MARK: ONE})
+    def creation_call(self) -> Call:
+        return Call(xdata={"gfid-req": self.new, "user.made": b"so", PENDING_KEY: ONE})
 
     def leaked(self) -> set[int]:
         """Descriptors that are open but should be closed."""
@@ -84,91 +84,91 @@ def at(parent: Gfid, name: bytes) -> Loc:
 class Case:
     """A fop's call, the errnos allowed when it is repeated, and a check of its effect."""
 
-    act: Callable[[World], Awaitable[Any]]
-    done_before: frozenset[int] = frozenset()
-    effect: Callable[[World], Awaitable[object]] | None = None
+    act: Callable[[PopulatedBrick], Awaitable[Any]]
+    retry_errnos: frozenset[int] = frozenset()
+    effect: Callable[[PopulatedBrick], Awaitable[object]] | None = None
     """None for a fop that changes nothing."""
 
 
 CASES: dict[str, Case] = {}
 
 
-async def _nothing(_: World) -> object:
+async def _nothing(_: PopulatedBrick) -> object:
     return True
 
 
 def case(
     name: str,
-    act: Callable[[World], Awaitable[Any]],
-    effect: Callable[[World], Awaitable[object]] = _nothing,
-    *done_before: int,
+    act: Callable[[PopulatedBrick], Awaitable[Any]],
+    effect: Callable[[PopulatedBrick], Awaitable[object]] = _nothing,
+    *retry_errnos: int,
 ) -> None:
-    CASES[name] = Case(act, frozenset(done_before), effect)
+    CASES[name] = Case(act, frozenset(retry_errnos), effect)
 
 
-def reads(name: str, act: Callable[[World], Awaitable[Any]]) -> None:
+def reads(name: str, act: Callable[[PopulatedBrick], Awaitable[Any]]) -> None:
     CASES[name] = Case(act)
 
 
-def stands(path: str) -> Callable[[World], Awaitable[object]]:
-    async def check(w: World) -> object:
+def exists(path: str) -> Callable[[PopulatedBrick], Awaitable[object]]:
+    async def check(w: PopulatedBrick) -> object:
         return os.path.lexists(w.directory / path)
 
     return check
 
 
-def gone(path: str) -> Callable[[World], Awaitable[object]]:
-    async def check(w: World) -> object:
+def gone(path: str) -> Callable[[PopulatedBrick], Awaitable[object]]:
+    async def check(w: PopulatedBrick) -> object:
         return not os.path.lexists(w.directory / path)
 
     return check
 
 
-def holds(path: str, start: bytes) -> Callable[[World], Awaitable[object]]:
-    async def check(w: World) -> object:
+def holds(path: str, start: bytes) -> Callable[[PopulatedBrick], Awaitable[object]]:
+    async def check(w: PopulatedBrick) -> object:
         return (w.directory / path).read_bytes().startswith(start)
 
     return check
 
 
-async def made_whole(w: World) -> object:
+async def fully_created(w: PopulatedBrick) -> object:
     """Return whether the new object has its gfid and xattrs, and is in the heal index."""
     if (await w.brick.lookup(Call(xdata={"user.made": 1}), Loc(w.new))).xdata not in ({"user.made": b"so"}, None):
         return False
-    marked = (await w.brick.getxattr(Call(), Loc(w.new), MARK)).values[MARK] == ONE
+    marked = (await w.brick.getxattr(Call(), Loc(w.new), PENDING_KEY)).values[PENDING_KEY] == ONE
     return marked and w.new.text.encode() in await w.names(XATTROP_INDEX_GFID)
 
 
-async def marked(w: World) -> object:
-    return (await w.brick.getxattr(Call(), Loc(w.f), MARK)).values[MARK][3] >= 1 and w.f.text.encode() in (
-        await w.names(XATTROP_INDEX_GFID)
-    )
+async def has_pending_counter(w: PopulatedBrick) -> object:
+    return (await w.brick.getxattr(Call(), Loc(w.f), PENDING_KEY)).values[PENDING_KEY][
+        3
+    ] >= 1 and w.f.text.encode() in (await w.names(XATTROP_INDEX_GFID))
 
 
-async def missed(w: World, gfid: Gfid, *names: bytes) -> None:
-    entries = pack(MissedChange(name, replica_tag(MARK), UNKNOWN) for name in names)
-    await w.brick.xattrop(Call(xdata={MISSED_KEY: entries}), Loc(gfid), XattropKind.ADD_ARRAY, {MARK: ONE})
+async def missed(w: PopulatedBrick, gfid: Gfid, *names: bytes) -> None:
+    entries = pack(MissedChange(name, replica_tag(PENDING_KEY), UNKNOWN) for name in names)
+    await w.brick.xattrop(Call(xdata={MISSED_KEY: entries}), Loc(gfid), XattropKind.ADD_ARRAY, {PENDING_KEY: ONE})
 
 
-async def counted(w: World) -> object:
+async def counted(w: PopulatedBrick) -> object:
     """Return whether the counter is set. A full disk may lose the journal entries, but never the counter."""
-    return (await w.brick.getxattr(Call(), Loc(w.d), MARK)).values[MARK][3] >= 1
+    return (await w.brick.getxattr(Call(), Loc(w.d), PENDING_KEY)).values[PENDING_KEY][3] >= 1
 
 
-async def forgotten(w: World) -> object:
+async def forgotten(w: PopulatedBrick) -> object:
     call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID)})
     return (await w.brick.getxattr(call, Loc(ROOT_GFID), MISSED_KEY)).values == {MISSED_KEY: b""}
 
 
-async def create(w: World, flags: int = os.O_EXCL, name: bytes = b"new") -> None:
+async def create(w: PopulatedBrick, flags: int = os.O_EXCL, name: bytes = b"new") -> None:
     fd = Fd()
     try:
-        await w.brick.create(w.making(), at(w.d, name), os.O_RDWR | flags, 0o640, 0, fd)
+        await w.brick.create(w.creation_call(), at(w.d, name), os.O_RDWR | flags, 0o640, 0, fd)
     finally:
         w.brick.release(fd)
 
 
-async def opened(w: World) -> None:
+async def opened(w: PopulatedBrick) -> None:
     fd = Fd(w.f)
     try:
         await w.brick.open(Call(), Loc(w.f), os.O_RDWR, fd)
@@ -176,7 +176,7 @@ async def opened(w: World) -> None:
         w.brick.release(fd)
 
 
-async def opened_directory(w: World) -> None:
+async def opened_directory(w: PopulatedBrick) -> None:
     fd = Fd(w.d)
     try:
         await w.brick.opendir(Call(), Loc(w.d), fd)
@@ -188,21 +188,21 @@ ALL_NEW = NewAttributes(mode=0o600, uid=0, gid=12 if os.geteuid() == 0 else None
 if os.geteuid():
     ALL_NEW.uid = None
 EXISTS, MISSING = errno.EEXIST, errno.ENOENT
-ASKING = Call(xdata={"list-xattr": 1, "glusterfs.open-fd-count": 1, "glusterfs.content": 1 << 20, "user.a": 1})
+WITH_XDATA = Call(xdata={"list-xattr": 1, "glusterfs.open-fd-count": 1, "glusterfs.content": 1 << 20, "user.a": 1})
 
-reads("lookup", lambda w: w.brick.lookup(ASKING, at(w.d, b"f")))
-reads("lookup by gfid", lambda w: w.brick.lookup(ASKING, Loc(w.f)))
-reads("lookup of a directory", lambda w: w.brick.lookup(ASKING, at(ROOT_GFID, b"d")))
-reads("stat", lambda w: w.brick.stat(ASKING, Loc(w.f)))
-reads("fstat", lambda w: w.brick.fstat(ASKING, w.fd))
-reads("fstat anonymous", lambda w: w.brick.fstat(ASKING, Fd(w.f)))
+reads("lookup", lambda w: w.brick.lookup(WITH_XDATA, at(w.d, b"f")))
+reads("lookup by gfid", lambda w: w.brick.lookup(WITH_XDATA, Loc(w.f)))
+reads("lookup of a directory", lambda w: w.brick.lookup(WITH_XDATA, at(ROOT_GFID, b"d")))
+reads("stat", lambda w: w.brick.stat(WITH_XDATA, Loc(w.f)))
+reads("fstat", lambda w: w.brick.fstat(WITH_XDATA, w.fd))
+reads("fstat anonymous", lambda w: w.brick.fstat(WITH_XDATA, Fd(w.f)))
 reads("access", lambda w: w.brick.access(Call(), Loc(w.f), 4))
 reads("readlink", lambda w: w.brick.readlink(Call(), at(ROOT_GFID, b"s"), 100))
 reads("statfs", lambda w: w.brick.statfs(Call(), Loc(ROOT_GFID)))
 reads("open", opened)
 reads("opendir", opened_directory)
 reads("readdir", lambda w: w.brick.readdir(Call(), w.dir_fd, 4096, 0))
-reads("readdirp", lambda w: w.brick.readdirp(ASKING, w.dir_fd, 4096, 0))
+reads("readdirp", lambda w: w.brick.readdirp(WITH_XDATA, w.dir_fd, 4096, 0))
 reads("readdirp anonymous", lambda w: w.brick.readdirp(Call(), Fd(w.d), 4096, 0))
 reads("readv", lambda w: w.brick.readv(Call(), w.fd, 100, 0))
 reads("readv anonymous", lambda w: w.brick.readv(Call(), Fd(w.f), 10**6, 0))
@@ -215,33 +215,38 @@ reads("inodelk", lambda w: w.brick.inodelk(Call(lk_owner=b"o"), "d", Loc(w.f), L
 reads("fsync", lambda w: w.brick.fsync(Call(), w.fd))
 reads("fsyncdir", lambda w: w.brick.fsyncdir(Call(), w.dir_fd))
 
-case("create", create, made_whole, EXISTS)
+case("create", create, fully_created, EXISTS)
 case("create what is there", partial(create, flags=0, name=b"f"))
-case("mknod", lambda w: w.brick.mknod(w.making(), at(w.d, b"new"), stat.S_IFREG | 0o644, 0, 0), made_whole, EXISTS)
-case("mkdir", lambda w: w.brick.mkdir(w.making(), at(w.d, b"new"), 0o755, 0), made_whole, EXISTS)
+case(
+    "mknod",
+    lambda w: w.brick.mknod(w.creation_call(), at(w.d, b"new"), stat.S_IFREG | 0o644, 0, 0),
+    fully_created,
+    EXISTS,
+)
+case("mkdir", lambda w: w.brick.mkdir(w.creation_call(), at(w.d, b"new"), 0o755, 0), fully_created, EXISTS)
 case(
     "symlink",
     lambda w: w.brick.symlink(Call(xdata={"gfid-req": w.new}), b"target", at(w.d, b"new"), 0),
-    stands("d/new"),
+    exists("d/new"),
     EXISTS,
 )
-case("link", lambda w: w.brick.link(Call(), Loc(w.f), at(w.d, b"new")), stands("d/new"), EXISTS)
+case("link", lambda w: w.brick.link(Call(), Loc(w.f), at(w.d, b"new")), exists("d/new"), EXISTS)
 case("unlink", lambda w: w.brick.unlink(Call(), at(w.d, b"g")), gone("d/g"), MISSING)
 case("unlink one of two", lambda w: w.brick.unlink(Call(), at(w.d, b"f")), gone("d/f"), MISSING)
 case("rmdir", lambda w: w.brick.rmdir(Call(), at(ROOT_GFID, b"empty")), gone("empty"), MISSING)
 case("rmdir of a tree", lambda w: w.brick.rmdir(Call(), at(ROOT_GFID, b"tree"), 1), gone("tree"), MISSING)
-case("rename", lambda w: w.brick.rename(Call(), at(w.d, b"g"), at(ROOT_GFID, b"n")), stands("n"), MISSING)
+case("rename", lambda w: w.brick.rename(Call(), at(w.d, b"g"), at(ROOT_GFID, b"n")), exists("n"), MISSING)
 case("rename over a file", lambda w: w.brick.rename(Call(), at(w.d, b"f"), at(w.d, b"g")), gone("d/f"), MISSING)
 case(
     "rename of a directory",
     lambda w: w.brick.rename(Call(), at(ROOT_GFID, b"tree"), at(w.d, b"t")),
-    stands("d/t/deeper/in"),
+    exists("d/t/deeper/in"),
     MISSING,
 )
 case(
     "rename over a directory",
     lambda w: w.brick.rename(Call(), at(ROOT_GFID, b"tree"), at(ROOT_GFID, b"empty")),
-    stands("empty/deeper/in"),
+    exists("empty/deeper/in"),
     MISSING,
 )
 case("writev", lambda w: w.brick.writev(Call(), w.fd, b"DATA", 0), holds("second", b"DATA"))
@@ -259,11 +264,23 @@ case("zerofill", lambda w: w.brick.zerofill(Call(), w.fd, 0, 100), holds("second
 case("copy_file_range", lambda w: w.brick.copy_file_range(Call(), w.fd, 4, Fd(w.f), 4096, 8))
 case("setattr", lambda w: w.brick.setattr(Call(), Loc(w.f), ALL_NEW))
 case("fsetattr", lambda w: w.brick.fsetattr(Call(), w.fd, ALL_NEW))
-case("setxattr", lambda w: w.brick.setxattr(Call(), Loc(w.f), {"user.b": b"b", "trusted.b": b"b", MARK: ONE}), marked)
-case("fsetxattr", lambda w: w.brick.fsetxattr(Call(), w.fd, {MARK: ONE}), marked)
+case(
+    "setxattr",
+    lambda w: w.brick.setxattr(Call(), Loc(w.f), {"user.b": b"b", "trusted.b": b"b", PENDING_KEY: ONE}),
+    has_pending_counter,
+)
+case("fsetxattr", lambda w: w.brick.fsetxattr(Call(), w.fd, {PENDING_KEY: ONE}), has_pending_counter)
 case("removexattr", lambda w: w.brick.removexattr(Call(), Loc(w.f), "user.a"), _nothing, errno.ENODATA)
-case("xattrop", lambda w: w.brick.xattrop(ASKING, Loc(w.f), XattropKind.ADD_ARRAY, {MARK: ONE}), marked)
-case("fxattrop", lambda w: w.brick.fxattrop(ASKING, w.fd, XattropKind.ADD_ARRAY, {MARK: ONE}), marked)
+case(
+    "xattrop",
+    lambda w: w.brick.xattrop(WITH_XDATA, Loc(w.f), XattropKind.ADD_ARRAY, {PENDING_KEY: ONE}),
+    has_pending_counter,
+)
+case(
+    "fxattrop",
+    lambda w: w.brick.fxattrop(WITH_XDATA, w.fd, XattropKind.ADD_ARRAY, {PENDING_KEY: ONE}),
+    has_pending_counter,
+)
 case("xattrop that says which names", lambda w: missed(w, w.d, b"one", b"two"), counted)
 case("xattrop that says what a file held", lambda w: missed(w, w.f, b""))
 reads(
@@ -283,7 +300,7 @@ case(
 )
 case(
     "xattrop to zero",
-    lambda w: w.brick.xattrop(Call(), Loc(ROOT_GFID), XattropKind.ADD_ARRAY, {MARK: MINUS}),
+    lambda w: w.brick.xattrop(Call(), Loc(ROOT_GFID), XattropKind.ADD_ARRAY, {PENDING_KEY: MINUS}),
     _nothing,
     errno.EOVERFLOW,
 )

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.protocol.distance import FarHosts
-from tests.support.protocol.round_trips import rounds
+from tests.support.protocol.fixed_latency import FixedLatencyNetwork
+from tests.support.protocol.round_trips import count_round_trips
 from volgraph import testing
 from volgraph.graph import Graph, Translator, fail
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
@@ -56,7 +56,7 @@ async def remote_volume():
         testing.simulated(1),
         testing.simulated(2),
     )
-    server_seams.network = client_seams.network = FarHosts()
+    server_seams.network = client_seams.network = FixedLatencyNetwork()
     client = Client("far", remote_host="far", remote_port=1, remote_subvolume="brick")
     server = Server("server", [brick], listen_port=1, auth={"brick": "*"})
     async with Graph(server, server_seams), volgraph.open(client, seams=client_seams, wait=100) as vol:
@@ -78,10 +78,10 @@ async def copied(vol):
 def test_tree_copy_and_removal_overlap_round_trips(tree):
     async def main():
         async with remote_volume() as (vol, brick):
-            assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
+            assert await count_round_trips(vol.copy_in(tree, "/tree")) < len(FILES)
             assert brick.peak == ENTRIES_IN_FLIGHT
-            assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
-            assert await rounds(vol.rmtree("/tree")) < len(FILES)
+            assert await count_round_trips(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
+            assert await count_round_trips(vol.rmtree("/tree")) < len(FILES)
             assert await vol.listdir("/") == []
 
     testing.run(main, seed=0)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.clock import backend_options
-from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel, one_of_several
+from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel, mount_graph
 from volgraph.fuse import abi, session
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
@@ -19,11 +19,13 @@ def anyio_backend():
 
 
 async def lookup(mount: FakeKernel, name: bytes, node: int = abi.ROOT) -> int:
-    return abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, name + b"\0", node))[0]
+    return abi.ENTRY.unpack(await mount.request(Request.LOOKUP, name + b"\0", node))[0]
 
 
 async def mknod(mount: FakeKernel, name: bytes, parent: int = abi.ROOT) -> int:
-    return abi.ENTRY.unpack(await mount.ask(Request.MKNOD, abi.MKNOD.pack(0o100644, 0, 0, 0) + name + b"\0", parent))[0]
+    return abi.ENTRY.unpack(
+        await mount.request(Request.MKNOD, abi.MKNOD.pack(0o100644, 0, 0, 0) + name + b"\0", parent)
+    )[0]
 
 
 def forget(mount: FakeKernel, *nodes: int) -> None:
@@ -32,16 +34,16 @@ def forget(mount: FakeKernel, *nodes: int) -> None:
 
 
 async def test_handles_survive_directory_rename_by_another_client() -> None:
-    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
-        directory = abi.ENTRY.unpack(await one.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+    async with Graph(Memory("brick")) as graph, mount_graph(graph) as one, mount_graph(graph) as two:
+        directory = abi.ENTRY.unpack(await one.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
         file = await mknod(one, b"f", directory)
         forget(one, file, directory)
-        await two.ask(Request.RENAME, abi.NODE.pack(abi.ROOT) + b"d\0e\0")
+        await two.request(Request.RENAME, abi.NODE.pack(abi.ROOT) + b"d\0e\0")
         assert await lookup(one, b".", file) == file
         assert await lookup(one, b".", directory) == directory
         assert await lookup(one, b"..", directory) == abi.ROOT
         forget(one, file, directory)
-        await one.ask(Request.STATFS)
+        await one.request(Request.STATFS)
         assert one.device.session.nodes.numbers == [abi.ROOT]
 
 

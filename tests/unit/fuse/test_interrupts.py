@@ -51,33 +51,33 @@ async def abandon(mount: FakeKernel, top: Holding, kind: Request, body: bytes, n
     unique = mount.send(kind, body, node)
     mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(unique))
     with pytest.raises(Refused, match="EINTR"):
-        await mount.answer(unique)
+        await mount.receive(unique)
     return resume
 
 
 async def test_later_write_does_not_overtake_abandoned_one() -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
-        node, file = await mount.made("f")
+        node, file = await mount.create("f")
         write = abi.IO.pack(file, 0, 3, 0, 0, 0, 0)
         resume = await abandon(mount, top, Request.WRITE, write + b"old", node)
         later = mount.send(Request.WRITE, write + b"new", node)
-        await mount.made("g")  # other objects stay usable
+        await mount.create("g")  # other objects stay usable
         resume.set()
-        await mount.answer(later)
+        await mount.receive(later)
         assert await mount.read(file, 9) == b"new"
 
 
 async def test_target_directory_waits_for_abandoned_rename() -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
-        node, _ = await mount.made("f")
-        directory = abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+        node, _ = await mount.create("f")
+        directory = abi.ENTRY.unpack(await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
         resume = await abandon(mount, top, Request.RENAME, abi.NODE.pack(directory) + b"f\0g\0")
         later = mount.send(Request.LOOKUP, b"g\0", directory)
-        await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0))
+        await mount.request(Request.GETATTR, abi.GETATTR.pack(0, 0, 0))
         resume.set()
-        assert abi.ENTRY.unpack(await mount.answer(later))[0] == node
+        assert abi.ENTRY.unpack(await mount.receive(later))[0] == node
 
 
 @pytest.mark.parametrize("kind", [Request.CREATE, Request.OPENDIR, Request.READDIRPLUS])
@@ -85,10 +85,10 @@ async def test_abandoned_request_leaks_no_node_or_file(kind: Request) -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
         for name in "ab":
-            node, file = await mount.made(name)
-            await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+            node, file = await mount.create(name)
+            await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
             mount.send(Request.FORGET, abi.FORGET.pack(1), node)
-        listing, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
+        listing, _, _ = abi.OPENED.unpack(await mount.request(Request.OPENDIR, abi.OPEN.pack(0, 0)))
         body = {
             Request.CREATE: abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0",
             Request.OPENDIR: abi.OPEN.pack(0, 0),
@@ -97,7 +97,7 @@ async def test_abandoned_request_leaks_no_node_or_file(kind: Request) -> None:
         resume = await abandon(mount, top, kind, body)
         release = mount.send(Request.RELEASEDIR, abi.RELEASE.pack(listing, 0, 0, 0))
         resume.set()
-        await mount.answer(release)
+        await mount.receive(release)
         nodes = mount.device.session.nodes
         await until(lambda: not nodes.fds)
         assert nodes.numbers == [abi.ROOT]

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from tests.support.fuse.fake_kernel import one_of_several
+from tests.support.fuse.fake_kernel import mount_graph
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
@@ -21,13 +21,13 @@ def anyio_backend():
 @pytest.mark.anyio
 async def test_no_invalidation_is_sent_before_init() -> None:
     """Linux refuses it with EINVAL."""
-    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
+    async with Graph(Memory("brick")) as graph, mount_graph(graph) as one, mount_graph(graph) as two:
         invalidator = Invalidator(one.device)
         try:
-            await two.made("before")
+            await two.create("before")
             await anyio.sleep(0.05)
-            await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
-            await two.made("after")
+            await one.request(Request.INIT, abi.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
+            await two.create("after")
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.wait_readable(one.socket)
             assert abi.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, abi.NOTIFY_INVAL_INODE, 0)
@@ -54,19 +54,19 @@ async def test_lookup_reply_overtaken_by_invalidation_is_not_cached(is_written: 
     """Otherwise a file that another client has just written looks empty here, and `mv` moves no data."""
     slow = HeldLookup("slow", [Memory("brick")])
     slow.found, slow.arrives = anyio.Event(), anyio.Event()
-    async with Graph(slow) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
-        _, file = await two.made("f")
+    async with Graph(slow) as graph, mount_graph(graph) as one, mount_graph(graph) as two:
+        _, file = await two.create("f")
         invalidator = Invalidator(one.device)
         try:
-            await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
+            await one.request(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
             request = one.send(Request.LOOKUP, b"f\0")
             await slow.found.wait()
             if is_written:
                 await two.write(file, b"text")
                 await invalidator.wait_until_sent()
             slow.arrives.set()
-            assert abi.ENTRY.unpack(await one.answer(request))[2:4] == (seconds, seconds)
-            assert abi.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
+            assert abi.ENTRY.unpack(await one.receive(request))[2:4] == (seconds, seconds)
+            assert abi.ENTRY.unpack(await one.request(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
         finally:
             await invalidator.stop()
 
@@ -75,10 +75,10 @@ async def test_lookup_reply_overtaken_by_invalidation_is_not_cached(is_written: 
 async def test_invalidation_of_inode_unknown_to_kernel_is_resent_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
-        number, file = await two.made("f")
-        await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
-        await one.ask(Request.LOOKUP, b"f\0")
+    async with Graph(Memory("brick")) as graph, mount_graph(graph) as one, mount_graph(graph) as two:
+        number, file = await two.create("f")
+        await one.request(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
+        await one.request(Request.LOOKUP, b"f\0")
         invalidator, sent = Invalidator(one.device), list[bytes]()
         monkeypatch.setattr(invalidator, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
         try:

@@ -3,7 +3,7 @@
 import pytest
 
 import volgraph
-from tests.support.fuse.fake_kernel import fake_kernel, one_of_several
+from tests.support.fuse.fake_kernel import fake_kernel, mount_graph
 from tests.support.mirrors import disk_mirror
 from volgraph.fuse import abi, readdir
 from volgraph.fuse.abi import Request
@@ -22,7 +22,7 @@ def anyio_backend():
 
 
 async def opendir(mount):
-    return abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))[0]
+    return abi.OPENED.unpack(await mount.request(Request.OPENDIR, abi.OPEN.pack(0, 0)))[0]
 
 
 async def page(mount, handle, offset, count=4, plus=False):
@@ -30,7 +30,7 @@ async def page(mount, handle, offset, count=4, plus=False):
     prefix = len(abi.NO_ENTRY) if plus else 0
     size = prefix + abi.DIRENT.size + 8
     body = abi.IO.pack(handle, offset, count * size, 0, 0, 0, 0)
-    reply = await mount.ask(Request.READDIRPLUS if plus else Request.READDIR, body)
+    reply = await mount.request(Request.READDIRPLUS if plus else Request.READDIR, body)
     dirents = [reply[start + prefix : start + size] for start in range(0, len(reply), size)]
     return [(abi.dirent_name(each).decode(), abi.DIRENT.unpack_from(each)[1]) for each in dirents]
 
@@ -101,7 +101,7 @@ async def test_offsets_survive_a_heal_that_reorders_the_entries(tmp_path):
     for brick in "ab":
         (tmp_path / brick).mkdir()
     mirror = disk_mirror(tmp_path / "a", tmp_path / "b", self_heal_daemon=False)
-    async with volgraph.open(mirror) as volume, one_of_several(volume.graph) as mount:
+    async with volgraph.open(mirror) as volume, mount_graph(volume.graph) as mount:
         await filled(mount)
         (tmp_path / "a/0").touch()
         (tmp_path / "b/1").touch()

@@ -13,8 +13,8 @@ import pytest
 
 import volgraph
 from tests.support.clock import backend_options, real_asyncio
-from tests.support.cluster.bench import Switch
-from tests.support.cluster.unify_bench import Gate
+from tests.support.cluster.bench import FaultyLink
+from tests.support.cluster.unify_bench import FaultyBrick
 from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel
 from tests.support.mirrors import memory_mirror
 from volgraph import Translator
@@ -43,7 +43,7 @@ def lock(file: int, owner: int, kind: int = 1) -> bytes:
 
 @pytest.mark.anyio
 async def test_init_enables_only_features_that_kernel_offers(mount: FakeKernel) -> None:
-    answer = await mount.ask(Request.INIT, abi.INIT.pack(7, 31, 131072, abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV))
+    answer = await mount.request(Request.INIT, abi.INIT.pack(7, 31, 131072, abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV))
     major, minor, ahead, features, *_ = abi.INIT_REPLY.unpack(answer)
     assert (major, minor, ahead) == (7, 31, 131072)
     assert features == abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV
@@ -52,16 +52,16 @@ async def test_init_enables_only_features_that_kernel_offers(mount: FakeKernel) 
 
 @pytest.mark.anyio
 async def test_created_file_supports_write_read_and_lookup(mount: FakeKernel) -> None:
-    node, file = await mount.made("f")
+    node, file = await mount.create("f")
     assert await mount.write(file, b"contents") == 8
     assert await mount.read(file, 100) == b"contents"
-    found = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))
+    found = abi.ENTRY.unpack(await mount.request(Request.LOOKUP, b"f\0"))
     assert (found[0], found[7], stat.filemode(found[15])) == (node, 8, "-rw-r--r--")
 
 
 @pytest.mark.anyio
 async def test_append_flag_applies_per_write(mount: FakeKernel) -> None:
-    _, file = await mount.made("f")
+    _, file = await mount.create("f")
     await mount.write(file, b"one")
     await mount.write(file, b"two", 0, os.O_APPEND)
     await mount.write(file, b"O", 0)
@@ -70,24 +70,24 @@ async def test_append_flag_applies_per_write(mount: FakeKernel) -> None:
 
 @pytest.mark.anyio
 async def test_unlinked_open_file_supports_getattr_and_reopen(mount: FakeKernel) -> None:
-    node, file = await mount.made("f")
+    node, file = await mount.create("f")
     await mount.write(file, b"contents")
-    await mount.ask(Request.UNLINK, b"f\0")
-    found = abi.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
+    await mount.request(Request.UNLINK, b"f\0")
+    found = abi.ATTRIBUTES.unpack(await mount.request(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
     assert found[4] == 8
-    again, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(os.O_RDONLY, 0), node))
-    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+    again, _, _ = abi.OPENED.unpack(await mount.request(Request.OPEN, abi.OPEN.pack(os.O_RDONLY, 0), node))
+    await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
     assert await mount.read(again, 100) == b"contents"
 
 
 @pytest.mark.anyio
 async def test_getattr_works_after_parent_of_hard_link_is_forgotten(mount: FakeKernel) -> None:
-    node, file = await mount.made("f")
-    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
-    directory = abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
-    await mount.ask(Request.LINK, abi.NODE.pack(node) + b"g\0", directory)
+    node, file = await mount.create("f")
+    await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+    directory = abi.ENTRY.unpack(await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+    await mount.request(Request.LINK, abi.NODE.pack(node) + b"g\0", directory)
     mount.send(Request.FORGET, abi.FORGET.pack(1), directory)
-    found = abi.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
+    found = abi.ATTRIBUTES.unpack(await mount.request(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
     assert found[13] == 2
 
 
@@ -105,8 +105,8 @@ async def test_split_brain_is_logged_once_per_file(tmp_path: Path, caplog: pytes
         await mount.device.session.graph.up(10)
         for _ in range(2):
             with pytest.raises(Refused, match="EIO"):
-                node = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))[0]
-                file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(0, 0), node))
+                node = abi.ENTRY.unpack(await mount.request(Request.LOOKUP, b"f\0"))[0]
+                file, _, _ = abi.OPENED.unpack(await mount.request(Request.OPEN, abi.OPEN.pack(0, 0), node))
                 await mount.read(file, 100)
 
     logged = [record.getMessage() for record in caplog.records if record.name == "volgraph.mount"]
@@ -115,9 +115,9 @@ async def test_split_brain_is_logged_once_per_file(tmp_path: Path, caplog: pytes
 
 @pytest.mark.anyio
 async def test_released_file_handle_fails_with_ebadf(mount: FakeKernel) -> None:
-    node, file = await mount.made("f")
-    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
-    _, other = await mount.made("g")
+    node, file = await mount.create("f")
+    await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+    _, other = await mount.create("g")
     assert other != file
     with pytest.raises(Refused, match="EBADF"):
         await mount.write(file, b"lost")
@@ -126,12 +126,12 @@ async def test_released_file_handle_fails_with_ebadf(mount: FakeKernel) -> None:
 @pytest.mark.anyio
 async def test_readdir_lists_each_entry_once_at_any_buffer_size(mount: FakeKernel) -> None:
     for number in range(40):
-        await mount.made(f"{number:02}")
-    file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
+        await mount.create(f"{number:02}")
+    file, _, _ = abi.OPENED.unpack(await mount.request(Request.OPENDIR, abi.OPEN.pack(0, 0)))
     for kind, before in ((Request.READDIR, 0), (Request.READDIRPLUS, abi.ENTRY.size)):
         for buffer_size in (200, 700, 4096, 100000):  # the smallest holds little more than `.` and `..`
             names, offset = list[str](), 0
-            while page := await mount.ask(kind, abi.IO.pack(file, offset, buffer_size + 2 * before, 0, 0, 0, 0)):
+            while page := await mount.request(kind, abi.IO.pack(file, offset, buffer_size + 2 * before, 0, 0, 0, 0)):
                 assert len(page) <= buffer_size + 2 * before
                 while page:
                     number, offset, length, _ = abi.DIRENT.unpack_from(page, before)
@@ -144,16 +144,16 @@ async def test_readdir_lists_each_entry_once_at_any_buffer_size(mount: FakeKerne
 
 @pytest.mark.anyio
 async def test_lock_wait_is_interruptible_and_blocks_no_other_request(mount: FakeKernel) -> None:
-    node, file = await mount.made("f")
-    await mount.ask(Request.SETLK, lock(file, 1), node)
+    node, file = await mount.create("f")
+    await mount.request(Request.SETLK, lock(file, 1), node)
     waiting = mount.send(Request.SETLKW, lock(file, 2), node)
     assert await mount.write(file, b"meanwhile") == 9
     mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
     with pytest.raises(Refused, match="EINTR"):
-        await mount.answer(waiting)
-    await mount.ask(Request.SETLK, lock(file, 1, 2), node)
+        await mount.receive(waiting)
+    await mount.request(Request.SETLK, lock(file, 1, 2), node)
     await anyio.sleep(0.01)
-    await mount.ask(Request.SETLK, lock(file, 3), node)
+    await mount.request(Request.SETLK, lock(file, 3), node)
 
 
 @pytest.mark.anyio
@@ -161,19 +161,19 @@ async def test_lock_wait_is_interruptible_and_blocks_no_other_request(mount: Fak
 async def test_interrupted_lock_upgrade_keeps_existing_lock(top: Callable[[], Translator]) -> None:
     read, write, unlock = 0, 1, 2
     async with fake_kernel(top()) as mount:
-        node, file = await mount.made("f")
+        node, file = await mount.create("f")
         for owner in (1, 2):
-            await mount.ask(Request.SETLK, lock(file, owner, read), node)
+            await mount.request(Request.SETLK, lock(file, owner, read), node)
         waiting = mount.send(Request.SETLKW, lock(file, 1, write), node)
         await anyio.sleep(0.01)
         mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
         with pytest.raises(Refused, match="EINTR"):
-            await mount.answer(waiting)
-        await mount.ask(Request.SETLK, lock(file, 2, unlock), node)
+            await mount.receive(waiting)
+        await mount.request(Request.SETLK, lock(file, 2, unlock), node)
         with pytest.raises(Refused, match="EAGAIN"):
-            await mount.ask(Request.SETLK, lock(file, 3, write), node)
-        await mount.ask(Request.SETLK, lock(file, 1, unlock), node)
-        await mount.ask(Request.SETLK, lock(file, 3, write), node)
+            await mount.request(Request.SETLK, lock(file, 3, write), node)
+        await mount.request(Request.SETLK, lock(file, 1, unlock), node)
+        await mount.request(Request.SETLK, lock(file, 3, write), node)
 
 
 class SlowToUnlock(Translator):
@@ -186,28 +186,28 @@ class SlowToUnlock(Translator):
 @pytest.mark.anyio
 async def test_lock_taken_right_after_interrupt_stays_held() -> None:
     async with fake_kernel(SlowToUnlock("slow", [Memory("brick")])) as mount:
-        node, file = await mount.made("f")
-        await mount.ask(Request.SETLK, lock(file, 1), node)
+        node, file = await mount.create("f")
+        await mount.request(Request.SETLK, lock(file, 1), node)
         waiting = mount.send(Request.SETLKW, lock(file, 2), node)
         await anyio.sleep(0.01)
         mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
         with pytest.raises(Refused, match="EINTR"):
-            await mount.answer(waiting)
-        await mount.ask(Request.SETLK, lock(file, 1, 2), node)
-        await mount.ask(Request.SETLK, lock(file, 2), node)
+            await mount.receive(waiting)
+        await mount.request(Request.SETLK, lock(file, 1, 2), node)
+        await mount.request(Request.SETLK, lock(file, 2), node)
         await anyio.sleep(0.05)
         with pytest.raises(Refused, match="EAGAIN"):
-            await mount.ask(Request.SETLK, lock(file, 3), node)
+            await mount.request(Request.SETLK, lock(file, 3), node)
 
 
 @pytest.mark.anyio
 async def test_unknown_opcode_and_unknown_node_are_rejected(mount: FakeKernel) -> None:
     with pytest.raises(Refused, match="ENOSYS"):
-        mount.numbers += 1
-        mount.socket.send(abi.REQUEST.pack(abi.REQUEST.size, 39, mount.numbers, 1, 0, 0, 0, 0, 0))
-        await mount.answer(mount.numbers)
+        mount.last_id += 1
+        mount.socket.send(abi.REQUEST.pack(abi.REQUEST.size, 39, mount.last_id, 1, 0, 0, 0, 0, 0))
+        await mount.receive(mount.last_id)
     with pytest.raises(Refused, match="ESTALE"):
-        await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), 12345)
+        await mount.request(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), 12345)
 
 
 class BuggyMkdir(Translator):
@@ -221,11 +221,11 @@ class BuggyMkdir(Translator):
 async def test_translator_bug_fails_only_one_request(caplog: pytest.LogCaptureFixture) -> None:
     async with fake_kernel(BuggyMkdir("faulty", [Memory("brick")])) as mount:
         with caplog.at_level(logging.ERROR), pytest.raises(Refused, match="EIO"):
-            await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0")
+            await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0")
         assert "MKDIR" in caplog.text
         with pytest.raises(Refused, match="ENOTSUP"):  # after ENOSYS the kernel would never send it again
-            await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"unknown\0")
-        await mount.made("f")
+            await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"unknown\0")
+        await mount.create("f")
 
 
 class DeferredWrites(Translator):
@@ -247,7 +247,7 @@ async def test_buffer_of_deferred_write_is_not_overwritten(monkeypatch: pytest.M
     resume = ReplyFuture[None]()
     monkeypatch.setattr(DeferredWrites, "resume", resume, raising=False)
     async with fake_kernel(DeferredWrites("late", [Memory("brick")])) as mount:
-        _, file = await mount.made("f")
+        _, file = await mount.create("f")
         size = 100_000  # large enough for the zero-copy path
         for number in range(20):
             await mount.write(file, bytes([number]) * size, number * size)
@@ -277,15 +277,15 @@ class FopCounter(Translator):
 async def test_capability_query_on_new_file_sends_no_fop() -> None:
     """The kernel asks before the first write of each file."""
     async with fake_kernel(FopCounter("asked", [Memory("brick")])) as mount:
-        node, _ = await mount.made("f")
+        node, _ = await mount.create("f")
         query = abi.GETXATTR.pack(100, 0) + b"security.capability\0"
         with pytest.raises(Refused, match="ENODATA"):
-            await mount.ask(Request.GETXATTR, query, node)
+            await mount.request(Request.GETXATTR, query, node)
         assert mount.device.session.top.count == 0
         value = bytes(20)
         body = abi.SETXATTR.pack(len(value), 0) + b"security.capability\0" + value
-        await mount.ask(Request.SETXATTR, body, node)
-        assert await mount.ask(Request.GETXATTR, query, node) == value
+        await mount.request(Request.SETXATTR, body, node)
+        assert await mount.request(Request.GETXATTR, query, node) == value
 
 
 @pytest.mark.anyio
@@ -294,17 +294,17 @@ async def test_flush_is_forwarded_only_after_write_or_lock() -> None:
 
         async def fops_per_flush() -> int:
             before = mount.device.session.top.count
-            await mount.ask(Request.FLUSH, abi.FLUSH.pack(file, 0, 0, 1), node)
+            await mount.request(Request.FLUSH, abi.FLUSH.pack(file, 0, 0, 1), node)
             return mount.device.session.top.count - before
 
-        node, file = await mount.made("f")
+        node, file = await mount.create("f")
         assert await fops_per_flush() == 0
         await mount.write(file, b"text")
         assert [await fops_per_flush(), await fops_per_flush()] == [1, 1]
-        await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
-        file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(os.O_RDWR, 0), node))
+        await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+        file, _, _ = abi.OPENED.unpack(await mount.request(Request.OPEN, abi.OPEN.pack(os.O_RDWR, 0), node))
         assert await fops_per_flush() == 0
-        await mount.ask(Request.SETLK, lock(file, 1), node)
+        await mount.request(Request.SETLK, lock(file, 1), node)
         assert await fops_per_flush() == 1
 
 
@@ -320,53 +320,53 @@ def test_buffer_is_reused_once_released() -> None:
 
 @pytest.mark.anyio
 async def test_root_getattr_succeeds_while_volume_is_down() -> None:
-    async with fake_kernel(Switch("switch", [Memory("brick")])) as mount:
-        switch = mount.device.session.top
-        assert isinstance(switch, Switch)
+    async with fake_kernel(FaultyLink("switch", [Memory("brick")])) as mount:
+        link = mount.device.session.top
+        assert isinstance(link, FaultyLink)
         request = abi.GETATTR.pack(0, 0, 0)
-        before = await mount.ask(Request.GETATTR, request)
-        switch.turn(False)
-        assert await mount.ask(Request.GETATTR, request) == before
+        before = await mount.request(Request.GETATTR, request)
+        link.go_down()
+        assert await mount.request(Request.GETATTR, request) == before
         with pytest.raises(Refused, match="ENOTCONN"):
-            await mount.ask(Request.LOOKUP, b"f\0")
+            await mount.request(Request.LOOKUP, b"f\0")
 
 
 @pytest.mark.anyio
 async def test_noreplace_rename_works_while_data_brick_is_offline() -> None:
     """Coreutils' `mv` uses RENAME_NOREPLACE."""
-    disk = Gate("a", (Memory("brick"),))
+    disk = FaultyBrick("a", (Memory("brick"),))
     async with fake_kernel(Unify("pool", [disk, Memory("b")], namespace=Memory("names"), scheduler="rr")) as mount:
         for name in ("1", "2"):  # one on each disk
-            node, file = await mount.made(name)
-            await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
-        disk.turn(False)
+            node, file = await mount.create(name)
+            await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+        disk.go_down()
         body = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         for old, new in ((b"1", b"2"), (b"2", b"1")):
             with pytest.raises(Refused, match="EEXIST"):
-                await mount.ask(Request.RENAME2, body + old + b"\0" + new + b"\0")
+                await mount.request(Request.RENAME2, body + old + b"\0" + new + b"\0")
         for name in (b"1", b"2"):
-            await mount.ask(Request.RENAME2, body + name + b"\0new" + name + b"\0")
-            await mount.ask(Request.LOOKUP, b"new" + name + b"\0")
+            await mount.request(Request.RENAME2, body + name + b"\0new" + name + b"\0")
+            await mount.request(Request.LOOKUP, b"new" + name + b"\0")
 
 
 @pytest.mark.anyio
 async def test_noreplace_rename_works_between_directories_stale_on_different_replicas() -> None:
     """The bricks were full in turn. No replica can link the file, but a rename heals both directories first."""
-    replicas = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
+    replicas = [FaultyLink(name, (Memory(f"disk-{name}"),)) for name in "ab"]
     async with fake_kernel(Afr("mirror", replicas, self_heal_daemon=False)) as mount:
 
         async def directory(name: bytes, parent: int = abi.ROOT) -> int:
-            return abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, parent))[0]
+            return abi.ENTRY.unpack(await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, parent))[0]
 
         one, two = await directory(b"one\0"), await directory(b"two\0")
         for replica, parent in zip(replicas, (two, one), strict=True):
             replica.refuse = lambda fop, _: OSError(errno.ENOSPC, "full") if fop in ("create", "mknod") else None
-            await mount.ask(Request.CREATE, abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", parent)
+            await mount.request(Request.CREATE, abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", parent)
             replica.refuse = lambda *_: None
 
-        await mount.ask(Request.RENAME2, abi.RENAME2.pack(two, abi.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
+        await mount.request(Request.RENAME2, abi.RENAME2.pack(two, abi.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
 
-        await mount.ask(Request.LOOKUP, b"moved\0", two)
+        await mount.request(Request.LOOKUP, b"moved\0", two)
 
 
 @pytest.mark.anyio
@@ -381,8 +381,8 @@ async def test_noreplace_rename_racing_other_client_leaves_one_entry(meanwhile, 
 
     brick = Memory("brick")
     async with fake_kernel(Overtaken("overtaken", [brick])) as mount:
-        await mount.made("job")
+        await mount.create("job")
         body = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         with pytest.raises(Refused, match="ENOENT"):
-            await mount.ask(Request.RENAME2, body + b"job\0ours\0")
+            await mount.request(Request.RENAME2, body + b"job\0ours\0")
         assert brick.image().keys() - {"/"} == left

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from tests.support.clock import virtual_asyncio
-from tests.support.fuse.fake_kernel import FakeKernel, Refused, one_of_several
+from tests.support.fuse.fake_kernel import FakeKernel, Refused, mount_graph
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
@@ -21,21 +21,21 @@ NAMES = ["q.db-shm", "lock.mdb"]
 async def mounts() -> AsyncIterator[tuple[FakeKernel, FakeKernel]]:
     async with (
         Graph(Afr("mirror", (Memory("a"), Memory("b")))) as graph,
-        one_of_several(graph) as one,
-        one_of_several(graph) as two,
+        mount_graph(graph) as one,
+        mount_graph(graph) as two,
     ):
         yield one, two
 
 
 async def opened(mount: FakeKernel, name: str, how: int) -> tuple[int, int, int]:
     """Open `name`, and return its node, file handle and FUSE open flags."""
-    node = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, name.encode() + b"\0"))[0]
-    file, flags, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(how, 0), node))
+    node = abi.ENTRY.unpack(await mount.request(Request.LOOKUP, name.encode() + b"\0"))[0]
+    file, flags, _ = abi.OPENED.unpack(await mount.request(Request.OPEN, abi.OPEN.pack(how, 0), node))
     return node, file, flags
 
 
 async def close(mount: FakeKernel, node: int, file: int) -> None:
-    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+    await mount.request(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
 
 
 @pytest.mark.anyio
@@ -44,7 +44,7 @@ async def test_shared_memory_file_is_writable_on_one_mount_only(
     mounts: tuple[FakeKernel, FakeKernel], name: str
 ) -> None:
     one, two = mounts
-    node, first = await one.made(name)
+    node, first = await one.create(name)
     _, second, flags = await opened(one, name, os.O_RDWR)  # processes on one mount share memory
     assert not flags & abi.DIRECT_IO
     for file in (first, second):
@@ -63,7 +63,7 @@ async def test_second_mount_reads_shared_memory_file_with_direct_io(
     mounts: tuple[FakeKernel, FakeKernel], name: str
 ) -> None:
     one, two = mounts
-    _, file = await one.made(name)
+    _, file = await one.create(name)
     await one.write(file, b"shared")
     assert not (await opened(one, name, os.O_RDONLY))[2] & abi.DIRECT_IO
     _, file, flags = await opened(two, name, os.O_RDONLY)
@@ -74,14 +74,14 @@ async def test_second_mount_reads_shared_memory_file_with_direct_io(
 @pytest.mark.anyio
 async def test_ordinary_file_is_writable_on_several_mounts(mounts: tuple[FakeKernel, FakeKernel]) -> None:
     one, two = mounts
-    await one.made("q.db")
+    await one.create("q.db")
     assert not (await opened(two, "q.db", os.O_RDWR))[2] & abi.DIRECT_IO
 
 
 @pytest.mark.anyio
 async def test_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKernel]) -> None:
     one, two = mounts
-    await one.made("q.db-shm")
+    await one.create("q.db-shm")
     with pytest.raises(Refused, match="EBUSY"):
-        await two.made("q.db-shm")
+        await two.create("q.db-shm")
     assert two.device.session.nodes.numbers == [abi.ROOT]

@@ -11,7 +11,7 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.leaf import Both, Leaf, attributes
+from tests.support.leaf import Leaf, Pair, attributes
 from volgraph.graph import (
     ROOT_LOC,
     Answers,
@@ -51,7 +51,7 @@ class RaisingStat(Translator):
 
 
 async def test_outcomes_are_in_child_order() -> None:
-    top = Both("top", (Leaf("a", size=1), Leaf("b", size=2)))
+    top = Pair("top", (Leaf("a", size=1), Leaf("b", size=2)))
     async with Graph(top):
         outcomes = await fan_out(top.children, Translator.stat, Call(), ROOT_LOC)
 
@@ -59,7 +59,7 @@ async def test_outcomes_are_in_child_order() -> None:
 
 
 async def test_oserror_of_one_child_becomes_its_outcome() -> None:
-    top = Both("top", (RaisingStat("r", (Leaf("a"),)), Leaf("b", size=2)))
+    top = Pair("top", (RaisingStat("r", (Leaf("a"),)), Leaf("b", size=2)))
     async with Graph(top):
         refused, answered = await fan_out(top.children, Translator.stat, Call(), ROOT_LOC)
 
@@ -72,7 +72,7 @@ async def test_oserror_of_one_child_becomes_its_outcome() -> None:
 async def test_unexpected_exception_is_raised_after_all_children_reply() -> None:
     later = Leaf("a")
     broken = AsyncStat("broken", (RaisingStat("r", (Leaf("b"),), error=ZeroDivisionError()),))
-    top = Both("top", (broken, AsyncStat("s", (later,))))
+    top = Pair("top", (broken, AsyncStat("s", (later,))))
     broken.child.__dict__["fstat"] = lambda call, fd: broken.child.stat(call, ROOT_LOC)
     async with Graph(top):
         broken.child.__dict__["fstat"] = lambda call, fd: broken.child.stat(call, ROOT_LOC)
@@ -85,7 +85,7 @@ async def test_unexpected_exception_is_raised_after_all_children_reply() -> None
 
 
 async def test_synchronous_exception_does_not_skip_other_children() -> None:
-    top = Both("top", (RaisingStat("r", (Leaf("a"),), error=ZeroDivisionError()), Leaf("b", size=2)))
+    top = Pair("top", (RaisingStat("r", (Leaf("a"),), error=ZeroDivisionError()), Leaf("b", size=2)))
     async with Graph(top):
         replies = wind(top.children, Translator.stat, Call(), ROOT_LOC)
         with pytest.raises(ZeroDivisionError):
@@ -97,7 +97,7 @@ async def test_synchronous_exception_does_not_skip_other_children() -> None:
 
 async def test_every_child_is_started_before_any_is_waited_for() -> None:
     first, second = Leaf("a"), Leaf("b")
-    top = Both("top", (AsyncStat("s", (first,)), AsyncStat("t", (second,))))
+    top = Pair("top", (AsyncStat("s", (first,)), AsyncStat("t", (second,))))
     async with Graph(top), anyio.create_task_group() as group:
 
         async def ask() -> None:
@@ -112,7 +112,7 @@ async def test_every_child_is_started_before_any_is_waited_for() -> None:
 
 async def test_cancelled_wait_leaves_fops_running_and_can_resume() -> None:
     leaf = Leaf("a")
-    top = Both("top", (AsyncStat("s", (leaf,)), Leaf("b")))
+    top = Pair("top", (AsyncStat("s", (leaf,)), Leaf("b")))
     async with Graph(top):
         replies: Answers[Attributes] = wind(top.children, Translator.stat, Call(), ROOT_LOC)
         with anyio.move_on_after(0) as scope:
@@ -166,7 +166,7 @@ async def test_task_that_waits_for_several_children_wakes_once(order: tuple[int,
     async def wait() -> None:
         await counted(replies.all())
 
-    async with Graph(Both("top", children)), anyio.create_task_group() as group:
+    async with Graph(Pair("top", children)), anyio.create_task_group() as group:
         replies = wind(children, Translator.stat, Call(), ROOT_LOC)
         group.start_soon(wait)
         for number in order:

@@ -13,7 +13,7 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.leaf import Both, Leaf
+from tests.support.leaf import Leaf, Pair
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Event, Graph, State, Translator
 from volgraph.graph.graph import DEPTH_MAX
@@ -30,7 +30,7 @@ class Pass(Translator):
 
 async def test_children_start_first_and_stop_last() -> None:
     log: list[str] = []
-    top = Both("top", (Leaf("a", log=log), Pass("p", (Leaf("b", log=log),))))
+    top = Pair("top", (Leaf("a", log=log), Pass("p", (Leaf("b", log=log),))))
     async with Graph(top) as graph:
         assert [node.name for node in graph.nodes] == ["a", "b", "p", "top"]
     assert log == ["start a", "start b", "stop b", "stop a"]
@@ -38,7 +38,7 @@ async def test_children_start_first_and_stop_last() -> None:
 
 async def test_failed_start_stops_what_was_started() -> None:
     log: list[str] = []
-    top = Both("top", (Leaf("a", log=log), Leaf("b", log=log, says="fail")))
+    top = Pair("top", (Leaf("a", log=log), Leaf("b", log=log, startup="fail")))
     with pytest.raises(OSError):
         async with Graph(top):
             pass
@@ -63,7 +63,7 @@ async def test_parent_down_is_sent_only_after_parent_up() -> None:
     async with Graph(begun):
         assert begun.events == ["ParentUp"]
     assert begun.events == ["ParentUp", "ParentDown"]
-    failed = EventRecorder("top", (Leaf("a", says="fail"),))
+    failed = EventRecorder("top", (Leaf("a", startup="fail"),))
     with pytest.raises(OSError):
         async with Graph(failed):
             pass
@@ -73,7 +73,7 @@ async def test_parent_down_is_sent_only_after_parent_up() -> None:
 async def test_shared_child_is_one_node_with_two_parents() -> None:
     log: list[str] = []
     shared = Leaf("a", log=log)
-    top = Both("top", (Pass("p", (shared,)), Pass("q", (shared,))))
+    top = Pair("top", (Pass("p", (shared,)), Pass("q", (shared,))))
     async with Graph(top) as graph:
         assert [node.name for node in graph.nodes] == ["a", "p", "q", "top"]
         assert [parent.name for parent in shared.parents] == ["p", "q"]
@@ -82,7 +82,7 @@ async def test_shared_child_is_one_node_with_two_parents() -> None:
 
 
 async def test_child_state_propagates_through_pass_through_nodes() -> None:
-    leaf = Leaf("a", says="down")
+    leaf = Leaf("a", startup="down")
     async with Graph(Pass("p", (leaf,))) as graph:
         await graph.heard_from_top(1)
         assert (graph.top.state, graph.top.down_reason) == (State.DOWN, "says so")
@@ -93,7 +93,7 @@ async def test_child_state_propagates_through_pass_through_nodes() -> None:
 
 
 async def test_wait_for_silent_child_times_out() -> None:
-    async with Graph(Leaf("a", says="nothing")) as graph:
+    async with Graph(Leaf("a", startup="nothing")) as graph:
         with anyio.fail_after(HANG_SECONDS):
             await graph.heard_from_top(0.01)
         assert graph.top.state is State.UNKNOWN
@@ -123,7 +123,7 @@ async def test_relay_sees_every_fop_that_class_does_not_override() -> None:
 
 
 async def test_unimplemented_fop_fails_with_eopnotsupp() -> None:
-    top = Both("top", (Leaf("a"), Leaf("b")))
+    top = Pair("top", (Leaf("a"), Leaf("b")))
     async with Graph(top):
         for node in (top, *top.children):
             with pytest.raises(OSError) as caught:
@@ -187,9 +187,9 @@ async def test_graph_with_exponentially_many_paths_is_refused() -> None:
     left, right = Leaf("left"), Leaf("right")
     nodes: tuple[Translator, ...] = (left, right)
     for number in range(40):
-        nodes = (Both(f"a{number}", nodes), Both(f"b{number}", nodes))
+        nodes = (Pair(f"a{number}", nodes), Pair(f"b{number}", nodes))
     with pytest.raises(OSError, match="paths from its top to leaves") as caught:
-        async with Graph(Both("top", nodes)):
+        async with Graph(Pair("top", nodes)):
             pass
     assert caught.value.errno == errno.ELOOP
     assert State.UP not in (left.state, right.state)
@@ -217,7 +217,7 @@ def test_only_parent_events_and_subscriptions_travel_down() -> None:
 
 
 async def test_nodes_are_found_by_class_and_by_name() -> None:
-    top = Both("top", (Pass("p", (Leaf("a"),)), Leaf("b")))
+    top = Pair("top", (Pass("p", (Leaf("a"),)), Leaf("b")))
     async with Graph(top) as graph:
         assert [node.name for node in graph.find(Leaf)] == ["a", "b"]
         assert graph.node("p") is top.children[0]

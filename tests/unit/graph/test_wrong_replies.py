@@ -115,14 +115,14 @@ def override_unchecked(node, fop, reply):
 async def test_mount_returns_eio_for_wrong_reply_and_continues(caplog):
     node = Wrong("mine", [Memory("disk")], {"readv": Data("text", end=True)})
     async with fake_kernel(node) as mount:
-        _, file = await mount.made("f")
+        _, file = await mount.create("f")
         with pytest.raises(Refused, match="EIO"):
             await mount.read(file, 100)
         assert "readv of Wrong returned Data with a str" in caplog.messages[0]
         override_unchecked(node, "readv", Data("text", end=True))
         with pytest.raises(Refused, match="EIO"):
             await mount.read(file, 100)
-        await mount.made("g")
+        await mount.create("g")
 
 
 @pytest.mark.anyio

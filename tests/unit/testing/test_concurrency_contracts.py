@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.kit.stale_cache import Remembers
+from tests.support.kit.stale_cache import StaleCache
 from volgraph import testing
 from volgraph.graph import Translator, Written
 from volgraph.testing.conformance.concurrency import together
@@ -26,7 +26,7 @@ class UnlockedBlocks(Translator):
     ("make", "broken"),
     [
         (UnlockedBlocks, "writes_side_by_side_at_once_are_all_kept"),
-        (Remembers, "who_reads_after_a_write_sees_it_whatever_was_read_meanwhile"),
+        (StaleCache, "who_reads_after_a_write_sees_it_whatever_was_read_meanwhile"),
     ],
 )
 def test_concurrency_bug_violates_matching_contract(make: Any, broken: str, backend: str) -> None:

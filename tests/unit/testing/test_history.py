@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from tests.support.kit.events import MIRROR, G, H, did
+from tests.support.kit.events import MIRROR, G, H, completed_event
 from volgraph.graph import Gfid
 from volgraph.testing.simulation.history import HEALER, Event, History, LeftBehind, violations
 from volgraph.testing.simulation.plan import Do, Fault, Go, Tree, brick, unify
@@ -22,30 +22,32 @@ def violated(*events: Event, tree: Tree = MIRROR, **fields: object) -> list[str]
 
 def test_valid_history_has_no_violations() -> None:
     assert not violated(
-        did(Do.CREATE, 0, 1),
-        did(Do.WRITE, 2, 3, b"1"),
-        did(Do.READ, 4, 5, b"1"),
-        did(Do.UNLINK, 6, 7),
-        did(Do.LOOKUP, 8, 9, error="ENOENT", gfid=None),
+        completed_event(Do.CREATE, 0, 1),
+        completed_event(Do.WRITE, 2, 3, b"1"),
+        completed_event(Do.READ, 4, 5, b"1"),
+        completed_event(Do.UNLINK, 6, 7),
+        completed_event(Do.LOOKUP, 8, 9, error="ENOENT", gfid=None),
     )
 
 
 def test_stale_read_is_reported() -> None:
-    assert violated(did(Do.WRITE, 0, 1, b"1"), did(Do.WRITE, 2, 3, b"2"), did(Do.READ, 4, 5, b"1")) == [
-        "no-stale-reads"
-    ]
+    assert violated(
+        completed_event(Do.WRITE, 0, 1, b"1"),
+        completed_event(Do.WRITE, 2, 3, b"2"),
+        completed_event(Do.READ, 4, 5, b"1"),
+    ) == ["no-stale-reads"]
 
 
 def test_failed_write_may_be_visible_only_if_attempted() -> None:
-    read = did(Do.READ, 4, 5, b"1")
+    read = completed_event(Do.READ, 4, 5, b"1")
 
-    assert not violated(did(Do.WRITE, 0, 1, b"1", error="ENOTCONN"), read)
-    assert violated(did(Do.WRITE, 0, 1, b"1", error="ENOTCONN", tried=False), read) == ["no-stale-reads"]
+    assert not violated(completed_event(Do.WRITE, 0, 1, b"1", error="ENOTCONN"), read)
+    assert violated(completed_event(Do.WRITE, 0, 1, b"1", error="ENOTCONN", tried=False), read) == ["no-stale-reads"]
 
 
 def test_failed_write_may_revert_unless_strict_or_healed() -> None:
-    failed, seen = did(Do.WRITE, 0, 1, b"1", error="EIO"), did(Do.READ, 2, 3, b"1")
-    unseen = did(Do.READ, 4, 5, None)
+    failed, seen = completed_event(Do.WRITE, 0, 1, b"1", error="EIO"), completed_event(Do.READ, 2, 3, b"1")
+    unseen = completed_event(Do.READ, 4, 5, None)
 
     assert not violated(failed, seen, unseen)
     assert violated(attrs.evolve(failed, error=""), seen, unseen) == ["no-stale-reads"]
@@ -54,7 +56,7 @@ def test_failed_write_may_revert_unless_strict_or_healed() -> None:
 
 
 def test_failed_write_may_be_partial_during_short_write_fault() -> None:
-    events = did(Do.WRITE, 2, 3, b"12345678", error="EIO"), did(Do.READ, 6, 7, b"1234\0\0\0\0")
+    events = completed_event(Do.WRITE, 2, 3, b"12345678", error="EIO"), completed_event(Do.READ, 6, 7, b"1234\0\0\0\0")
     short = [Fault(1.0, Go.SICK, "a", code=0), Fault(4.0, Go.CURED, "a")]
 
     assert not violated(*events, faults=short)
@@ -64,43 +66,48 @@ def test_failed_write_may_be_partial_during_short_write_fault() -> None:
     assert violated(attrs.evolve(events[0], error=""), events[1], faults=short) == ["no-stale-reads"]
     for value in (b"5678\0\0\0\0", b"1234abcd"):
         assert violated(events[0], attrs.evolve(events[1], value=value), faults=short) == ["no-stale-reads"]
-    before = did(Do.WRITE, 0, 1, b"abcdabcd")
+    before = completed_event(Do.WRITE, 0, 1, b"abcdabcd")
     assert not violated(before, events[0], attrs.evolve(events[1], value=b"1234abcd"), faults=short)
 
 
 def test_blocks_and_files_are_checked_independently() -> None:
-    write = did(Do.WRITE, 0, 1, b"1")
+    write = completed_event(Do.WRITE, 0, 1, b"1")
 
-    assert not violated(write, did(Do.READ, 2, 3, None, block=1), did(Do.READ, 2, 3, None, gfid=H))
-    assert violated(write, did(Do.READ, 2, 3, None)) == ["no-stale-reads"]
+    assert not violated(
+        write, completed_event(Do.READ, 2, 3, None, block=1), completed_event(Do.READ, 2, 3, None, gfid=H)
+    )
+    assert violated(write, completed_event(Do.READ, 2, 3, None)) == ["no-stale-reads"]
 
 
 def test_missing_created_entry_is_reported() -> None:
-    absent = did(Do.LOOKUP, 2, 3, error="ENOENT", gfid=None)
+    absent = completed_event(Do.LOOKUP, 2, 3, error="ENOENT", gfid=None)
 
-    assert violated(did(Do.CREATE, 0, 1), absent) == ["no-stale-reads"]
-    assert not violated(did(Do.CREATE, 0, 1), did(Do.UNLINK, 1.5, 4, error="ENOTCONN"), absent)
-    assert not violated(did(Do.CREATE, 0, 2.5), absent)
-    assert not violated(did(Do.CREATE, 0, 1, error="EEXIST"), absent)
+    assert violated(completed_event(Do.CREATE, 0, 1), absent) == ["no-stale-reads"]
+    assert not violated(completed_event(Do.CREATE, 0, 1), completed_event(Do.UNLINK, 1.5, 4, error="ENOTCONN"), absent)
+    assert not violated(completed_event(Do.CREATE, 0, 2.5), absent)
+    assert not violated(completed_event(Do.CREATE, 0, 1, error="EEXIST"), absent)
 
 
-@pytest.mark.parametrize("removal", [did(Do.UNLINK, 2, 3), did(Do.RENAME, 2, 3, target=b"y")])
+@pytest.mark.parametrize("removal", [completed_event(Do.UNLINK, 2, 3), completed_event(Do.RENAME, 2, 3, target=b"y")])
 def test_resurrected_entry_is_reported(removal: Event) -> None:
-    create, seen = did(Do.CREATE, 0, 1), did(Do.LOOKUP, 4, 5)
+    create, seen = completed_event(Do.CREATE, 0, 1), completed_event(Do.LOOKUP, 4, 5)
 
     assert violated(create, removal, seen) == ["no-resurrection"]
-    assert not violated(create, removal, did(Do.LOOKUP, 2.5, 5))
-    assert not violated(create, removal, did(Do.LOOKUP, 4, 5, gfid=H))
+    assert not violated(create, removal, completed_event(Do.LOOKUP, 2.5, 5))
+    assert not violated(create, removal, completed_event(Do.LOOKUP, 4, 5, gfid=H))
 
 
 def test_entry_renamed_back_is_not_a_resurrection() -> None:
-    moved, back = did(Do.RENAME, 2, 3, target=b"y"), did(Do.RENAME, 4, 5, name=b"y", target=b"x")
+    moved, back = (
+        completed_event(Do.RENAME, 2, 3, target=b"y"),
+        completed_event(Do.RENAME, 4, 5, name=b"y", target=b"x"),
+    )
 
-    assert not violated(did(Do.CREATE, 0, 1), moved, back, did(Do.LOOKUP, 6, 7))
+    assert not violated(completed_event(Do.CREATE, 0, 1), moved, back, completed_event(Do.LOOKUP, 6, 7))
 
 
 def test_slow_or_unfinished_operation_is_reported() -> None:
-    assert violated(did(Do.LOOKUP, 0, 301)) == ["bounded-time"]
+    assert violated(completed_event(Do.LOOKUP, 0, 301)) == ["bounded-time"]
     assert violated(Event("c", Do.LOOKUP, b"x", 0.0)) == ["bounded-time"]
 
 
@@ -177,11 +184,13 @@ def test_unify_file_needs_one_data_brick_and_namespace_entry() -> None:
 
 def test_unify_misplacement_is_excused_by_lost_unsynced_rename() -> None:
     images = {"a": {"/": ROOT, "/x": FILE}, "b": {"/": ROOT}, "n": {"/": ROOT, "/y": ENTRY}}
-    moved, lost = did(Do.RENAME, 2, 3, target=b"y"), [Fault(9.0, Go.KILL, "a", keep="synced")]
+    moved, lost = completed_event(Do.RENAME, 2, 3, target=b"y"), [Fault(9.0, Go.KILL, "a", keep="synced")]
 
     assert not violated(moved, tree=UNIFY, images=images, faults=lost)
     assert set(violated(moved, tree=UNIFY, images=images)) == {"unify-placement"}
-    assert set(violated(moved, did(Do.SYNC, 4, 5), tree=UNIFY, images=images, faults=lost)) == {"unify-placement"}
+    assert set(violated(moved, completed_event(Do.SYNC, 4, 5), tree=UNIFY, images=images, faults=lost)) == {
+        "unify-placement"
+    }
     assert set(violated(attrs.evolve(moved, target=b"z"), tree=UNIFY, images=images, faults=lost)) == {
         "unify-placement"
     }

@@ -163,8 +163,8 @@ async def test_split_brain_resolution_keeps_both_versions_despite_tiny_writes() 
 @pytest.mark.parametrize(("below", "error"), [(FillsUp, "ENOSPC"), (WritesNothing, "EIO")])
 async def test_mount_fails_partly_written_page_cache_writeback(below, error: str) -> None:
     async with fake_kernel(below("below", [Memory("disk")])) as mount:
-        _, file = await mount.made("f")
+        _, file = await mount.create("f")
         assert await mount.write(file, TEXT) == IO_MAX  # an application retries the remainder
         how = abi.IO.pack(file, 0, len(TEXT), abi.WRITE_FROM_CACHE, 0, 0, 0)
         with pytest.raises(Refused, match=error):
-            await mount.ask(abi.Request.WRITE, how + TEXT)
+            await mount.request(abi.Request.WRITE, how + TEXT)

@@ -8,7 +8,7 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
-from tests.support.cluster.unify_bench import Gate
+from tests.support.cluster.unify_bench import FaultyBrick
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Distribute, Memory, Unify
@@ -16,7 +16,7 @@ from volgraph.translators import Afr, Distribute, Memory, Unify
 STACKS = {
     "afr": partial(Afr, "top"),
     "distribute": partial(Distribute, "top"),
-    "unify": lambda gates: Unify("top", gates[1:], namespace=gates[0]),
+    "unify": lambda children: Unify("top", children[1:], namespace=children[0]),
 }
 
 
@@ -42,10 +42,10 @@ def test_exactly_one_concurrent_rename_succeeds(stack, rename):
             pass
 
     async def main():
-        gates, rng, claimed = [Gate(f"c{n}", (Memory(f"m{n}"),)) for n in range(3)], Random(1), []
-        async with volgraph.open(STACKS[stack](gates), seams=testing.simulated(1)) as vol:
-            for number, gate in enumerate(gates):
-                gate.dither = Random(number)
+        children, rng, claimed = [FaultyBrick(f"c{n}", (Memory(f"m{n}"),)) for n in range(3)], Random(1), []
+        async with volgraph.open(STACKS[stack](children), seams=testing.simulated(1)) as vol:
+            for number, child in enumerate(children):
+                child.jitter = Random(number)
             for job in jobs:
                 await vol.write_bytes(job, b"work")
                 async with anyio.create_task_group() as workers:

@@ -14,7 +14,7 @@ import pytest
 
 import volgraph
 from tests.support.storage.bricks import MODES
-from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Graph, Translator, testing
 from volgraph.graph import ROOT_GFID, Call, Iatt, Loc, ReadyReply
 from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved
@@ -189,8 +189,8 @@ def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str)
                 await vol.stat("/a/b/c/x")
         return found
 
-    with users_folder() as directory:
-        output = in_a_process_of_its_own(lambda: str(anyio.run(main, directory)))
+    with user_directory() as directory:
+        output = run_unprivileged(lambda: str(anyio.run(main, directory)))
     assert output == str([errno.EACCES] * 9)
 
 

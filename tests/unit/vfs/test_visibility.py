@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.sharing.scene import write_mirror_spec
+from tests.support.sharing.client_processes import write_mirror_spec
 from volgraph.fsspec.filesystem import VolumeFileSystem
 
 

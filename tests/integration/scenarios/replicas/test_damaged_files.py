@@ -12,8 +12,8 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.damaged_disk import DamagedDisk
-from tests.support.scenarios.histories import away
-from tests.support.storage.sick import seams_with
+from tests.support.scenarios.disk_mirrors import unmounted
+from tests.support.storage.disk_faults import seams_with
 from volgraph.cli.heal_output import obstacles
 from volgraph.sync.volume import VolumeSync
 
@@ -164,7 +164,7 @@ def test_third_replica_is_healed_despite_damage_on_second(disk: DamagedDisk, a: 
 def test_scrub_rewrites_file_with_unreadable_data(disk: DamagedDisk, a: Path, b: Path) -> None:
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"data")
-    disk.spoil_bytes(b / "f")
+    disk.add_bad_sector(b / "f")
     with opened(disk, a, b) as vol:
         report = vol.heal(verify=True)
         assert [(str(item.path), item.reason) for item in report.healed] == [("/f", "unreadable on b; check that disk")]
@@ -177,7 +177,7 @@ def test_scrub_does_not_overwrite_unreadable_possibly_newer_file(disk: DamagedDi
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"data")
     (b / "f").write_bytes(b"newer data")
-    disk.spoil_bytes(b / "f")
+    disk.add_bad_sector(b / "f")
     with opened(disk, a, b) as vol:
         [item] = vol.heal(verify=True).failed
         assert "cannot read the file on b" in item.reason
@@ -234,7 +234,7 @@ class BadSector(DamagedDisk):
 def test_short_read_at_bad_sector_is_not_a_conflict(a: Path, b: Path) -> None:
     with opened(disk := BadSector(), a, b) as vol:
         vol.write_bytes("/f", b"data")
-    disk.spoil_bytes(b / "f")
+    disk.add_bad_sector(b / "f")
     with opened(disk, a, b) as vol:
         assert [item.reason for item in vol.heal(verify=True).healed] == ["unreadable on b; check that disk"]
 
@@ -242,9 +242,9 @@ def test_short_read_at_bad_sector_is_not_a_conflict(a: Path, b: Path) -> None:
 def test_unreadable_heal_source_is_reported_as_failing(a: Path, b: Path) -> None:
     with opened(disk := DamagedDisk(), a, b) as vol:
         vol.write_bytes("/f", b"old")
-    with away(b), opened(disk, a, b) as vol:
+    with unmounted(b), opened(disk, a, b) as vol:
         vol.write_bytes("/f", bytes(range(256)) * 1000)
-    disk.spoil_bytes(a / "f")
+    disk.add_bad_sector(a / "f")
     with opened(disk, a, b) as vol:
         (problem,) = obstacles(vol.heal(), [])
     assert (problem.code, problem.node) == ("failing", "a")

@@ -15,22 +15,22 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.scenarios.file_clock import advance_file_clock
-from tests.support.scenarios.histories import (
-    SAVING,
+from tests.support.scenarios.disk_mirrors import (
+    SAVE_METHODS,
     Save,
-    as_a_new_file,
-    away,
-    common,
+    by_rename,
+    common_files,
     conflicts,
     files,
     heal,
-    healed,
+    healed_files,
     in_place,
     open_disk_mirror,
-    synced,
+    unmounted,
+    write_replicated,
 )
-from tests.support.scenarios.serving import Served, client
+from tests.support.scenarios.file_clock import advance_file_clock
+from tests.support.scenarios.serving import ServerProcess, client
 from volgraph import HealReport
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID
@@ -55,7 +55,7 @@ def _short_quiescence(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def create_with_baseline(*disks: Path, **contents: bytes) -> None:
     """Create files through the volume, backdate them by an hour, and scrub to record their baseline."""
-    synced(*disks, **contents)
+    write_replicated(*disks, **contents)
     for name in contents:
         for disk in disks:
             os.utime(disk / name, (time.time() - 3600,) * 2)
@@ -77,44 +77,44 @@ def backdate(*paths: Path) -> None:
         os.utime(path, (time.time() - 60,) * 2)
 
 
-@pytest.mark.parametrize("save", SAVING)
+@pytest.mark.parametrize("save", SAVE_METHODS)
 def test_scrub_propagates_edit_on_one_brick(a: Path, b: Path, save: Save) -> None:
     create_with_baseline(a, b, x=b"old", y=b"other")
     save(b / "x", b"edited")
     backdate(b / "x")
     assert reasons(scrub(a, b))["/x"] == "edited on b"
-    assert common(a, b) == {"x": b"edited", "y": b"other"}
+    assert common_files(a, b) == {"x": b"edited", "y": b"other"}
 
 
-@pytest.mark.parametrize("save", SAVING)
+@pytest.mark.parametrize("save", SAVE_METHODS)
 def test_scrub_propagates_successive_edits(a: Path, b: Path, save: Save) -> None:
     create_with_baseline(a, b, x=b"old")
     for disk, data in ((b, b"first edit"), (a, b"second edit"), (a, b"third")):
         save(disk / "x", data)
         assert reasons(scrub(a, b))["/x"] == f"edited on {disk.name}"
-        assert common(a, b) == {"x": data}
+        assert common_files(a, b) == {"x": data}
 
 
-@pytest.mark.parametrize("save", SAVING)
+@pytest.mark.parametrize("save", SAVE_METHODS)
 def test_read_propagates_and_returns_out_of_band_edit(a: Path, b: Path, save: Save) -> None:
     create_with_baseline(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
-        assert common(a, b) == {"x": b"edited"}
+        assert common_files(a, b) == {"x": b"edited"}
         assert vol.pending() == HealReport()
     save(a / "x", b"edited again")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited again"
 
 
-@pytest.mark.parametrize("save", SAVING)
+@pytest.mark.parametrize("save", SAVE_METHODS)
 def test_write_applies_on_top_of_out_of_band_edit(a: Path, b: Path, save: Save) -> None:
     create_with_baseline(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol, vol.open("/x", "r+b") as file:
         file.pwrite(b"##", 0)
-    assert common(a, b) == {"x": b"##ited"}
+    assert common_files(a, b) == {"x": b"##ited"}
 
 
 def test_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
@@ -124,14 +124,14 @@ def test_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
         vol.rename("/z", "/y")
-    assert common(a, b) == {"y": b"new"}
+    assert common_files(a, b) == {"y": b"new"}
 
 
 def test_scrub_propagates_out_of_band_truncation(a: Path, b: Path) -> None:
     create_with_baseline(a, b, x=b"a long text")
     os.truncate(b / "x", 6)
     assert reasons(scrub(a, b)) == {"/x": "edited on b"}
-    assert common(a, b) == {"x": b"a long"}
+    assert common_files(a, b) == {"x": b"a long"}
 
 
 @pytest.mark.parametrize("size", [0, 4096])
@@ -153,7 +153,7 @@ def test_accept_saves_intact_version_of_corrupted_file(a: Path, b: Path, damaged
     backup, before = b.with_suffix(".saved"), (a / "x").stat()
     subprocess.run(["cp", "-a", b, backup], check=True)
     if left_by == "a backup":
-        synced(a, b, y=b"later")
+        write_replicated(a, b, y=b"later")
     shutil.rmtree(b)
     if left_by == "being forgotten":
         with open_disk_mirror(a, b) as vol:
@@ -163,7 +163,7 @@ def test_accept_saves_intact_version_of_corrupted_file(a: Path, b: Path, damaged
     backup.rename(b)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b)["x.conflict-b"] == b"intact bytes"
+    assert common_files(a, b)["x.conflict-b"] == b"intact bytes"
 
 
 @pytest.mark.parametrize("named", ["#{}", "{}"], ids=["e2fsck", "xfs_repair"])
@@ -175,7 +175,7 @@ def test_scrub_moves_directory_back_from_lost_and_found(a: Path, b: Path, named:
     disk = a if first else b
     (disk / "lost+found").mkdir()
     (disk / "d/e").rename(disk / "lost+found" / named.format((disk / "d/e").stat().st_ino))
-    assert healed(a, b, full=True) == {"d/e/f": b"text", "lost+found/": b""}
+    assert healed_files(a, b, full=True) == {"d/e/f": b"text", "lost+found/": b""}
 
 
 def test_identical_edit_on_two_bricks_propagates_to_third(a: Path, b: Path, c: Path) -> None:
@@ -183,16 +183,16 @@ def test_identical_edit_on_two_bricks_propagates_to_third(a: Path, b: Path, c: P
     for disk in (b, c):
         in_place(disk / "x", b"edited")
     assert reasons(scrub(a, b, c)) == {"/x": "edited on b, c"}
-    assert common(a, b, c) == {"x": b"edited"}
+    assert common_files(a, b, c) == {"x": b"edited"}
 
 
 def test_edit_propagates_from_brick_that_missed_a_rename(a: Path, b: Path) -> None:
     create_with_baseline(a, b, x=b"old")
-    with away(b), open_disk_mirror(a, b) as vol:
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
     in_place(b / "x", b"edited")
     scrub(a, b)
-    assert common(a, b) == {"y": b"edited"}
+    assert common_files(a, b) == {"y": b"edited"}
 
 
 def test_edit_through_hard_link_propagates_to_both_names(a: Path, b: Path) -> None:
@@ -202,7 +202,7 @@ def test_edit_through_hard_link_propagates_to_both_names(a: Path, b: Path) -> No
     scrub(a, b)
     in_place(b / "x", b"edited")
     scrub(a, b)
-    assert common(a, b) == {"x": b"edited", "y": b"edited"}
+    assert common_files(a, b) == {"x": b"edited", "y": b"edited"}
 
 
 def test_replacing_one_hard_link_leaves_the_other_unchanged(a: Path, b: Path) -> None:
@@ -210,7 +210,7 @@ def test_replacing_one_hard_link_leaves_the_other_unchanged(a: Path, b: Path) ->
     with open_disk_mirror(a, b) as vol:
         vol.link("/x", "/y")
     scrub(a, b)
-    as_a_new_file(b / "x", b"edited")
+    by_rename(b / "x", b"edited")
     scrub(a, b)
     assert {disk["y"] for disk in (files(a), files(b))} == {b"old"}
     assert files(b)["x"] == b"edited"
@@ -237,7 +237,7 @@ def test_edit_propagates_in_worker_io_mode(a: Path, b: Path) -> None:
         assert heal(vol, full=True).clean
         in_place(b / "x", b"edited")
         assert reasons(heal(vol, full=True)) == {"/x": "edited on b"}
-    assert common(a, b) == {"x": b"edited"}
+    assert common_files(a, b) == {"x": b"edited"}
 
 
 # --- bit rot ----------------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ def test_bit_rot_is_healed_from_replica_matching_baseline(a: Path, b: Path) -> N
     scrub(a, b)
     corrupt(b / "x", b"olt")
     assert reasons(scrub(a, b)) == {"/x": "the data is corrupt on b; check that disk"}
-    assert common(a, b) == {"x": b"old"}
+    assert common_files(a, b) == {"x": b"old"}
 
 
 def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
@@ -286,14 +286,14 @@ def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
 
 @pytest.mark.parametrize("edited", ["a", "b"])
 def test_edit_propagates_to_and_from_remote_replica(a: Path, b: Path, edited: str) -> None:
-    with Served.brick(b) as server:
+    with ServerProcess.brick(b) as server:
         top = Afr("mirror", [Posix("a", directory=str(a)), client("b", server)], self_heal_daemon=False)
         with volgraph.open_sync(top) as vol:
             vol.write_bytes("/x", b"old")
             assert heal(vol, full=True).clean
             in_place({"a": a, "b": b}[edited] / "x", b"edited")
             assert reasons(heal(vol, full=True)) == {"/x": f"edited on {edited}"}
-    assert common(a, b) == {"x": b"edited"}
+    assert common_files(a, b) == {"x": b"edited"}
 
 
 # --- changes that are not propagated ----------------------------------------------------------------------------------
@@ -304,7 +304,7 @@ def test_different_edits_on_both_bricks_conflict_despite_baseline(a: Path, b: Pa
     in_place(a / "x", b"edited on a")
     in_place(b / "x", b"other edit on b")
     assert conflicts(scrub(a, b)) == ["/x"]
-    assert healed(a, b, resolve="source=a") == {"x": b"edited on a", "x.conflict-b": b"other edit on b"}
+    assert healed_files(a, b, resolve="source=a") == {"x": b"edited on a", "x.conflict-b": b"other edit on b"}
 
 
 @pytest.mark.parametrize("longer", [False, True])
@@ -350,7 +350,7 @@ def test_edit_propagates_only_once_file_is_quiescent(a: Path, b: Path, monkeypat
     film = files(b)["film"]
     with open_disk_mirror(a, b) as vol:
         assert reasons(heal(vol)) == {"/film": "edited on b"}
-    assert common(a, b) == {"film": film}
+    assert common_files(a, b) == {"film": film}
 
 
 @pytest.fixture
@@ -364,13 +364,13 @@ def test_mass_edit_is_held_as_conflicts_until_resolved(a: Path, b: Path) -> None
     names = ["f1", "f2", "f3", "f4"]
     create_with_baseline(a, b, **dict.fromkeys(names, b"work"))
     for name in names:
-        as_a_new_file(b / name, b"encrypted")
+        by_rename(b / name, b"encrypted")
     with open_disk_mirror(a, b) as vol:
         for full in (True, False, True):
             assert len(conflicts(heal(vol, full=full))) == 4
         assert len(conflicts(vol.heal("/f1", full=True))) == 1
     assert set(files(a).values()) == {b"work"}
-    left = healed(a, b, resolve="source=a")
+    left = healed_files(a, b, resolve="source=a")
     assert {left[name] for name in names} == {b"work"}
 
 
@@ -381,7 +381,7 @@ def test_edits_to_a_tenth_of_all_files_are_propagated(a: Path, b: Path) -> None:
     for name in names[:4]:
         in_place(b / name, b"edited")
     assert scrub(a, b).clean
-    assert list(common(a, b).values()).count(b"edited") == 4
+    assert list(common_files(a, b).values()).count(b"edited") == 4
 
 
 @pytest.mark.usefixtures("low_mass_edit_threshold")
@@ -418,7 +418,7 @@ def test_edit_without_valid_baseline_is_a_conflict(a: Path, b: Path, how: str) -
     in_place(b / "x", b"edited")
     assert conflicts(scrub(a, b)) == ["/x"]
     assert (files(a), files(b)) == ({"x": b"old"}, {"x": b"edited"})
-    assert healed(a, b, resolve="source=b") == {"x": b"edited", "x.conflict-a": b"old"}
+    assert healed_files(a, b, resolve="source=b") == {"x": b"edited", "x.conflict-a": b"old"}
     scrub(a, b)
     in_place(b / "x", b"edited again")
     assert reasons(scrub(a, b)) == {"/x": "edited on b"}
@@ -436,15 +436,15 @@ def test_baseline_of_restored_disk_does_not_override_newer_data(a: Path, b: Path
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"today"
         assert vol.heal(accept="b").clean
-    assert healed(a, b, full=True) == {"x": b"today", "y": b"last week"}
+    assert healed_files(a, b, full=True) == {"x": b"today", "y": b"last week"}
 
 
 def test_edit_is_not_propagated_while_a_replica_is_offline(a: Path, b: Path, c: Path) -> None:
     create_with_baseline(a, b, c, x=b"old")
     in_place(b / "x", b"edited")
-    with away(c):
+    with unmounted(c):
         assert conflicts(scrub(a, b, c)) == ["/x"]
-    assert healed(a, b, c) == {"x": b"old", "x.conflict-b": b"edited"}
+    assert healed_files(a, b, c) == {"x": b"old", "x.conflict-b": b"edited"}
 
 
 @pytest.mark.parametrize("names", ["x", "xyz"], ids=["single", "batched"])
@@ -452,18 +452,18 @@ def test_edit_propagates_from_brick_that_missed_a_chmod(a: Path, b: Path, names:
     create_with_baseline(a, b, **dict.fromkeys(names, b"old"))
     in_place(b / "x", b"new")
     backdate(b / "x")
-    with away(b), open_disk_mirror(a, b) as vol:
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         for name in names:
             vol.chmod(name, 0o600)
-    assert healed(a, b) == {**dict.fromkeys(names, b"old"), "x": b"new"}
+    assert healed_files(a, b) == {**dict.fromkeys(names, b"old"), "x": b"new"}
     assert {(disk / name).stat().st_mode & 0o777 for disk in (a, b) for name in names} == {0o600}
 
 
 def test_missed_utime_is_not_mistaken_for_an_edit(a: Path, b: Path) -> None:
-    synced(a, b, x=b"old")
-    with away(b), open_disk_mirror(a, b) as vol:
+    write_replicated(a, b, x=b"old")
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         vol.utime("/x", (1000, 1000))
-    assert healed(a, b) == {"x": b"old"}
+    assert healed_files(a, b) == {"x": b"old"}
     assert (b / "x").stat().st_mtime == 1000
 
 
@@ -480,7 +480,7 @@ def test_edit_propagates_when_editor_keeps_backup_file(a: Path, b: Path, edited:
             assert vol.read_bytes("/x") == b"edited"
         if first == "write":
             vol.write_bytes("/x", b"written")
-    assert healed(a, b, full=True) == {"x": b"written" if first == "write" else b"edited", "x~": b"old"}
+    assert healed_files(a, b, full=True) == {"x": b"written" if first == "write" else b"edited", "x~": b"old"}
 
 
 def test_large_edited_file_with_backup_is_unreadable_until_healed(
@@ -493,14 +493,14 @@ def test_large_edited_file_with_backup_is_unreadable_until_healed(
     backdate(a / "x")
     with open_disk_mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
         vol.read_bytes("/x")
-    assert healed(a, b, full=True) == {"x": b"edited", "x~": b"old"}
+    assert healed_files(a, b, full=True) == {"x": b"edited", "x~": b"old"}
 
 
 def test_replaced_file_is_read_from_brick_with_stale_entries(a: Path, b: Path) -> None:
     create_with_baseline(a, b, x=b"old")
-    with away(b), open_disk_mirror(a, b) as vol:
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/other", b"other")
-    as_a_new_file(b / "x", b"edited")
+    by_rename(b / "x", b"edited")
     backdate(b / "x")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
@@ -508,8 +508,8 @@ def test_replaced_file_is_read_from_brick_with_stale_entries(a: Path, b: Path) -
 
 def test_rename_over_replaced_file_fails_while_comparison_is_pending(a: Path, b: Path) -> None:
     """The directory heal gave it the old gfid, and it has the old size, so nothing else reveals the edit."""
-    synced(a, b, x=b"old", other=b"other")
-    as_a_new_file(b / "x", b"new")
+    write_replicated(a, b, x=b"old", other=b"other")
+    by_rename(b / "x", b"new")
     os.utime(b / "x", (time.time() + 60,) * 2)
     with open_disk_mirror(a, b) as vol:
         (afr,) = vol.graph.find(Afr)
@@ -520,7 +520,7 @@ def test_rename_over_replaced_file_fails_while_comparison_is_pending(a: Path, b:
 
 
 def create_on_both(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int, int]) -> None:
-    synced(a, b)
+    write_replicated(a, b)
     for disk, data, ns in zip((a, b), (on_a, on_b), times_ns, strict=True):
         in_place(disk / "x", data)
         os.utime(disk / "x", ns=(1_600_000_000 * 10**9 + ns,) * 2)

@@ -8,7 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
-from tests.support.scenarios.histories import common, files, healed, open_disk_mirror, synced
+from tests.support.scenarios.disk_mirrors import common_files, files, healed_files, open_disk_mirror, write_replicated
 from tests.support.waiting import HANG_SECONDS
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
@@ -27,7 +27,7 @@ def create_mirror(name: str, replicas: dict[str, Path], **contents: bytes) -> No
 @pytest.fixture(params=["mirror", "music.old"])
 def foreign_mirror(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path) -> str:
     """Replace disk b with a replica of another mirror, and return that mirror's name, which may equal ours."""
-    synced(a, b, x=b"ours", y=b"ours alone")
+    write_replicated(a, b, x=b"ours", y=b"ours alone")
     b.rename(tmp_path / "right")
     b.mkdir()
     (tmp_path / "left").mkdir()
@@ -59,13 +59,13 @@ def test_accept_refuses_foreign_disk_and_names_its_mirror(foreign_mirror: str, a
     b.rename(b.with_name("theirs"))
     b.mkdir()
     accept_b(a, b)
-    assert healed(a, b) == {"x": b"ours", "y": b"ours alone"}
+    assert healed_files(a, b) == {"x": b"ours", "y": b"ours alone"}
 
 
 @pytest.mark.usefixtures("foreign_mirror")
 def test_accept_with_join_merges_foreign_disk(a: Path, b: Path) -> None:
     accept_b(a, b, join=True)
-    assert healed(a, b, full=True) == {
+    assert healed_files(a, b, full=True) == {
         "x": b"ours",
         "x.conflict-b": b"theirs",
         "y": b"ours alone",
@@ -74,7 +74,7 @@ def test_accept_with_join_merges_foreign_disk(a: Path, b: Path) -> None:
 
 
 def test_formerly_replaced_disk_is_not_treated_as_foreign(tmp_path: Path, a: Path, b: Path) -> None:
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     b.rename(tmp_path / "old")
     b.mkdir()
     with open_disk_mirror(a, b) as vol:
@@ -83,19 +83,19 @@ def test_formerly_replaced_disk_is_not_treated_as_foreign(tmp_path: Path, a: Pat
     (tmp_path / "old").rename(b)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"x": b"old"}
+    assert common_files(a, b) == {"x": b"old"}
 
 
 def test_accept_merges_disk_that_never_was_a_replica(a: Path, b: Path) -> None:
     """A backup without extended attributes is such a disk."""
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     b.rename(b.with_suffix(".lost"))
     b.mkdir()
     (b / "x").write_bytes(b"old")
     (b / "y").write_bytes(b"alone")
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"x": b"old", "y": b"alone"}
+    assert common_files(a, b) == {"x": b"old", "y": b"alone"}
 
 
 def test_accept_refuses_disk_of_another_pool_member(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.commands import Run
 from tests.support.paths import ROOT
-from tests.support.scenarios.histories import away, files
+from tests.support.scenarios.disk_mirrors import files, unmounted
 from tests.support.status import printed_commands
 
 SPEC = """
@@ -59,7 +59,7 @@ def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path
 
 @pytest.mark.usefixtures("half_filled")
 def test_half_filled_disk_refuses_to_serve_alone_with_hints(a: Path, b: Path, run: Run) -> None:
-    with away(a):
+    with unmounted(a):
         for command in (("ls", "m.vol:/trip"), ("heal", "m.vol"), ("accept", "m.vol", "b")):
             status, output = run(*command)
             assert status == 1
@@ -70,7 +70,7 @@ def test_half_filled_disk_refuses_to_serve_alone_with_hints(a: Path, b: Path, ru
         assert printed_commands(output)[-2:] == ["volgraph heal m.vol", "volgraph forget m.vol a"]
     assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
-    with away(a):
+    with unmounted(a):
         assert run("cat", "m.vol:/trip/4") == (0, FILES["trip/4"].decode())
 
 
@@ -101,7 +101,7 @@ def test_half_filled_disk_is_usable_after_forgetting_its_source(tmp_path: Path, 
 
 @pytest.mark.usefixtures("half_filled")
 def test_accepting_forgotten_source_restores_all_files(a: Path, b: Path, run: Run) -> None:
-    with away(a):
+    with unmounted(a):
         assert run("forget", "--anyway", "m.vol", "a")[0] == 0
     status, output = run("accept", "m.vol", "a")
     assert (status, "conflict " in output) == (0, False), "a whole file wins over half of it"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.scenarios.histories import away, common, conflicts, files
+from tests.support.scenarios.disk_mirrors import common_files, conflicts, files, unmounted
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
 from volgraph.graph.errors import ReplicasDiffer
@@ -74,7 +74,7 @@ def test_reusing_old_path_leaves_moved_directory_intact(a, b, mode, successor, u
         assert files(a.with_name(name) / place) == BEFORE
         report = vol.heal(verify=True)
         assert report.clean or (mode == "sidecar" and report.split_brain)  # a sidecar knows of no move
-    assert common(a / place, b / place) == BEFORE
+    assert common_files(a / place, b / place) == BEFORE
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -115,7 +115,7 @@ def test_heal_writes_at_original_path_not_into_moved_files(a, b, command, name, 
     disk = a.with_name(name)
     with ExitStack() as stack:
         in_use(stack, (a, b), mode, True, list)
-    with away(disk), opened((a, b), mode) as vol:
+    with unmounted(disk), opened((a, b), mode) as vol:
         change(vol)
     run_on_brick(disk, command)
     with opened((a, b), mode) as vol:
@@ -128,7 +128,7 @@ def test_heal_writes_at_original_path_not_into_moved_files(a, b, command, name, 
             report = vol.heal(resolve=f"source={'ab'.replace(name, '')}")
         assert report.clean
     assert files(disk / MOVES[command]) == BEFORE
-    assert AFTER.items() <= common(a / "up/p", b / "up/p").items()
+    assert AFTER.items() <= common_files(a / "up/p", b / "up/p").items()
 
 
 def leave_partial_files_on_b(a, b, mode, monkeypatch):
@@ -157,7 +157,7 @@ def test_out_of_band_copy_of_partial_file_is_healed(a, b, mode, monkeypatch):
     run_on_brick(b, "mv p ../out; cp -a ../out p")
     with opened((a, b), mode) as vol:
         assert vol.heal().clean
-    with away(a), opened((a, b), mode) as vol:
+    with unmounted(a), opened((a, b), mode) as vol:
         assert [vol.read_bytes(f"/p/{name}") for name in "fg"] == [b"firstsecond"] * 2
 
 
@@ -168,4 +168,4 @@ def test_empty_heal_placeholder_never_wins_as_newest(a, b, mode, monkeypatch):
     with opened((a, b), mode) as vol:
         assert conflicts(vol.heal(verify=True)) == ["/p/f", "/p/g"]
         assert vol.heal(resolve="newest").clean
-    assert common(a / "p", b / "p") == dict.fromkeys("fg", b"first")
+    assert common_files(a / "p", b / "p") == dict.fromkeys("fg", b"first")

@@ -12,7 +12,7 @@ import attrs
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.scenarios.histories import away, common, conflicts, files
+from tests.support.scenarios.disk_mirrors import common_files, conflicts, files, unmounted
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
@@ -72,8 +72,8 @@ def test_volume_never_writes_to_directory_moved_out_of_band(
         change(vol)
         assert vol.heal(verify=True).clean
     assert all(files(to(disk)) == BEFORE for disk in changed)
-    assert common(a / "up/p", b / "up/p") == AFTER
-    assert len(common(a, b)) == len(AFTER) + len(BEFORE) * (to is inside)
+    assert common_files(a / "up/p", b / "up/p") == AFTER
+    assert len(common_files(a, b)) == len(AFTER) + len(BEFORE) * (to is inside)
     assert "before they were replicated" not in caplog.text
 
 
@@ -89,7 +89,7 @@ def test_directory_copied_with_dirty_flag_heals_and_stays_writable(a, b, name, m
         assert vol.heal(verify=True).clean
         vol.write_bytes("/up/p/f", b"new")
     assert files(outside(disk)) == {"f": b"old"}
-    assert common(a, b)["up/p/f"] == b"new"
+    assert common_files(a, b)["up/p/f"] == b"new"
 
 
 @pytest.mark.parametrize("detected", ["immediately", "after a write", "by a heal", "never"])
@@ -112,7 +112,7 @@ def test_write_to_moved_open_file_reaches_path_or_fails(a, b, name, to, leaves_a
                 written += row
         assert reader.pread(5, 0) == BEFORE["f"]
         assert vol.heal(verify=True).clean
-    assert common(a, b)["up/p/f"] == BEFORE["f"] + written
+    assert common_files(a, b)["up/p/f"] == BEFORE["f"] + written
     assert written == b"123" or detected != "never"
 
 
@@ -137,8 +137,8 @@ def test_directory_renamed_on_sidecar_brick_becomes_independent(a, b, name, is_r
         vol = in_use(stack, (a, b), "sidecar", is_running, partial(move_directory, [a.with_name(name)], inside, False))
         change(vol)
         assert vol.heal(verify=True).clean
-    assert common(a / "old", b / "old") == BEFORE
-    assert common(a / "up/p", b / "up/p") == AFTER
+    assert common_files(a / "old", b / "old") == BEFORE
+    assert common_files(a / "up/p", b / "up/p") == AFTER
 
 
 @pytest.mark.parametrize("discard", [False, True])
@@ -151,7 +151,7 @@ def test_edit_in_copied_directory_is_a_resolvable_conflict(a, b, name, mode, dis
         assert conflicts(vol.heal(verify=True)) == ["/up/p/f"]
         vol.heal(resolve=f"source={name}", discard=discard)
         assert vol.heal(verify=True).clean
-    found = common(a / "up/p", b / "up/p")
+    found = common_files(a / "up/p", b / "up/p")
     assert (BEFORE | {"f": b"by hand"}).items() <= found.items()
     assert not any(name.startswith(".volgraph") for name in found)
     assert discard or BEFORE["f"] in found.values()
@@ -170,7 +170,7 @@ def test_fop_by_parent_gfid_spares_the_moved_directory(a, b, mode, to, leaves_a_
         vol._wait(top.unlink, Call(), attrs.evolve(at, gfid=vol._wait(top.lookup, call, at).iatt.gfid))
         assert vol.heal(verify=True).clean
     assert files(to(a)) == BEFORE
-    assert "up/p/f" not in common(a, b)
+    assert "up/p/f" not in common_files(a, b)
 
 
 @pytest.mark.parametrize("first", ["read", "heal", "verify"])
@@ -179,7 +179,7 @@ def test_moving_directory_out_of_source_still_heals_existing_files(a, b, mode, f
     """Files that the other replica has an entry for get their latest data. A new file has left the volume."""
     with ExitStack() as stack:
         in_use(stack, (a, b), mode, True, list)
-    with away(b), opened((a, b), mode) as vol:
+    with unmounted(b), opened((a, b), mode) as vol:
         change(vol)
     move_directory([a], outside, False)
     with opened((a, b), mode) as vol:
@@ -187,7 +187,7 @@ def test_moving_directory_out_of_source_still_heals_existing_files(a, b, mode, f
         assert vol.read_bytes("/up/p/f") == AFTER["f"]
         assert vol.heal(verify=True).clean
         assert vol.health().verdict == "healthy"
-        assert common(a / "up/p", b / "up/p") == {name: AFTER[name] for name in BEFORE}
+        assert common_files(a / "up/p", b / "up/p") == {name: AFTER[name] for name in BEFORE}
         vol.write_bytes("/up/p/f", b"later")
     assert "moved out of a before they were replicated: 1\n" in caplog.text
     assert files(outside(a)) == AFTER
@@ -199,9 +199,9 @@ def test_failed_tree_search_does_not_clear_blame_of_stale_replica(a, b, c, monke
 
     with opened((a, b, c), MODES[0]):
         pass
-    with away(c), opened((a, b, c), MODES[0]) as vol:
+    with unmounted(c), opened((a, b, c), MODES[0]) as vol:
         vol.write_bytes("/f", b"old")
-    with away(b), away(c), opened((a, b, c), MODES[0], quorum_type="none") as vol:
+    with unmounted(b), unmounted(c), opened((a, b, c), MODES[0], quorum_type="none") as vol:
         vol.write_bytes("/f", b"new")
         gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
     with opened((a, b, c), MODES[0]) as vol:

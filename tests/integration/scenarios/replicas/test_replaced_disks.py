@@ -10,8 +10,17 @@ import pytest
 
 from tests.support.commands import Run
 from tests.support.mirrors import disk_mirror
-from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, open_disk_mirror, synced
-from tests.support.scenarios.serving import Served, mirror_of
+from tests.support.scenarios.disk_mirrors import (
+    SAVE_METHODS,
+    Save,
+    common_files,
+    files,
+    healed_files,
+    open_disk_mirror,
+    unmounted,
+    write_replicated,
+)
+from tests.support.scenarios.serving import ServerProcess, mirror_of
 from tests.support.status import findings, health_of
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, VolumeSync
@@ -36,7 +45,7 @@ def first_b(a: Path, b: Path) -> Path:
     """The first disk of `b`. Since then a photo was changed, and others were removed, so it has more files."""
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/trip")
-    synced(a, b, photo=b"old", gone=b"gone", gone_too=b"gone")
+    write_replicated(a, b, photo=b"old", gone=b"gone", gone_too=b"gone")
     retired = replace((a, b), b)
     replace((a, b), a)
     with open_disk_mirror(a, b) as vol:
@@ -58,7 +67,7 @@ def test_superseded_disk_is_quarantined_and_volume_stays_available(a: Path, b: P
         assert vol.read_bytes("/photo") == b"NEW"
         assert ("superseded", "b") in findings(vol.health())
         assert vol.heal(accept="b").clean
-    assert common(a, b)["photo"] == b"NEW"
+    assert common_files(a, b)["photo"] == b"NEW"
     assert not [name for name in files(a) if "conflict" in name]
 
 
@@ -67,7 +76,7 @@ def test_superseded_disk_in_other_slot_never_serves_stale_data(a: Path, b: Path,
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
         assert vol.heal(accept="a").clean
-    assert common(a, b)["photo"] == b"NEW"
+    assert common_files(a, b)["photo"] == b"NEW"
 
 
 def command(run: str, a: Path, b: Path) -> Health | None:
@@ -105,7 +114,7 @@ def test_status_prefers_current_disk_despite_fewer_files(a: Path, b: Path, first
 
 
 @pytest.mark.parametrize("accepted", ["a", "b"])
-@pytest.mark.parametrize("save", [None, *SAVING])
+@pytest.mark.parametrize("save", [None, *SAVE_METHODS])
 def test_no_version_is_lost_whichever_disk_is_accepted(
     a: Path, b: Path, first_b: Path, accepted: str, save: Save | None
 ) -> None:
@@ -116,7 +125,7 @@ def test_no_version_is_lost_whichever_disk_is_accepted(
     put_back(first_b, b)
     remove_tombstones(a)
     command(accepted, a, b)
-    found = healed(a, b)
+    found = healed_files(a, b)
     assert {found["photo"], found[f"photo.conflict-{accepted}"]} == {b"old", newest}
 
 
@@ -134,8 +143,8 @@ def save_by_rename(vol: VolumeSync, data: bytes) -> None:
 def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
     """`a` alone has the new photo. Then `b` alone is mounted, with an empty directory at the place of `a`. Returns the
     disk of `a`."""
-    synced(a, b, photo=b"old", gone=b"gone")
-    with away(b), open_disk_mirror(a, b) as vol:
+    write_replicated(a, b, photo=b"old", gone=b"gone")
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         request.param(vol, b"NEW")
         vol.unlink("/gone")
     disk = a.rename(a.with_suffix(".disk"))
@@ -151,7 +160,7 @@ def test_blank_mount_point_gets_heal_hint_before_accept_hint(a: Path, b: Path, o
         assert [(each.code, each.node) for each in problems] == [("blank", "a"), ("may-be-newer", "a")]
     assert [each.line for each in health.commands] == ["volgraph heal m.vol", "volgraph accept m.vol a"]
     put_back(only_the_old_disk, a)
-    assert healed(a, b) == {"photo": b"NEW"}
+    assert healed_files(a, b) == {"photo": b"NEW"}
 
 
 def test_newer_file_wins_after_mount_point_was_accepted(a: Path, b: Path, only_the_old_disk: Path) -> None:
@@ -161,7 +170,7 @@ def test_newer_file_wins_after_mount_point_was_accepted(a: Path, b: Path, only_t
     put_back(only_the_old_disk, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
-    assert common(a, b) == {"photo": b"NEW", "gone": b"gone", "later": b"made meanwhile"}
+    assert common_files(a, b) == {"photo": b"NEW", "gone": b"gone", "later": b"made meanwhile"}
 
 
 def test_file_changed_on_both_disks_keeps_both_versions(a: Path, b: Path, only_the_old_disk: Path) -> None:
@@ -171,7 +180,7 @@ def test_file_changed_on_both_disks_keeps_both_versions(a: Path, b: Path, only_t
     put_back(only_the_old_disk, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
-    assert common(a, b) == {"photo": b"today's", "photo.conflict-a": b"NEW", "gone": b"gone"}
+    assert common_files(a, b) == {"photo": b"today's", "photo.conflict-a": b"NEW", "gone": b"gone"}
 
 
 @pytest.mark.parametrize("changed", [False, True], ids=["removed", "changed and removed"])
@@ -183,7 +192,7 @@ def test_superseded_disk_resurrects_deleted_files_and_trees_alike(
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/album/inner")
     photos = ("single", "album/one", "album/two", "album/inner/three")
-    synced(a, b, kept=b"kept", **dict.fromkeys(photos, b"old"))
+    write_replicated(a, b, kept=b"kept", **dict.fromkeys(photos, b"old"))
     old = b.rename(b.with_suffix(".drawer"))
     with open_disk_mirror(a, b) as vol:
         for photo in photos if changed else ():
@@ -195,12 +204,12 @@ def test_superseded_disk_resurrects_deleted_files_and_trees_alike(
     b.mkdir()
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"kept": b"kept"}
+    assert common_files(a, b) == {"kept": b"kept"}
 
     put_back(old, b)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"kept": b"kept", **dict.fromkeys(photos, b"old")}
+    assert common_files(a, b) == {"kept": b"kept", **dict.fromkeys(photos, b"old")}
 
 
 @pytest.mark.parametrize("other", ["server", "disk"])
@@ -210,7 +219,7 @@ def test_accept_refuses_to_displace_replica_of_another_machine(tmp_path: Path, r
     for name in ("laptop", "desk", "a", "served"):
         (tmp_path / name).mkdir()
     laptop, desk = (str(tmp_path / name) for name in ("laptop.vol", "desk.vol"))
-    with Served.brick(tmp_path / "served") as server:
+    with ServerProcess.brick(tmp_path / "served") as server:
         a = mirror_of(server, server).partition("volume b\n")[0] if other == "server" else brick.format("a")
         for name in ("laptop", "desk"):
             top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"

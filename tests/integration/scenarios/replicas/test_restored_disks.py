@@ -12,8 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.scenarios.disk_mirrors import (
+    SAVE_METHODS,
+    Save,
+    common_files,
+    files,
+    open_disk_mirror,
+    unmounted,
+    write_replicated,
+)
 from tests.support.scenarios.file_clock import advance_file_clock
-from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
 from tests.support.status import findings
 from volgraph.admin import admin_of
 from volgraph.translators.cluster.afr.membership import outdated
@@ -37,7 +45,7 @@ def restore(backup: Path, disk: Path) -> None:
 
 def test_file_renamed_before_and_after_restore_is_not_duplicated(a: Path, b: Path) -> None:
     """The journal holds only what the disk has missed since the restore."""
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     backup = back_up(b)
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
@@ -49,27 +57,27 @@ def test_file_renamed_before_and_after_restore_is_not_duplicated(a: Path, b: Pat
     restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"d/": b"", "x": b"another", "y": b"old"}
+    assert common_files(a, b) == {"d/": b"", "x": b"another", "y": b"old"}
 
 
 def test_file_written_before_and_after_restore_has_no_conflict(a: Path, b: Path) -> None:
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
     backup = back_up(b)
-    synced(a, b, x=b"longer than before")
+    write_replicated(a, b, x=b"longer than before")
     restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/d/x")
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"d/x": b"new"}
+    assert common_files(a, b) == {"d/x": b"new"}
 
 
 def test_same_backup_can_be_restored_repeatedly(a: Path, b: Path) -> None:
     """Its outdated versions never count as out-of-band edits."""
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     backup = back_up(b)
     for data in (b"new", b"newer", b"newest"):
         with open_disk_mirror(a, b) as vol:
@@ -78,7 +86,7 @@ def test_same_backup_can_be_restored_repeatedly(a: Path, b: Path) -> None:
         with open_disk_mirror(a, b) as vol:
             assert ("rolled-back", "b") in findings(vol.health())
             assert vol.heal(accept="b").clean
-        assert common(a, b) == {"x": data}
+        assert common_files(a, b) == {"x": data}
 
 
 @pytest.mark.parametrize("returns", ["as a backup", "after its successor"])
@@ -108,7 +116,7 @@ def test_files_replaced_since_backup_get_no_conflict_copy(a: Path, b: Path, retu
     with open_disk_mirror(a, b) as vol:
         assert findings(vol.health()) == [("rolled-back" if returns == "as a backup" else "superseded", "b")]
         assert vol.heal(accept="b").clean
-    found = common(a, b)
+    found = common_files(a, b)
     assert found.pop("d/x") == (b"second" if returns == "as a backup" else b"third")
     assert sorted(found.values()) == [b"by a person", b"old"]
 
@@ -116,7 +124,7 @@ def test_files_replaced_since_backup_get_no_conflict_copy(a: Path, b: Path, retu
 @pytest.mark.parametrize("seed", range(6))
 def test_random_renames_and_restores_cause_no_conflict(a: Path, b: Path, seed: int) -> None:
     rng = random.Random(seed)
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
     backup = back_up(b)
@@ -136,12 +144,12 @@ def test_random_renames_and_restores_cause_no_conflict(a: Path, b: Path, seed: i
                 before = files(a)
                 out = vol.status().children[1].kept_out
                 assert vol.heal(accept="b" if out else None, verify=True).clean
-            assert common(a, b) == before
+            assert common_files(a, b) == before
 
 
 def test_forgotten_disk_leaves_conflict_copies_only_for_edits(a: Path, b: Path) -> None:
-    synced(a, b, edited=b"old", changed=b"old", saved=b"old", same=b"same")
-    with away(b):
+    write_replicated(a, b, edited=b"old", changed=b"old", saved=b"old", same=b"same")
+    with unmounted(b):
         with open_disk_mirror(a, b) as vol:
             vol._portal.call(admin_of(vol.graph).forget, "b")
         with open_disk_mirror(a) as vol:
@@ -153,7 +161,7 @@ def test_forgotten_disk_leaves_conflict_copies_only_for_edits(a: Path, b: Path) 
         vol.write_bytes("/edited", b"new")
         assert vol.heal(accept="b").clean
     now = {"edited": b"new", "changed": b"new", "saved": b"new", "same": b"same"}
-    assert common(a, b) == {**now, "edited.conflict-b": b"by a person"}
+    assert common_files(a, b) == {**now, "edited.conflict-b": b"by a person"}
 
 
 def put_back(old: Path, disk: Path) -> None:
@@ -165,18 +173,18 @@ def put_back(old: Path, disk: Path) -> None:
 USED = "trusted.afr.mirror.used.volgraph-id"
 
 
-@pytest.mark.parametrize("save", SAVING)
+@pytest.mark.parametrize("save", SAVE_METHODS)
 @pytest.mark.parametrize("returns", ["as a backup", "as a backup of an older version", "itself"])
 def test_edit_on_old_disk_survives_later_volume_write(a: Path, b: Path, returns: str, save: Save) -> None:
     old = {"edited": b"old", "changed": b"old, too", "saved": b"the same"}
-    synced(a, b, **old)
+    write_replicated(a, b, **old)
     if returns == "itself":
         b.rename(backup := b.with_suffix(".backup"))
         subprocess.run(["cp", "-a", backup, b], check=True)
     else:
         backup = back_up(b)
         advance_file_clock(CLEARLY_LATER_NS)  # a backup is older than the disk on which it is restored
-    synced(a, b, another=b"makes the backup an old one")
+    write_replicated(a, b, another=b"makes the backup an old one")
     if returns == "as a backup of an older version":
         os.removexattr(backup, USED)
     (put_back if returns == "itself" else restore)(backup, b)
@@ -187,7 +195,7 @@ def test_edit_on_old_disk_survives_later_volume_write(a: Path, b: Path, returns:
         vol.write_bytes("/saving", b"anew")
         vol.rename("/saving", "/saved")
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {
+    assert common_files(a, b) == {
         "another": b"makes the backup an old one",
         "changed": b"today's",
         "edited": b"today's",
@@ -197,25 +205,25 @@ def test_edit_on_old_disk_survives_later_volume_write(a: Path, b: Path, returns:
 
 
 def test_file_restored_after_its_handle_is_not_an_edit(a: Path, b: Path) -> None:
-    synced(a, b, changed=b"old")
+    write_replicated(a, b, changed=b"old")
     backup = back_up(b)
     advance_file_clock(CLEARLY_LATER_NS)
-    synced(a, b, changed=b"today's")
+    write_replicated(a, b, changed=b"today's")
     restore(backup, b)
     advance_file_clock()
     (b / "changed").chmod((b / "changed").stat().st_mode)  # as if cp had linked it last
     (b / "added").write_bytes(b"modifies the directory")
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"added": b"modifies the directory", "changed": b"today's"}
+    assert common_files(a, b) == {"added": b"modifies the directory", "changed": b"today's"}
 
 
 def test_backdated_edit_on_original_old_disk_is_saved(a: Path, b: Path) -> None:
     """`cp -p` overwrites the file and gives it the mtime of the source."""
-    synced(a, b, x=b"old", y=b"old")
+    write_replicated(a, b, x=b"old", y=b"old")
     b.rename(old := b.with_suffix(".old"))
     subprocess.run(["cp", "-a", old, b], check=True)
-    synced(a, b, y=b"new")
+    write_replicated(a, b, y=b"new")
     advance_file_clock(CLEARLY_LATER_NS)
     put_back(old, b)
     before = (b / "x").stat().st_mtime_ns
@@ -224,7 +232,7 @@ def test_backdated_edit_on_original_old_disk_is_saved(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"x": b"new", "x.conflict-b": b"by a person", "y": b"new"}
+    assert common_files(a, b) == {"x": b"new", "x.conflict-b": b"by a person", "y": b"new"}
 
 
 COPYING = {
@@ -248,7 +256,7 @@ def test_backdated_edit_on_disk_restored_by_copying_is_saved(a: Path, b: Path, t
             for name in "xyz":
                 vol.write_bytes(f"{directory}/{name}", b"old")
     backup = back_up(b)
-    synced(a, b, another=b"makes the backup an old one")
+    write_replicated(a, b, another=b"makes the backup an old one")
     shutil.rmtree(b)
     subprocess.run([word.format(old=backup, new=b) for word in COPYING[tool]], check=True)
     advance_file_clock()
@@ -258,7 +266,7 @@ def test_backdated_edit_on_disk_restored_by_copying_is_saved(a: Path, b: Path, t
         for name in ("d/x", "d/y", "e/x"):
             vol.write_bytes(f"/{name}", b"new")
         assert vol.heal(accept="b").clean
-    found = common(a, b)
+    found = common_files(a, b)
     assert found.pop("d/x.conflict-b") == b"by a person"
     assert found == {
         "another": b"makes the backup an old one",
@@ -278,9 +286,9 @@ def test_ctime_change_on_most_restored_files_creates_no_conflict_copies(
     """`chmod -R` has this effect."""
     monkeypatch.setattr(outdated, "MANY", 4)
     names = [f"f{number}" for number in range(10)]
-    synced(a, b, **dict.fromkeys(names, b"old"))
+    write_replicated(a, b, **dict.fromkeys(names, b"old"))
     backup = back_up(b)
-    synced(a, b, **dict.fromkeys(names, b"new"))
+    write_replicated(a, b, **dict.fromkeys(names, b"new"))
     restore(backup, b)
     advance_file_clock()
     for name in names[:touched]:
@@ -288,31 +296,33 @@ def test_ctime_change_on_most_restored_files_creates_no_conflict_copies(
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     conflict_copies = names[:touched] if touched == 5 else []
-    assert common(a, b) == dict.fromkeys(names, b"new") | {f"{name}.conflict-b": b"old" for name in conflict_copies}
+    assert common_files(a, b) == dict.fromkeys(names, b"new") | {
+        f"{name}.conflict-b": b"old" for name in conflict_copies
+    }
 
 
 @pytest.mark.parametrize("by_rename", [False, True])
 def test_volume_write_to_restored_disk_alone_is_saved(a: Path, b: Path, by_rename: bool) -> None:
     """The other replica was offline, so the rollback could not be detected."""
-    synced(a, b, x=b"old", y=b"old")
+    write_replicated(a, b, x=b"old", y=b"old")
     backup = back_up(b)
     for number in range(5):
-        synced(a, b, y=b"%d" % number)
+        write_replicated(a, b, y=b"%d" % number)
     restore(backup, b)
-    with away(a), open_disk_mirror(a, b) as vol:
+    with unmounted(a), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/saving" if by_rename else "/x", b"a day's work")
         if by_rename:
             vol.rename("/saving", "/x")
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"today's")
         assert vol.heal(accept="b").clean
-    assert common(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
+    assert common_files(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
 
 
 @pytest.mark.parametrize("evidence", ["mtimes", "baselines", "nothing"])
 def test_mtimes_or_baselines_reduce_conflicts_for_backup_without_xattrs(a: Path, b: Path, evidence: str) -> None:
     """The disk has no identity, but the other replica has journaled what it missed, and baselines may exist."""
-    synced(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
+    write_replicated(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
     if evidence == "baselines":
         advance_file_clock(QUIESCENT_NS)  # a freshly written file gets no baseline
         with open_disk_mirror(a, b) as vol:
@@ -330,7 +340,7 @@ def test_mtimes_or_baselines_reduce_conflicts_for_backup_without_xattrs(a: Path,
     (b / "edited").write_bytes(b"by a person")
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    found = common(a, b)
+    found = common_files(a, b)
     now = {"changed": b"new", "saved": b"new, too", "same": b"same", "edited": b"new"}
     assert found.items() >= {**now, "edited.conflict-b": b"by a person"}.items()
     conflict_copies = {"mtimes": 0, "baselines": 1, "nothing": 2}
@@ -347,7 +357,7 @@ def test_backup_without_xattrs_or_mtimes_never_shadows_current_files(a: Path, b:
         vol.mkdir("/d")
         vol.symlink("same", "/d/link")
     old = {"d/f": b"old", "d/longer": b"longer than now", "d/kind": b"a file", "d/same": b"same"}
-    synced(a, b, **old)
+    write_replicated(a, b, **old)
     backup = back_up(b)
     now = {"d/f": b"now", "d/longer": b"longer", "d/same": b"same"}
     with open_disk_mirror(a, b) as vol:
@@ -369,7 +379,7 @@ def test_backup_without_xattrs_or_mtimes_never_shadows_current_files(a: Path, b:
         assert {name: vol.read_bytes(f"/{name}") for name in now} == now
         assert vol.stat("/d/same").st_mode & 0o777 == 0o640
         assert vol.readlink("/d/link") == "f"
-    found = common(a, b)
+    found = common_files(a, b)
     conflict_copies = {f"{name}.conflict-b": old[name] for name in ("d/f", "d/longer", "d/kind")}
     links = {"d/link": now["d/f"], "d/link.conflict-b": now["d/same"]}
     assert found == {**links, "d/kind/": b"", **now, **conflict_copies}
@@ -382,7 +392,7 @@ def test_backdated_edit_survives_directory_rename_on_restored_disk(a: Path, b: P
         vol.mkdir("/docs")
         vol.write_bytes("/docs/f", b"old")
     backup = back_up(b)
-    synced(a, b, other=b"new")
+    write_replicated(a, b, other=b"new")
     restore(backup, b)
     advance_file_clock()
     (b / "docs/f").write_bytes(b"my edit")
@@ -391,11 +401,11 @@ def test_backdated_edit_survives_directory_rename_on_restored_disk(a: Path, b: P
     (b / "x/album").rename(b / "x/renamed")
     with open_disk_mirror(a, b) as vol:
         vol.heal(accept="b")
-    assert b"my edit" in common(a, b).values()
+    assert b"my edit" in common_files(a, b).values()
 
 
 def test_accept_reports_old_name_of_renamed_file(a: Path, b: Path) -> None:
-    synced(a, b, x=b"old")
+    write_replicated(a, b, x=b"old")
     backup = back_up(b)
     with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")

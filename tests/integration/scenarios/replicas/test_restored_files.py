@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak
-from tests.support.scenarios.histories import away, conflicts, files, healed, open_disk_mirror
+from tests.support.scenarios.disk_mirrors import conflicts, files, healed_files, open_disk_mirror, unmounted
 
 YESTERDAY = time.time() - 86400
 LONGER, SAME_SIZE = b"of today", b"today!"  # compared with the backup
@@ -23,12 +23,12 @@ def backup_during_outage(first: Path, *others: Path) -> Path:
     with open_disk_mirror(first, *others) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"first")
-    with away(others[-1]), open_disk_mirror(first, *others) as vol:
+    with unmounted(others[-1]), open_disk_mirror(first, *others) as vol:
         vol.write_bytes("/d/x", b"backup")
         vol.write_bytes("/d/y", b"made meanwhile")
         vol.utime("/d/x", (YESTERDAY, YESTERDAY))
     subprocess.run(["cp", "-a", first / "d", first.with_suffix(".backup")], check=True)
-    healed(first, *others)
+    healed_files(first, *others)
     return first.with_suffix(".backup")
 
 
@@ -65,7 +65,7 @@ def test_restored_changelog_does_not_overwrite_newer_data(a, b, c, restore, toda
         assert conflicts(vol.heal(full=True)) == ["/d/x"]
     assert [files(disk)["d/x"] for disk in disks] == [b"backup", *[today] * (copies - 1)]
     rest = {"d/y": b"made meanwhile", "d/new": b"new"}
-    assert healed(*disks, resolve="source=b") == {"d/x": today, "d/x.conflict-a": b"backup", **rest}
+    assert healed_files(*disks, resolve="source=b") == {"d/x": today, "d/x.conflict-a": b"backup", **rest}
 
 
 def test_restored_file_with_identical_data_is_no_conflict(a: Path, b: Path) -> None:
@@ -75,16 +75,16 @@ def test_restored_file_with_identical_data_is_no_conflict(a: Path, b: Path) -> N
     restore_as_new_files(backup, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/d/x") == b"backup"
-    assert healed(a, b, full=True) == {"d/x": b"backup", "d/y": b"made meanwhile"}
+    assert healed_files(a, b, full=True) == {"d/x": b"backup", "d/y": b"made meanwhile"}
 
 
 def test_genuine_blame_wins_despite_older_mtime(a: Path, b: Path) -> None:
     """`cp -p` of an old file sets such an mtime."""
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"first")
-    with away(b), open_disk_mirror(a, b) as vol:
+    with unmounted(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"an old photo")
         vol.utime("/x", (YESTERDAY, YESTERDAY))
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"an old photo"
-    assert healed(a, b) == {"x": b"an old photo"}
+    assert healed_files(a, b) == {"x": b"an old photo"}

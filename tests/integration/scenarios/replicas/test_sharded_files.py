@@ -2,7 +2,7 @@
 
 import volgraph
 from tests.support.mirrors import disk_mirror
-from tests.support.scenarios.histories import away
+from tests.support.scenarios.disk_mirrors import unmounted
 from volgraph.translators import Shard
 
 DATA = bytes(range(250)) * 10
@@ -18,7 +18,7 @@ def test_resolving_sharded_file_conflict_requires_discard(a, b):
         vol.write_bytes("/long", DATA)
         vol.write_bytes("/short", b"..")
     for online, offline in ((a, b), (b, a)):
-        with away(offline), opened(a, b) as vol:
+        with unmounted(offline), opened(a, b) as vol:
             for path in ("/long", "/short"):
                 with vol.open(path, "r+b") as file:
                     file.write(online.name.encode())
@@ -42,7 +42,7 @@ def test_sharded_files_with_equal_first_blocks_still_conflict(a, b):
     with opened(a, b) as vol:
         vol.write_bytes("/first", DATA)
     for online, offline in ((a, b), (b, a)):
-        with away(offline), opened(a, b) as vol:
+        with unmounted(offline), opened(a, b) as vol:
             vol.write_bytes("/f", DATA + online.name.encode())
     with opened(a, b) as vol:
         assert vol.heal().split_brain

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.commands import command, command_process
 from tests.support.mirrors import mirror_volfile
-from tests.support.scenarios.histories import away
+from tests.support.scenarios.disk_mirrors import unmounted
 
 PROGRAM = """
 import sys, time, volgraph
@@ -23,11 +23,11 @@ def test_short_lived_clients_leave_no_half_healed_file(tmp_path: Path, a: Path, 
     (tmp_path / "film").write_bytes(OLD)
     (tmp_path / "m.vol").write_text(mirror_volfile(a, b))
     assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0
-    with away(b):
+    with unmounted(b):
         (tmp_path / "film").write_bytes(NEW)
         assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0
     assert command_process("ls", "m.vol", cwd=tmp_path).returncode == 0
     subprocess.run([sys.executable, "-c", PROGRAM, "m.vol"], cwd=tmp_path, check=True)
-    with away(a):
+    with unmounted(a):
         assert command("forget", "--anyway", "m.vol", "a", cwd=tmp_path).returncode == 0
         assert command("cat", "m.vol:/film", cwd=tmp_path).stdout.encode() == OLD

@@ -6,7 +6,7 @@ import sys
 from . import CLAUSES, PROFILES, SCENARIOS
 from .client import Violation
 from .replay import replay_random
-from .search import exhaust, wander
+from .search import exhaust, run_random
 
 parser = argparse.ArgumentParser(description="Search the model of directory entries.")
 parser.add_argument("search", choices=["clauses", "exhaustive", "random", "replay"])
@@ -28,5 +28,5 @@ else:
     for name, profile in PROFILES.items():
         if args.search == "random" or profile.can_replay:
             for seed in range(args.runs):
-                (wander if args.search == "random" else replay_random)(profile, seed)
+                (run_random if args.search == "random" else replay_random)(profile, seed)
             print(f"{name}: {args.runs} histories", flush=True)

@@ -19,7 +19,7 @@ from volgraph.translators.cluster.afr.strict.recovery import OnlyPartialCopies
 from .checker import Call, Linearizations, World, letters, majorities
 from .client import Violation
 from .disk import ROOT, Inode, Op, is_dir
-from .search import AUDIT, TREES, Dice, Script, parse_call, random_calls
+from .search import AUDIT, TREES, RandomChoices, Script, parse_call, random_calls
 
 MODIFYING = {"xattrop", "mkdir", "mknod", "link", "unlink", "rmdir", "rename", "writev", "fsyncdir"}
 WIDTH = 8  # every write covers the whole file
@@ -164,7 +164,7 @@ def replay_scenario(scenario):
 
 
 def replay_random(profile, seed):
-    dice = Dice(seed)
+    dice = RandomChoices(seed)
 
     def calls(specification):
         for step in range(15):

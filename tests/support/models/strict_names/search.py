@@ -95,7 +95,7 @@ class Profile(NamedTuple):
         return (self.replicas, self.clients, self.reuses_gfids) == (3, 1, False)
 
 
-class Dice(random.Random):
+class RandomChoices(random.Random):
     pick = random.Random.choice
     rate = 0.0
 
@@ -103,47 +103,47 @@ class Dice(random.Random):
         return self.choice(faults) if self.random() < self.rate else None
 
 
-def random_op(dice, tree, serial, profile):
+def random_op(choices, tree, serial, profile):
     visible = tree.visible()
-    gfids = sorted(tree if dice.random() < 0.15 else visible)
-    directories, gfid = list(filter(is_dir, gfids)), dice.pick(gfids)
-    new = dice.pick(directories), dice.pick("xyz")
-    at, name = dice.pick([(at, name) for at in directories for name, _ in tree[at].entries] or [new])
+    gfids = sorted(tree if choices.random() < 0.15 else visible)
+    directories, gfid = list(filter(is_dir, gfids)), choices.pick(gfids)
+    new = choices.pick(directories), choices.pick("xyz")
+    at, name = choices.pick([(at, name) for at in directories for name, _ in tree[at].entries] or [new])
     child, removed = tree[at].child(name), sorted(filter(is_dir, tree.keys() - visible.keys()))
     weights = {
         Op("rename", at, name, *new): 7,
         Op("link", at, "", *new, child): 3 * child.islower(),
         Op("link", ROOT, "", *new, gfid): 3 * gfid.islower(),
         Op("remove", at, name): 4,
-        Op("make", *new, value=f"{dice.pick('DUff')}{serial}"): 3,
-        Op("make", *new, value=dice.pick(removed or [""])): 6 * bool(removed and profile.reuses_gfids),
+        Op("make", *new, value=f"{choices.pick('DUff')}{serial}"): 3,
+        Op("make", *new, value=choices.pick(removed or [""])): 6 * bool(removed and profile.reuses_gfids),
         Op("write", gfid, value=serial): 6 * gfid.islower(),
         Op("fsync", gfid): 2 * ("power" in profile.faults),
         Op("read", gfid): 2,
         Op("heal", gfid): 1,
         Op("sweep"): 4,
     }
-    return dice.choices(list(weights), list(weights.values()))[0]
+    return choices.choices(list(weights), list(weights.values()))[0]
 
 
-def random_calls(dice, possible, step, profile):
+def random_calls(choices, possible, step, profile):
     """Return the calls of one step, and choose its fault rate."""
-    dice.rate, ups = dice.pick((0, 0.03, 0.1)) * profile.clients, majorities(profile.replicas)
-    serials = [f"{step}{client}" for client in range(dice.randint(1, profile.clients))]
-    ops = [random_op(dice, dice.pick(possible).tree, serial, profile) for serial in serials]
+    choices.rate, ups = choices.pick((0, 0.03, 0.1)) * profile.clients, majorities(profile.replicas)
+    serials = [f"{step}{client}" for client in range(choices.randint(1, profile.clients))]
+    ops = [random_op(choices, choices.pick(possible).tree, serial, profile) for serial in serials]
     in_use = {gfid for disk in possible for gfid in disk.tree.visible()}
-    calls = [Call(op, dice.pick(ups), profile.faults) for op in ops if op.kind != "make" or op.value not in in_use]
+    calls = [Call(op, choices.pick(ups), profile.faults) for op in ops if op.kind != "make" or op.value not in in_use]
     if not calls or len(possible) > 30:  # an audit rules out most of the states
-        return [Call(AUDIT, dice.pick(ups))]
-    return [Call(Op("power"), ())] if "power" in profile.faults and dice.random() < 0.15 else calls
+        return [Call(AUDIT, choices.pick(ups))]
+    return [Call(Op("power"), ())] if "power" in profile.faults and choices.random() < 0.15 else calls
 
 
-def wander(profile, seed, without=""):
+def run_random(profile, seed, without=""):
     """Run random operations on random majorities, and audit the result. Return the history."""
-    dice, ups = Dice(seed), majorities(profile.replicas)
-    world = World.start(dice.pick(TREES), profile.replicas, "power" in profile.faults)
+    choices, ups = RandomChoices(seed), majorities(profile.replicas)
+    world = World.start(choices.pick(TREES), profile.replicas, "power" in profile.faults)
     for step in range(STEPS):
-        world = Run(world, dice, without).step(random_calls(dice, world.possible, step, profile))
-    for up in (dice.pick(ups), ups[-1]):
-        world = Run(world, dice, without).step([Call(AUDIT, up)])
+        world = Run(world, choices, without).step(random_calls(choices, world.possible, step, profile))
+    for up in (choices.pick(ups), ups[-1]):
+        world = Run(world, choices, without).step([Call(AUDIT, up)])
     return world.history

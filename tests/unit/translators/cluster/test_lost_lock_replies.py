@@ -10,24 +10,24 @@ import anyio
 import pytest
 
 from tests.support.cluster.distribute_bench import distributed
-from tests.support.cluster.unify_bench import Bench, Disks, Gate, Plan, error_of, unified
+from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, FaultyBrick, error_of, unified
 from volgraph.testing.runtime.loop import run
 from volgraph.translators.cluster.unify.generation import FIRST_SECONDS
 from volgraph.translators.storage.memory import Memory
 
 
-class LockPlan(Plan):
+class LockPlan(FaultPlan):
     """A plan that counts only lock fops."""
 
-    def strikes(self, node: str, fop: str) -> bool:
-        return fop in ("inodelk", "entrylk") and super().strikes(node, fop)
+    def is_due(self, node: str, fop: str) -> bool:
+        return fop in ("inodelk", "entrylk") and super().is_due(node, fop)
 
 
-def locks_held(*gates: Gate) -> list[int]:
-    return [gate.child.locks.held for gate in gates if isinstance(gate.child, Memory)]
+def locks_held(*children: FaultyBrick) -> list[int]:
+    return [child.child.locks.held for child in children if isinstance(child.child, Memory)]
 
 
-def lose_each_reply(scenario: Callable[[Plan], Coroutine[Any, Any, None]], shared: bool = False) -> int:
+def lose_each_reply(scenario: Callable[[FaultPlan], Coroutine[Any, Any, None]], shared: bool = False) -> int:
     """Run `scenario` once for each of its lock fops, and lose the reply to that fop. Return the number of fops."""
     at = 0
     while True:
@@ -55,13 +55,13 @@ async def take_every_kind_of_lock(bench: Bench) -> list[int | None]:
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_unify_releases_lock_whose_reply_is_lost(shared: bool) -> None:
-    async def scenario(plan: Plan) -> None:
+    async def scenario(plan: FaultPlan) -> None:
         with anyio.fail_after(600):  # virtual time
             async with unified(disks=Disks.blank(2), plan=plan) as bench:
                 await take_every_kind_of_lock(bench)
                 plan.armed = False
-                leases = [int(bench.top.members.leases.has(gate)) for gate in bench.gates]
-                assert locks_held(bench.namespace, *bench.gates) == [0, *leases], plan.at
+                leases = [int(bench.top.members.leases.has(child)) for child in bench.children]
+                assert locks_held(bench.namespace, *bench.children) == [0, *leases], plan.at
                 await bench.top.undo_drain("c1")  # in case that was the step that failed
                 assert not any(await take_every_kind_of_lock(bench)), plan.at
 
@@ -69,11 +69,11 @@ def test_unify_releases_lock_whose_reply_is_lost(shared: bool) -> None:
 
 
 def test_distribute_releases_lock_whose_reply_is_lost() -> None:
-    async def scenario(plan: Plan) -> None:
+    async def scenario(plan: FaultPlan) -> None:
         async with distributed(2, plan=plan) as bench:
             await error_of(bench.mkdir("d"))
             await error_of(bench.write("a", b"A"))
             await error_of(bench.rename("a", "d/b"))
-            assert locks_held(*bench.gates) == [0, 0], plan.at
+            assert locks_held(*bench.children) == [0, 0], plan.at
 
     assert lose_each_reply(scenario) > 10

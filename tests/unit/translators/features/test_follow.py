@@ -402,7 +402,7 @@ async def test_target_that_refuses_deletions_still_gets_uploads():
 
 async def test_file_replaces_leftover_empty_directories_on_target():
     site = Site("volume")
-    async with site.far_volume() as far:
+    async with site.target_volume() as far:
         await far.makedirs("/f/left/over")
     async with site.open() as volume:
         await volume.write_bytes("/f", b"x")
@@ -618,7 +618,7 @@ async def test_target_outage_backs_off_retries_and_degrades_volume():
         await anyio.sleep(200)
         assert await codes(volume) == ["lagging", "not-sent"]
 
-        site.link.mend()
+        site.link.restore()
         await anyio.sleep(310)
         assert (await volume.health()).findings == ()
         assert await site.files() == {"f": bytes(1000)}
@@ -641,7 +641,7 @@ async def test_lag_is_known_after_restart_without_contacting_target():
     assert await lag_after(heal) == (True, 0, False)
     site.link.cut()
     assert await lag_after(lambda volume: volume.heal()) == (False, 0, True)
-    site.link.mend()
+    site.link.restore()
     assert await lag_after(heal) == (True, 0, False)
     assert await lag_after(lambda volume: volume.unlink("/f")) == (False, 0, True)
 
@@ -729,14 +729,14 @@ async def test_interrupted_restore_resumes_and_only_then_takes_over():
         await populate(volume)
         await heal(volume)
         expected = await tree_of(volume)
-    site.link.mend()
+    site.link.restore()
     await site.restored()
     site.link.cut(site.link.requests.total() - 10)
 
     async with site.open(new_disks()) as volume:
         with pytest.raises(OSError, match="not connected"):
             await volume.admin.restore()
-        site.link.mend()
+        site.link.restore()
         assert (await volume.heal()).failed
 
         report = await volume.admin.restore()
@@ -784,7 +784,7 @@ async def test_damaged_object_is_not_restored(encrypted, key_file):
         await volume.write_bytes("/f", b"x" * 100)
         await heal(volume)
     (key,) = await site.files()
-    async with site.far_volume() as far:
+    async with site.target_volume() as far:
         mtime = (await far.stat(key)).st_mtime_ns
         async with far.open(key, "r+b") as file:
             await file.pwrite(b"rot", 50)

@@ -213,7 +213,7 @@ async def test_check_reads_shared_objects_once_and_writes_nothing(key_file):
         await send(volume)
         await volume.unlink("/link")
         await send(volume, f=b"22")
-    site.link.mend()
+    site.link.restore()
 
     async with site.open(new_disks()) as volume:
         report = await volume.check_offsite()

@@ -39,7 +39,7 @@ async def test_holes_are_neither_stored_nor_read():
         await target.get("f", sink)
 
     assert b"".join(pieces) == data
-    assert (site.far.pages, site.link.requests["readv"]) == (2, 3)
+    assert (site.target_store.pages, site.link.requests["readv"]) == (2, 3)
 
 
 async def test_download_continues_after_the_server_restarts():

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import memory_mirror
-from tests.support.trash import LOSSES, kept, replace
+from tests.support.trash import LOSSES, replace, trashed_files
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.testing.runtime.network import SimNetwork
@@ -59,7 +59,7 @@ async def test_lost_version_is_restored_with_its_attributes(loss, child):
         await vol.utime("/a/b/f", (1000, 2000))
         await LOSSES[loss](vol, "/a/b/f")
         replaced = list((await tree(vol)).items())
-        assert await kept(vol) == [("/a/b/f", old)]
+        assert await trashed_files(vol) == [("/a/b/f", old)]
 
         await vol.restore_trash("a/b/f")
 
@@ -67,7 +67,7 @@ async def test_lost_version_is_restored_with_its_attributes(loss, child):
         assert (found.st_mode & 0o777, found.st_mtime, found.st_nlink) == (0o640, 2000, 1)
         assert await vol.getxattr("/a/b/f", "user.tag") == b"blue"
         assert await tree(vol) == {"/a/b/f": old}
-        assert await kept(vol) == replaced
+        assert await trashed_files(vol) == replaced
 
 
 async def test_appends_extra_links_and_excluded_files_are_not_trashed():
@@ -86,7 +86,7 @@ async def test_appends_extra_links_and_excluded_files_are_not_trashed():
             await vol.write_bytes(path, b"x")
             await vol.unlink(path)
 
-        assert await kept(vol) == [("/cached", b"x"), ("/my-journal/page", b"x")]
+        assert await trashed_files(vol) == [("/cached", b"x"), ("/my-journal/page", b"x")]
 
 
 async def test_size_and_interval_limits_apply_to_overwrites_only():
@@ -100,7 +100,7 @@ async def test_size_and_interval_limits_apply_to_overwrites_only():
         await vol.write_bytes("/f", b"large again")
         await vol.unlink("/f")
 
-        assert [contents for _, contents in await kept(vol)] == [b"1", b"2", b"3", b"large again"]
+        assert [contents for _, contents in await trashed_files(vol)] == [b"1", b"2", b"3", b"large again"]
 
 
 async def test_trashed_copy_keeps_holes():
@@ -123,7 +123,7 @@ async def test_file_with_unknown_path_is_kept_under_its_gfid():
         gfid = (await below.iatt("/f")).gfid
         await vol.graph.top.writev(Call(os.geteuid()), Fd(gfid), b"new", 0)
 
-        assert await kept(vol) == [(f"/.unknown/{gfid.text}", b"old")]
+        assert await trashed_files(vol) == [(f"/.unknown/{gfid.text}", b"old")]
 
 
 @pytest.mark.parametrize("child", CHILDREN)
@@ -134,7 +134,7 @@ async def test_unknown_parent_path_is_fetched_from_bricks(child):
         await below.write_bytes("/a/b/f", b"old")
         await vol.graph.top.unlink(Call(os.geteuid(), os.getegid()), await below.locate("/a/b/f"))
 
-        assert await kept(vol) == [("/a/b/f", b"old")]
+        assert await trashed_files(vol) == [("/a/b/f", b"old")]
 
 
 async def test_trash_keeps_symlink_directory_and_file_of_same_path():
@@ -149,7 +149,7 @@ async def test_trash_keeps_symlink_directory_and_file_of_same_path():
         await vol.unlink("/x")
 
         assert [item.path for item in await vol.list_trash()] == ["/x", "/x", "/x/f", "/x"]
-        assert await kept(vol, "/x/f") == [("/x/f", b"inner")]
+        assert await trashed_files(vol, "/x/f") == [("/x/f", b"inner")]
         assert await tree(vol) == {}
 
 
@@ -162,7 +162,7 @@ async def test_directory_moved_out_of_trash_receives_no_more_items():
         await vol.unlink("/d/f")
 
         assert await tree(vol) == {}
-        assert await kept(vol) == [("/d/f", b"x")]
+        assert await trashed_files(vol) == [("/d/f", b"x")]
 
 
 async def test_trash_directory_is_hidden_and_removals_inside_are_final():
@@ -177,7 +177,7 @@ async def test_trash_directory_is_hidden_and_removals_inside_are_final():
         await vol.rmtree("/.bin")
         assert await Files(top.child).listdir("/") == ["later"]
         await vol.unlink("/later")
-        assert await kept(vol) == [("/later", b"")]
+        assert await trashed_files(vol) == [("/later", b"")]
 
 
 def failing_brick(errors):
@@ -194,7 +194,7 @@ async def test_without_hard_links_a_replaced_file_is_copied():
         await vol.write_bytes("/f", b"old")
         await replace(vol, "/f")
 
-        assert await kept(vol) == [("/f", b"old")]
+        assert await trashed_files(vol) == [("/f", b"old")]
 
 
 @pytest.mark.parametrize("loss", LOSSES)
@@ -297,7 +297,7 @@ async def test_point_in_time_restore_undoes_later_losses_idempotently():
         for _ in range(2):
             await vol.restore_trash("/", as_of=then)
             assert await tree(vol) == {"/edited": b"2", "/removed": b"1", "/later": b"stays"}
-        assert [contents for _, contents in await kept(vol, "/edited")] == [b"1", b"3", b"4"]
+        assert [contents for _, contents in await trashed_files(vol, "/edited")] == [b"1", b"3", b"4"]
 
 
 async def test_restore_trashes_replaced_file_despite_size_limit():
@@ -306,7 +306,7 @@ async def test_restore_trashes_replaced_file_despite_size_limit():
         await vol.write_bytes("/f", b"much larger")
         await vol.restore_trash("/f")
 
-        assert await kept(vol) == [("/f", b"much larger")]
+        assert await trashed_files(vol) == [("/f", b"much larger")]
 
 
 async def test_item_that_cannot_be_restored_stays_and_is_reported():
@@ -321,7 +321,7 @@ async def test_item_that_cannot_be_restored_stays_and_is_reported():
 
         assert [item.path for item in await vol.restore_trash("/", on_error=errors.append)] == ["/g"]
         assert [error.errno for error in errors] == [errno.ENOTDIR]
-        assert await kept(vol) == [("/d/f", b"x")]
+        assert await trashed_files(vol) == [("/d/f", b"x")]
 
 
 async def test_empty_trash_selects_by_path_and_age():
@@ -333,7 +333,7 @@ async def test_empty_trash_selects_by_path_and_age():
 
         assert [item.path for item in await vol.empty_trash("/old")] == ["/old"]
         assert [item.path for item in await vol.empty_trash(older_than=HOUR)] == ["/older"]
-        assert await kept(vol) == [("/new", b"x")]
+        assert await trashed_files(vol) == [("/new", b"x")]
 
 
 # --- expiry and space -------------------------------------------------------------------------------------------------
@@ -373,7 +373,7 @@ async def test_adding_item_triggers_expiry_of_old_items():
         await anyio.sleep(1)
 
         assert not await vol.exists(old)
-        assert await kept(vol) == [("/f", b"")]
+        assert await trashed_files(vol) == [("/f", b"")]
 
 
 async def test_size_limit_expires_oldest_items_after_one_hour():
@@ -439,7 +439,7 @@ async def test_removed_file_is_linked_or_else_moved_but_not_copied(errors):
         injected.update(errors, writev=errno.EIO)
         await vol.unlink("/f")
 
-        assert (await tree(vol), await kept(vol)) == ({}, [("/f", b"x")])
+        assert (await tree(vol), await trashed_files(vol)) == ({}, [("/f", b"x")])
 
 
 async def test_refused_unlink_leaves_no_link_in_the_trash():
@@ -454,7 +454,7 @@ async def test_refused_unlink_leaves_no_link_in_the_trash():
         with pytest.raises(PermissionError):
             await vol.unlink("/f")
 
-        assert ((await vol.stat("/f")).st_nlink, await kept(vol)) == (1, [])
+        assert ((await vol.stat("/f")).st_nlink, await trashed_files(vol)) == (1, [])
 
 
 async def test_rm_works_if_the_trash_cannot_grow(caplog):
@@ -545,7 +545,7 @@ async def test_power_loss_after_overwrite_keeps_old_version(loss, keep):
             brick.crash(keep, random.Random(seed))
             brick.restart()
 
-            assert await kept(vol) == [("/d/f", b"old")]
+            assert await trashed_files(vol) == [("/d/f", b"old")]
 
 
 # --- the testing kit --------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
-from tests.support.trash import LOSSES, kept, replace
+from tests.support.trash import LOSSES, replace, trashed_files
 from tests.support.waiting import until
 from volgraph import Translator, testing
 from volgraph.graph.admin import members_of
@@ -73,7 +73,7 @@ async def test_trash_does_not_hide_edit_on_offline_replica(tmp_path, loss, edit)
         async with disks(tmp_path, with_trash) as vol:
             outcomes.append(await outcome(vol))
             if with_trash:
-                assert await kept(vol) == [("/d/f", b"old")]
+                assert await trashed_files(vol) == [("/d/f", b"old")]
 
     conflicts, files = outcomes[1]
     assert outcomes[1] == outcomes[0]
@@ -109,7 +109,7 @@ async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, lo
 
         conflicts, files = await outcome(vol)
         assert conflicts or b"edited on a" in files.values()
-        assert ("/f", b"old") in await kept(vol)
+        assert ("/f", b"old") in await trashed_files(vol)
 
 
 async def test_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path):
@@ -126,7 +126,7 @@ async def test_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path
         await vol.unlink("later")
 
         assert await outcome(vol) == ([], {})
-        assert [contents for _, contents in await kept(vol)] == [b"a", b"both", b"b", b"both", b"later"]
+        assert [contents for _, contents in await trashed_files(vol)] == [b"a", b"both", b"b", b"both", b"later"]
 
 
 async def test_file_in_conflict_is_not_removed(tmp_path):

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.trash import ACCESS, DEFAULT, LOSSES, acl, kept, snapshot
+from tests.support.trash import ACCESS, DEFAULT, LOSSES, acl, snapshot, trashed_files
 from volgraph import testing
 from volgraph.graph import Call, Fd
 from volgraph.translators import Memory, Trash, Unify
@@ -144,7 +144,7 @@ async def test_file_restored_through_link_outlives_its_older_trash_item():
         await vol.unlink("/p/film")
         await anyio.sleep(2.5 * 3600)
 
-        assert await kept(vol) == [("/p/film", b"film")]
+        assert await trashed_files(vol) == [("/p/film", b"film")]
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
@@ -387,7 +387,7 @@ async def test_truncations_keep_the_first_and_the_last_nonempty_version():
             for contents in (b"first", b"2", b"3", b"last", b"", b""):
                 await vol.write_bytes(path, contents)
 
-        assert await kept(vol) == [("/p/thesis", b"first"), ("/p/thesis", b"last")]
+        assert await trashed_files(vol) == [("/p/thesis", b"first"), ("/p/thesis", b"last")]
         assert len(await vol.listdir("/.trashcan/0")) == 2
 
 
@@ -400,7 +400,7 @@ async def test_ftruncate_by_writer_is_trashed_except_for_temporary_files():
         await vol.write_bytes("/uv.lock", b"x")
         await vol.write_bytes("/uv.lock", b"")
 
-        assert await kept(vol) == [("/notes", b"x"), ("/uv.lock", b"x")]
+        assert await trashed_files(vol) == [("/notes", b"x"), ("/uv.lock", b"x")]
 
 
 async def test_superseded_copy_is_not_removed_after_it_left_trash():
@@ -418,7 +418,7 @@ async def test_file_above_max_copy_size_is_logged(caplog):
         await vol.write_bytes("/film", b"large")
         await vol.write_bytes("/film", b"")
 
-        assert await kept(vol) == []
+        assert await trashed_files(vol) == []
         assert "/film" in caplog.text
 
 
@@ -461,7 +461,7 @@ async def test_impossible_allocation_expires_nothing():
         with pytest.raises(OSError, match="No space"):
             await vol.graph.top.fallocate(Call(), fd, 0, 0, 100 * MIB)
 
-        assert await kept(vol) == [("/old", b"x")]
+        assert await trashed_files(vol) == [("/old", b"x")]
 
 
 @pytest.mark.parametrize("removed", ["1", "2", "12"])

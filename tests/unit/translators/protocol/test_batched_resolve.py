@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.protocol.path_hints import OTHER, A, B, make, record_messages, served, way, with_files
-from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, in_a_world
+from tests.support.protocol.path_hints import OTHER, A, B, make, path_hint, record_messages, served, with_files
+from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, run_with_server
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError, Translator, XattropKind
 from volgraph.graph.features import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, PathQuery, features_of, resolve
@@ -182,7 +182,7 @@ def test_overriding_lookup_disables_batched_resolve():
             Graph(server, testing.simulated(1, "server", network)),
             volgraph.open(top, seams=testing.simulated(1, "client", network), wait=100) as vol,
         ):
-            await make(brick, way((A, b"secret")))
+            await make(brick, path_hint((A, b"secret")))
             return features_of(top).batched_resolve, await vol.exists("/secret")
 
     for at_server in (True, False):
@@ -200,7 +200,7 @@ async def brick(request, tmp_path):
     kind = {"metadata": "sidecar"} if request.param == "sidecar" else {}
     node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **kind)
     async with Graph(node):
-        await make(node, way((A, b"a"), (B, b"b")))
+        await make(node, path_hint((A, b"a"), (B, b"b")))
         await node.mknod(CALL.with_xdata({"gfid-req": OTHER}), Loc(parent=B, name=b"f"), 0o100644, 0, 0)
         yield node
 
@@ -241,7 +241,7 @@ async def test_resolve_hides_unsearchable_and_internal_directories(tmp_path):
     tmp_path.chmod(0o755)
     async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
         brick, user = graph.top, Call(uid=4711, gid=4711)
-        await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
+        await make(brick, path_hint((A, b"a"), (B, b"b"), (OTHER, b"c")))
         assert await resolved(brick, user, (B, b"a/b/c"), (ROOT_GFID, b".glusterfs")) == [OTHER, None]
         assert await resolved(brick, Call(), (ROOT_GFID, b".glusterfs"), (A, b".glusterfs/00")) == [None, None]
         tmp_path.joinpath("a").chmod(0o700 if os.geteuid() == 0 else 0o600)
@@ -303,7 +303,7 @@ def test_malformed_resolve_request_is_refused(body):
         status, reply = await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, request(ROOT_GFID, b"..."))
         assert (status, read_seen(1, Reader(reply))) == (Accept.SUCCESS, [NO_OBJECT])
 
-    in_a_world(test, "asyncio")
+    run_with_server(test, "asyncio")
 
 
 @pytest.mark.parametrize("size", [0, 147, 149, 296])

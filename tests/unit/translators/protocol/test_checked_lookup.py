@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.protocol.path_hints import OTHER, A, B, count_messages, make, served, way
-from tests.support.protocol.simulated import CALL, RawPeer, World, both_backends, fails, in_a_world
+from tests.support.protocol.path_hints import OTHER, A, B, count_messages, make, path_hint, served
+from tests.support.protocol.simulated import CALL, RawPeer, ServedBrick, both_backends, fails, run_with_server
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
 from volgraph.graph.features import lookup_path
@@ -25,12 +25,12 @@ from volgraph.translators.protocol.wire.rpc import Accept
 
 @both_backends
 def test_server_rejects_stale_path_hint(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            await make(client, way((A, b"a"), (B, b"b")))
+            await make(client, path_hint((A, b"a"), (B, b"b")))
 
             async def found(*places: tuple[Gfid, bytes]) -> Gfid:
-                return (await lookup_path(client, CALL, way(*places))).iatt.gfid
+                return (await lookup_path(client, CALL, path_hint(*places))).iatt.gfid
 
             assert await found((A, b"a"), (NULL_GFID, b"b")) == B
             with fails(errno.ENOENT):
@@ -43,11 +43,11 @@ def test_server_rejects_stale_path_hint(backend: str) -> None:
                 await found((A, b"a"), (NULL_GFID, b"b"))
             assert await found((A, b"moved"), (NULL_GFID, b"b")) == B
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_path_hint_encoding_round_trips() -> None:
-    for long in (way((A, b"a"), (B, b"b\xff")), way(*[(OTHER, b"x")] * PLACES_MAX)):
+    for long in (path_hint((A, b"a"), (B, b"b\xff")), path_hint(*[(OTHER, b"x")] * PLACES_MAX)):
         assert decode_path_hint(encode_path_hint(long), long[-1]) == long
 
 
@@ -64,20 +64,20 @@ ENDS_IN_ROOT = Loc(parent=ROOT_GFID, name=b"f")
         A + b"no slash",
         A + b"../",
         A + b"a\0b/",
-        encode_path_hint(way((A, b"a"), (NULL_GFID, b"f"))),
+        encode_path_hint(path_hint((A, b"a"), (NULL_GFID, b"f"))),
         (ROOT_GFID + b"a/") * PLACES_MAX,
     ],
     ids=["no bytes", "short", "no name", "empty", "no slash", "dots", "NUL", "to another place", "long"],
 )
 def test_malformed_path_hint_is_refused(raw: Any) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         lookup = BY_FOP["lookup"]
         body = lookup.encode_request([ENDS_IN_ROOT], lambda fd: -2, {PATH_HINT_KEY: raw})
         assert await peer.call(rpc.FOPS_PROGRAM, 400, lookup.number, body) == (Accept.GARBAGE_ARGUMENTS, b"")
 
-    in_a_world(test, "asyncio")
+    run_with_server(test, "asyncio")
 
 
 @pytest.mark.anyio
@@ -86,8 +86,8 @@ async def test_path_lookup_checks_permission_on_every_ancestor(tmp_path: Path) -
     tmp_path.chmod(0o755)
     async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
         brick, user = graph.top, Call(uid=4711, gid=4711)
-        await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
-        to_c = way((A, b"a"), (B, b"b"), (NULL_GFID, b"c"))
+        await make(brick, path_hint((A, b"a"), (B, b"b"), (OTHER, b"c")))
+        to_c = path_hint((A, b"a"), (B, b"b"), (NULL_GFID, b"c"))
         assert (await lookup_path(brick, user, to_c)).iatt.gfid == OTHER
         tmp_path.joinpath("a").chmod(0o700)
         with fails(errno.ESTALE):  # the client then falls back to per-component lookups, which report EACCES
@@ -151,7 +151,7 @@ def test_known_stale_replica_is_not_used_for_path_lookup() -> None:
         mirror = Afr("mirror", [good, stale], self_heal_daemon=False)
         async with volgraph.open(mirror, seams=testing.simulated(1)) as vol:
             await vol.makedirs("/a/b")
-            old = way(
+            old = path_hint(
                 ((await mirror.lookup(CALL, Loc(parent=ROOT_GFID, name=b"a"))).iatt.gfid, b"a"), (NULL_GFID, b"b")
             )
             assert (await lookup_path(mirror, CALL, old)).iatt.is_dir

@@ -7,8 +7,8 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.protocol.fake_server import ATTACHED, Liar, whole
-from tests.support.protocol.simulated import PORT, RawPeer, World, both_backends, in_a_world, made
+from tests.support.protocol.fake_server import ATTACHED, ScriptedServer, reply_record
+from tests.support.protocol.simulated import PORT, RawPeer, ServedBrick, both_backends, create_file, run_with_server
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Graph, Loc, LockType, State, XattropKind
 from volgraph.graph.fanout import Step
 from volgraph.graph.features import features_of
@@ -42,13 +42,13 @@ def encoded(steps: Sequence[Step]) -> bytes:
     return encode_calls(procedures, bodies)
 
 
-def brick_of(world: World) -> Memory:
+def brick_of(world: ServedBrick) -> Memory:
     assert isinstance(world.brick, Memory)
     return world.brick
 
 
 def test_chain_runs_in_order_until_first_failure(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         brick = brick_of(world)
         async with world.connected() as (_, client):
             assert features_of(client).compound
@@ -63,13 +63,13 @@ def test_chain_runs_in_order_until_first_failure(backend: str) -> None:
             assert [step.ok for step in unlocked] == [True]
             assert brick.locks.held == 0
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_chain_is_aborted_when_client_disconnects(backend: str) -> None:
     """The client disconnects during the slow lock step. It must leave no lock and no dirty flag."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         brick = brick_of(world)
         entrylk = brick.entrylk
 
@@ -88,13 +88,13 @@ def test_chain_is_aborted_when_client_disconnects(backend: str) -> None:
         assert brick.locks.held == 0
         assert (await brick.getxattr(Call(), ROOT_LOC, KEY)).values[KEY] == ONE
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_chain_holds_its_fds_from_start(backend: str) -> None:
     """The client releases the fd while the first step is running, and another file gets its number."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         brick = brick_of(world)
         xattrop = brick.xattrop
 
@@ -104,15 +104,15 @@ def test_chain_holds_its_fds_from_start(backend: str) -> None:
 
         brick.__dict__["xattrop"] = slow
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             running = client.chain([pre_op(), ("fxattrop", (Call(), fd, XattropKind.ADD_ARRAY, {KEY: ONE}))])
             client.release(fd)
-            other = await made(client, b"other")
+            other = await create_file(client, b"other")
             assert [step.ok for step in await running] == [True, True]
             marked = [KEY in (await brick.getxattr(Call(), Loc(each.gfid), None)).values for each in (fd, other)]
             assert marked == [True, False]
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize(
@@ -139,24 +139,24 @@ def test_chain_holds_its_fds_from_start(backend: str) -> None:
     ],
 )
 def test_malformed_chain_has_no_effect(backend: str, body: bytes) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         assert await peer.call(rpc.FOPS_PROGRAM, 400, CHAIN, body) == (Accept.GARBAGE_ARGUMENTS, b"")
         assert not brick_of(world).store.marks()
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_call_with_wrong_arguments_ends_chain(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         wrong = encode_calls([BY_FOP["xattrop"]] * 2, [b"wrong"] * 2)
         result = encode_results([BY_FOP["xattrop"].encode_failure(errno.EINVAL)])
         assert await peer.call(rpc.FOPS_PROGRAM, 400, CHAIN, wrong) == (Accept.SUCCESS, result)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 DONE = bytes(8) + BY_FOP["entrylk"].encode_failure(0)[8:]
@@ -181,8 +181,10 @@ def test_malformed_chain_reply_closes_connection(backend: str, result: bytes) ->
         attached = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1, handshake.CHAIN_KEY: 1})
         assert attached != ATTACHED
 
-        def accept(connection: Connection) -> Liar:
-            return Liar(lambda self, header, _: whole(header.xid, result), attached=attached, connection=connection)
+        def accept(connection: Connection) -> ScriptedServer:
+            return ScriptedServer(
+                lambda self, header, _: reply_record(header.xid, result), attached=attached, connection=connection
+            )
 
         await network.at("server").listen("*", PORT, accept)
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="b", ping_timeout=10.0)

@@ -5,7 +5,7 @@ from uuid import UUID
 import anyio
 import pytest
 
-from tests.support.protocol.simulated import CALL, World, both_backends, client_of, in_a_world, made
+from tests.support.protocol.simulated import CALL, ServedBrick, both_backends, client_of, create_file, run_with_server
 from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, NewAttributes, ObjectsChanged
 from volgraph.graph.helpers import subscribe_changes
 from volgraph.translators.protocol.server import extensions
@@ -16,13 +16,13 @@ pytestmark = both_backends
 
 
 def test_server_notifies_only_of_other_clients_changes(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             events: list[ObjectsChanged] = []
             subscribe_changes(client, events.append)
             await anyio.sleep(1)
             events.clear()
-            fd = await made(client)
+            fd = await create_file(client)
             await anyio.sleep(1)
             assert {event.client for event in events} == {CALL.client}  # raised locally, not by the server
             events.clear()
@@ -32,11 +32,11 @@ def test_server_notifies_only_of_other_clients_changes(backend: str) -> None:
             received = {each for event in events for each in event.objects}
             assert received == {(fd.gfid, b""), (ROOT_GFID, b"f"), (ROOT_GFID, b"g")}
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_disconnect_and_reconnect_invalidate_everything(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client), world.connected("other") as (_, other):
             events: list[ObjectsChanged] = []
             subscribe_changes(client, events.append)
@@ -48,18 +48,18 @@ def test_disconnect_and_reconnect_invalidate_everything(backend: str) -> None:
             events.clear()
             assert await graph.up(100)
             assert [event.objects for event in events] == [()]
-            fd = await made(other)
+            fd = await create_file(other)
             await anyio.sleep(1)
             assert (fd.gfid, b"") in events[-1].objects
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_invalidations_are_coalesced_and_overflow_invalidates_everything(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             events: list[ObjectsChanged] = []
-            fd = await made(other)
+            fd = await create_file(other)
             subscribe_changes(client, events.append)
             await anyio.sleep(1)
             events.clear()
@@ -73,16 +73,16 @@ def test_invalidations_are_coalesced_and_overflow_invalidates_everything(backend
             await anyio.sleep(1)
             assert [event.objects for event in events] == [()]
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_lock_grant_flushes_pending_invalidations(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extensions, "PAUSE_SECONDS", 100.0)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             events: list[ObjectsChanged] = []
-            fd = await made(client)
+            fd = await create_file(client)
             subscribe_changes(client, events.append)
             await anyio.sleep(1)
             for mode in (0o600, 0o640):
@@ -93,11 +93,11 @@ def test_lock_grant_flushes_pending_invalidations(backend: str, monkeypatch: pyt
             await client.lk(CALL, fd, LockCommand.SET, Flock(LockType.WRITE))
             assert [event.objects for event in events] == [((fd.gfid, b""),)]
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_idle_subscriber_detects_dead_server(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client(ping_timeout=10.0) as graph:
             assert await graph.up(10)
             events: list[ObjectsChanged] = []
@@ -108,7 +108,7 @@ def test_idle_subscriber_detects_dead_server(backend: str) -> None:
             await anyio.sleep(16)
             assert [event.objects for event in events] == [()]
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_glusterfs_cache_invalidation_is_decoded(backend: str) -> None:

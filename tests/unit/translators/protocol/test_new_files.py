@@ -6,7 +6,7 @@ import os
 import anyio
 import pytest
 
-from tests.support.protocol.round_trips import CALL, far_mirror
+from tests.support.protocol.round_trips import CALL, remote_mirror
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
 from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Memory
@@ -29,7 +29,7 @@ def assert_clean(bricks: list[Memory]) -> None:
 
 def test_closing_unwritten_file_clears_lock_and_dirty_flag() -> None:
     async def main() -> None:
-        async with far_mirror() as (mirror, bricks):
+        async with remote_mirror() as (mirror, bricks):
             fd = await create(mirror, 7)
             assert fd.gfid in bricks[0].store.marks()
             await mirror.flush(CALL, fd)
@@ -40,7 +40,7 @@ def test_closing_unwritten_file_clears_lock_and_dirty_flag() -> None:
 
 def test_file_unlinked_before_write_leaves_no_lock_or_dirty_flag() -> None:
     async def main() -> None:
-        async with far_mirror() as (mirror, bricks):
+        async with remote_mirror() as (mirror, bricks):
             fd = await create(mirror, 7)
             await mirror.unlink(CALL, Loc(fd.gfid, ROOT_GFID, b"f"))
             await mirror.writev(CALL, fd, b"still there", 0)
@@ -56,7 +56,7 @@ def test_file_unlinked_before_write_leaves_no_lock_or_dirty_flag() -> None:
 @pytest.mark.parametrize("flags", [os.O_RDWR | os.O_CREAT, os.O_RDWR | os.O_CREAT | os.O_EXCL])
 def test_create_of_existing_file_leaves_no_lock_or_dirty_flag(flags: int) -> None:
     async def main() -> None:
-        async with far_mirror() as (mirror, bricks):
+        async with remote_mirror() as (mirror, bricks):
             first = await create(mirror, 7)
             await mirror.flush(CALL, first)
             if flags & os.O_EXCL:
@@ -78,7 +78,7 @@ def test_cancelled_create_leaves_no_lock_or_dirty_flag(after: float) -> None:
     """The file exists on both replicas or on neither."""
 
     async def main() -> None:
-        async with far_mirror() as (mirror, bricks):
+        async with remote_mirror() as (mirror, bricks):
             with anyio.move_on_after(after):
                 await create(mirror, 7)
             await anyio.sleep(10)

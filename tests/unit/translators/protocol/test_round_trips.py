@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.support.protocol.round_trips import CALL, far_mirror, rounds
+from tests.support.protocol.round_trips import CALL, count_round_trips, remote_mirror
 from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Loc
 from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr
@@ -15,14 +15,14 @@ async def every_change(mirror: Afr) -> dict[str, float]:
     gfid, fd = Gfid(bytes([7] * 16)), Fd(flags=os.O_RDWR)
     at, moved = Loc(gfid, ROOT_GFID, b"f"), Loc(gfid, ROOT_GFID, b"g")
     making = CALL.with_xdata({"gfid-req": gfid})
-    found = {"create": await rounds(mirror.create(making, at, os.O_RDWR | os.O_EXCL, 0o644, 0, fd))}
+    found = {"create": await count_round_trips(mirror.create(making, at, os.O_RDWR | os.O_EXCL, 0o644, 0, fd))}
     fd.gfid = gfid
-    found["write"] = await rounds(mirror.writev(CALL, fd, b"data", 0))
-    found["write again"] = await rounds(mirror.writev(CALL, fd, b"data", 4))
-    found["flush"] = await rounds(mirror.flush(CALL, fd))
+    found["write"] = await count_round_trips(mirror.writev(CALL, fd, b"data", 0))
+    found["write again"] = await count_round_trips(mirror.writev(CALL, fd, b"data", 4))
+    found["flush"] = await count_round_trips(mirror.flush(CALL, fd))
     mirror.release(fd)
-    found["rename"] = await rounds(mirror.rename(CALL, at, Loc(parent=ROOT_GFID, name=b"g")))
-    found["unlink"] = await rounds(mirror.unlink(CALL, moved))
+    found["rename"] = await count_round_trips(mirror.rename(CALL, at, Loc(parent=ROOT_GFID, name=b"g")))
+    found["unlink"] = await count_round_trips(mirror.unlink(CALL, moved))
     return found
 
 
@@ -43,7 +43,7 @@ WITH_EAGER_LOCK = WITHOUT_EAGER_LOCK | {
 @pytest.mark.parametrize(("eager", "expected"), [("off", WITHOUT_EAGER_LOCK), ("auto", WITH_EAGER_LOCK)])
 def test_compound_calls_limit_changes_to_two_round_trips(eager: str, expected: object) -> None:
     async def main() -> dict[str, float]:
-        async with far_mirror(eager_entry_lock=eager, post_op_delay=60) as (mirror, bricks):
+        async with remote_mirror(eager_entry_lock=eager, post_op_delay=60) as (mirror, bricks):
             found = await every_change(mirror)
             await mirror.rest()
             assert [brick.store.marks() for brick in bricks] == [{}, {}]
@@ -63,7 +63,7 @@ def test_server_without_compound_gets_sequential_calls(monkeypatch: pytest.Monke
     )
 
     async def main() -> dict[str, float]:
-        async with far_mirror() as (mirror, bricks):
+        async with remote_mirror() as (mirror, bricks):
             found = await every_change(mirror)
             assert [brick.store.marks() for brick in bricks] == [
                 {},
@@ -86,7 +86,7 @@ def test_rename_protects_conflicting_versions_of_replaced_file(named: bool, monk
     one, other = (Gfid(bytes([number] * 16)) for number in (7, 8))
 
     async def main() -> None:
-        async with far_mirror() as (mirror, _):
+        async with remote_mirror() as (mirror, _):
             for gfid, name in ((one, b"f"), (other, b"g")):
                 making = CALL.with_xdata({"gfid-req": gfid})
                 await mirror.mknod(making, Loc(parent=ROOT_GFID, name=name), 0o100644, 0, 0)

@@ -25,8 +25,8 @@ HERE = "IP:127.0.0.1"
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     authority = Authority(tmp_path_factory.mktemp("certificates"))
-    authority.signed("server", HERE)
-    authority.signed("client")
+    authority.issue("server", HERE)
+    authority.issue("client")
     return authority
 
 
@@ -129,7 +129,7 @@ async def test_silent_server_is_diagnosed_hung_with_or_without_tls(authority: Au
 
 
 async def test_server_certificate_must_match_host(authority: Authority) -> None:
-    options = authority.signed("elsewhere", "DNS:elsewhere.example")
+    options = authority.issue("elsewhere", "DNS:elsewhere.example")
     async with serving(options) as server:
         assert "not valid for '127.0.0.1'" in await reason(client(server, authority.options("client")))
         async with volgraph.open(client(server, authority.options("client"), ssl_check_host=False)) as volume:
@@ -140,8 +140,8 @@ async def test_both_sides_reject_certificate_of_unknown_authority(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     untrusted = Authority(tmp_path, "other")
-    untrusted.signed("server", HERE)
-    mixed = {**untrusted.signed("client"), "ca-list": authority.options("client")["ca-list"]}
+    untrusted.issue("server", HERE)
+    mixed = {**untrusted.issue("client"), "ca-list": authority.options("client")["ca-list"]}
     async with serving(authority.options("server")) as server:
         assert "certificate was rejected" in await reason(client(server, untrusted.options("client")))
         refused = client(server, mixed)
@@ -154,7 +154,7 @@ async def test_both_sides_reject_certificate_of_unknown_authority(
 
 
 async def test_ssl_allow_admits_only_listed_certificate_names(authority: Authority) -> None:
-    authority.signed("anna")
+    authority.issue("anna")
     async with serving(authority.options("server"), auth={}, ssl_allow={"brick": "anna"}) as server:
         async with volgraph.open(client(server, authority.options("anna"))) as volume:
             await volume.mkdir("/d")

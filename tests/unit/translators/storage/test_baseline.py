@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.support.storage.bricks import MODES, Hand, fails, running
+from tests.support.storage.bricks import MODES, PosixBench, fails, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Stat, Translator
 from volgraph.graph.xdata import BASELINE_KEY
 from volgraph.translators import Memory
@@ -28,10 +28,10 @@ USER = Call(uid=1000, gid=1000)
 
 
 @asynccontextmanager
-async def brick_of(kind: str, directory: Path) -> AsyncIterator[Hand]:
+async def brick_of(kind: str, directory: Path) -> AsyncIterator[PosixBench]:
     if kind == "memory":
         async with Graph(Memory("memory")) as graph:
-            yield Hand(graph.top, directory)  # type: ignore[arg-type]
+            yield PosixBench(graph.top, directory)  # type: ignore[arg-type]
     else:
         async with running(directory, kind) as bench:
             yield bench

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.storage.buckets import BucketBrick
-from tests.support.storage.sick import told
+from tests.support.storage.disk_faults import wait_for_state
 from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State
 from volgraph.translators import Posix
 from volgraph.translators.protocol.server.lease import lock_status
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.anyio
 
 
 async def contend(brick):
-    await told(brick, State.UP)
+    await wait_for_state(brick, State.UP)
     for client in ("holder", "waiter"):
         brick.inodelk(Call(lk_owner=b"1", client=client), "domain", ROOT_LOC, LockCommand.WAIT, Flock(LockType.WRITE))
 

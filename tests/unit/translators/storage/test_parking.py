@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES, fails
-from tests.support.storage.ordinary_user import as_user, users_folder
+from tests.support.storage.disk_faults import wait_for_state
 from tests.support.storage.parking import (
     FORCED,
     INTERNAL,
@@ -26,7 +26,7 @@ from tests.support.storage.parking import (
     stamp,
     state,
 )
-from tests.support.storage.sick import told
+from tests.support.storage.unprivileged import as_user, user_directory
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -55,7 +55,7 @@ async def brick(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     options = {"worker": {"io_mode": "worker"}, "served": {}}.get(request.param, {"metadata": request.param})
     node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **options)
     async with Graph(wired(node) if request.param == "served" else node) as graph:
-        await told(graph.top, State.UP)
+        await wait_for_state(graph.top, State.UP)
         yield graph.top
 
 
@@ -239,7 +239,7 @@ def test_unprivileged_brick_parks_and_syncs_without_permissions(mode: int) -> No
                 await brick.link(FORCED, Loc(entry.gfid), at(entry.name))
             assert [entry.iatt.st.st_mode & 0o777 for entry in await entries(brick, ROOT_GFID)] == [mode, mode]
 
-    with users_folder() as directory:
+    with user_directory() as directory:
         as_user("asyncio", scenario, directory)
 
 

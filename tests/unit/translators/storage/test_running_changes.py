@@ -9,7 +9,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.protocol.wired import wired
 from tests.support.storage.buckets import BucketBrick
-from tests.support.storage.sick import hangs, seams_with, told
+from tests.support.storage.disk_faults import seams_with, wait_for_state, wait_until_hung
 from tests.support.waiting import until
 from volgraph.graph import (
     ROOT_GFID,
@@ -63,7 +63,7 @@ RELEASES = {
 
 
 async def open_twice(node):
-    await told(node, State.UP)
+    await wait_for_state(node, State.UP)
     bench = FopBench(node)
     gfid = await bench.file(data=b"data")
     return bench, await bench.opened(gfid), await bench.opened(gfid)
@@ -79,7 +79,7 @@ async def test_posix_lock_outlasts_change_on_thread(tmp_path, io_mode, change):
             await lock(brick, HOLDER, fd, SET)
             with disk.hanging(*SLOW_CALLS):
                 running = CHANGES[change](brick, fd)
-                await hangs(disk)
+                await wait_until_hung(disk)
                 release(brick, fd)
                 await bench.refuses(errno.EAGAIN, lock, brick, OTHER, other, SET)
             await running
@@ -139,7 +139,7 @@ async def test_served_lock_outlasts_change_on_thread(tmp_path, change, release):
         await inodelk(top, HOLDER, fd, SET)
         with disk.hanging(*SLOW_CALLS):
             CHANGES[change](top, fd)
-            await hangs(disk)
+            await wait_until_hung(disk)
             if release == "unlock":
                 inodelk(top, HOLDER, fd, SET, UNLOCK)
                 await top.fstat(HOLDER, fd)  # the server has received the unlock

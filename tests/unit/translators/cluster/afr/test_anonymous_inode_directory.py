@@ -3,7 +3,7 @@
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
 
@@ -13,7 +13,7 @@ NAME = ".glusterfs-anonymous-inode-5f0c3a52-9a0b-4d7e-8e64-0a1b2c3d4e5f"
 
 
 async def test_anonymous_inode_directory_is_hidden_protected_and_not_healed(anyio_backend: str) -> None:
-    a, b = (Switch(name, [Memory(f"{name}-brick")]) for name in "ab")
+    a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         await volume.mkdir("/d")
         own = Loc(parent=ROOT_GFID, name=NAME.encode())

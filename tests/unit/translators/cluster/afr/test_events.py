@@ -17,7 +17,7 @@ async def test_change_notification_stops_reads_from_newly_stale_replica(missed: 
         assert bytes((await reader.top.readv(reader.call, fd, 9, 0)).data) == b"rent 500"
         for brick in reader.bricks:  # as a server does
             subscribe_changes(brick, lambda event: None)
-        writer.switches[missed].turn(False)
+        writer.links[missed].go_down()
         await writer.write("f", b"rent 900")
         await afr_of(writer).rest()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
+from tests.support.cluster.identity_bench import accept_and_heal, mirror_of_stores, populated_stores
 from volgraph.graph import ROOT_LOC, Call, Loc, XattropKind
 from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.changelog import Keys
@@ -22,13 +22,13 @@ ZEROS, NONZERO = bytes(12), bytes(11) + b"\1"
 @pytest.mark.parametrize("key", [SIZE_KEY, LINKTO_KEY])
 async def test_resync_copies_xattrs_of_parent_translators(key: str) -> None:
     """Without its size xattr, a sharded file would end after the first block."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     async with mirror_of_stores(stores) as bench:
         loc = await bench.find("d/f")
         await bench.top.setxattr(bench.call, loc, {key: b"value"})
     stores[2] = MemoryStore()
     async with mirror_of_stores(stores) as bench:
-        await filled(bench, "b2")
+        await accept_and_heal(bench, "b2")
         assert (await bench.bricks[2].getxattr(Call(), loc, key)).values == {key: b"value"}
 
 
@@ -43,7 +43,7 @@ async def test_resync_copies_xattrs_of_parent_translators(key: str) -> None:
 )
 async def test_internal_xattr_on_only_some_replicas_is_no_conflict(key: str, value: bytes) -> None:
     """`gone` is a forgotten replica. A disk that was added later has no counter for it."""
-    async with mirror_of_stores(await used(3)) as bench:
+    async with mirror_of_stores(await populated_stores(3)) as bench:
         locs: list[Loc] = [ROOT_LOC, await bench.find("d"), await bench.find("d/f")]
         for loc in locs:
             for brick in bench.bricks[:2]:
@@ -55,7 +55,7 @@ async def test_internal_xattr_on_only_some_replicas_is_no_conflict(key: str, val
 
 
 async def test_heal_copies_outer_mirrors_counters_to_replica_lacking_them() -> None:
-    async with mirror_of_stores(await used(2)) as bench:
+    async with mirror_of_stores(await populated_stores(2)) as bench:
         loc = await bench.find("d/f")
         await bench.bricks[1].xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.above": NONZERO})
         assert (await afr_of(bench).heal(full=True)).clean

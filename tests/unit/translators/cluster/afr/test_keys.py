@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
@@ -26,7 +26,7 @@ def test_ambiguous_root_key_parses_as_another_mirrors_identity():
 
 
 def open_mirror(name, stores, seed, **options):
-    children = [Switch(replica, [Memory(f"{replica}-disk", store=store)]) for replica, store in stores.items()]
+    children = [FaultyLink(replica, [Memory(f"{replica}-disk", store=store)]) for replica, store in stores.items()]
     return volgraph.open(Afr(name, children, self_heal_daemon=False, **options), seams=simulated(seed))
 
 
@@ -42,9 +42,9 @@ def test_accept_refuses_foreign_disk_whatever_its_mirror_name(other):
             await vol.write_bytes("/ours", b"ours")
         async with open_mirror(other, theirs, 2) as vol:
             await vol.write_bytes("/theirs", b"theirs")
-        bricks = [Memory("a", store=ours["a"])], Switch("b", [Memory("disk", store=theirs["y"])], on=False)
+        bricks = [Memory("a", store=ours["a"])], FaultyLink("b", [Memory("disk", store=theirs["y"])], reachable=False)
         async with volgraph.open(Afr("photos", [*bricks[0], bricks[1]]), seams=simulated(3)) as vol:
-            bricks[1].turn(True)
+            bricks[1].come_up()
             with pytest.raises(OSError, match=f"another mirror, {other} "):
                 await vol.heal(accept="b")
         assert sorted(ours["a"].image()) == ["/", "/ours"]

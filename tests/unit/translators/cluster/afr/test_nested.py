@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch
+from tests.support.cluster.bench import Bench, FaultyLink
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, NewAttributes, Translator, XattropKind, fail
 from volgraph.translators.cluster.afr import Afr, HealReport
 from volgraph.translators.cluster.afr.changelog import Kind, packed
@@ -24,11 +24,11 @@ async def binary_tree(**options: Any) -> AsyncIterator[Bench]:
     """Yield top = afr(left, right), where left = afr(b0, b1) and right = afr(b2, b3)."""
     options |= {"self_heal_daemon": False, "known_children": False}
     bricks = [Memory(f"m{number}") for number in range(4)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    left, right = Afr("left", switches[:2], **options), Afr("right", switches[2:], **options)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    left, right = Afr("left", links[:2], **options), Afr("right", links[2:], **options)
     top = Afr("top", [left, right], **options)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
 async def heal_everything(bench: Bench) -> None:
@@ -52,7 +52,7 @@ async def test_write_reaches_all_four_leaves() -> None:
         assert bench.images_equal()
         for afr in reversed(bench.graph.find(Afr)):  # the outer mirror's post-op goes through the inner ones
             await afr.rest()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_each_nesting_level_has_its_own_dirty_key() -> None:
@@ -69,24 +69,24 @@ async def test_one_online_leaf_serves_and_later_heals_the_rest(offline: list[int
         await bench.write("d/f", b"old")
         await bench.write("d/gone", b"x")
         for number in offline:
-            bench.switches[number].turn(False)
+            bench.links[number].go_down()
         await bench.write("d/f", b"new")
         await bench.mkdir("e")
         await bench.rename("d/gone", "e/kept")
         assert await bench.read("d/f") == b"new"
         for number in offline:
-            bench.switches[number].turn(True)
+            bench.links[number].come_up()
         assert await bench.read("d/f") == b"new"
         await heal_everything(bench)
 
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_mkdir_fails_with_enotconn_when_all_leaves_are_offline() -> None:
     async with binary_tree() as bench:
-        for switch in bench.switches:
-            switch.turn(False)
+        for link in bench.links:
+            link.go_down()
         with pytest.raises(OSError) as caught:
             await bench.mkdir("d")
 
@@ -114,17 +114,17 @@ async def test_outer_blame_counts_although_no_inner_replica_is_fully_good() -> N
     async with binary_tree() as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        b0, b1, b2, b3 = bench.switches
-        for switch in (b2, b3):
-            switch.refuse = lambda name, args: fail(errno.EIO, "right")
+        b0, b1, b2, b3 = bench.links
+        for link in (b2, b3):
+            link.refuse = lambda name, args: fail(errno.EIO, "right")
 
         def refuse_outer_blame(name: str, args: tuple[Any, ...]) -> OSError | None:
             return fail(errno.EIO, "b1") if name == "fxattrop" and any(args[-1].get("trusted.afr.right", b"")) else None
 
         b1.refuse = refuse_outer_blame
         await bench.top.writev(bench.call, fd, b"new", 0)
-        for switch in (b1, b2, b3):
-            switch.refuse = lambda name, args: None
+        for link in (b1, b2, b3):
+            link.refuse = lambda name, args: None
         b0.refuse = lambda name, args: fail(errno.EIO, "b0") if name == "fsync" else None
         await bench.top.flush(bench.call, fd)
         b0.refuse = lambda name, args: None
@@ -155,7 +155,7 @@ async def test_strict_reads_do_not_block_heal_of_suspect_inner_mirror() -> None:
 
         assert not any(brick.store.suspect for brick in bricks)
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
         assert await bench.read("f") == b"text"
 
 
@@ -186,10 +186,10 @@ async def split_right_pair(bench: Bench) -> Fd:
     await bench.write("f", b"....")
     fd = await bench.open("f")
     for offline, data, offset in ((3, b"one", 0), (2, b"two", 1)):
-        bench.switches[offline].turn(False)
+        bench.links[offline].go_down()
         await bench.top.writev(bench.call, fd, data, offset)
         await bench.top.flush(bench.call, fd)
-        bench.switches[offline].turn(True)
+        bench.links[offline].come_up()
     report = await (right := bench.graph.find(Afr)[1]).heal()
     assert right.name == "right"
     assert [item.gfid for item in report.split_brain] == [fd.gfid]
@@ -208,7 +208,7 @@ async def test_inner_data_split_brain_is_healed_from_good_pair(then: str) -> Non
 
         assert await bench.read("f") == (b"otwo" if then == "nothing" else b"wtwo")
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
         for afr in afrs:
             assert (await afr.heal()).clean
 
@@ -217,56 +217,56 @@ async def test_inner_metadata_split_brain_is_healed_from_good_pair() -> None:
     async with binary_tree() as bench:
         gfid = await bench.mkdir("d")
         for offline, mode in ((3, 0o700), (2, 0o711)):
-            bench.switches[offline].turn(False)
+            bench.links[offline].go_down()
             await bench.top.setattr(bench.call, Loc(gfid), NewAttributes(mode=mode))
-            bench.switches[offline].turn(True)
+            bench.links[offline].come_up()
         reports = await heal_twice(bench)
 
         assert all(report.clean for report in reports)
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_inner_metadata_heal_also_resolves_one_replicas_unfinished_write() -> None:
     """Only the last brick applied a write whose client died. It then missed a chmod."""
     async with binary_tree(read_hash_mode=0) as bench:
         await bench.write("f", b"old")
-        fd, others, last = await bench.open("f"), bench.switches[:3], bench.switches[3]
-        for switch in others:
-            switch.turn(False)
+        fd, others, last = await bench.open("f"), bench.links[:3], bench.links[3]
+        for link in others:
+            link.go_down()
         written: list[str] = []
         last.refuse = lambda name, args: fail(errno.ENOTCONN, "dead") if "writev" in written else written.append(name)
         with pytest.raises(OSError):
             await bench.top.writev(bench.call, fd, b"new and more", 0)
-        last.turn(False)
+        last.go_down()
         last.refuse = lambda name, args: None
-        for switch in others:
-            switch.turn(True)
+        for link in others:
+            link.come_up()
         await bench.top.setattr(bench.call, Loc(fd.gfid), NewAttributes(mode=0o711))
-        last.turn(True)
+        last.come_up()
         reports = await heal_twice(bench)
 
         assert all(report.clean for report in reports)
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_inner_split_brain_is_not_resolved_while_third_replica_offline() -> None:
     """The offline replica missed nothing, and has the latest change. Only its own changelog shows that."""
     bricks = [Memory(f"m{number}") for number in range(4)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "quorum_type": "none"}
-    top = Afr("top", (switches[0], Afr("right", switches[1:], **options)), **options)
+    top = Afr("top", (links[0], Afr("right", links[1:], **options)), **options)
     async with Graph(top) as graph:
-        bench = Bench(graph, top, switches, bricks)
+        bench = Bench(graph, top, links, bricks)
         gfid = await bench.mkdir("d")
         for offline, mode in (((2,), 0o700), ((1,), 0o711), ((0, 1, 2), 0o755)):
             for number in offline:
-                switches[number].turn(False)
+                links[number].go_down()
             await top.setattr(bench.call, Loc(gfid), NewAttributes(mode=mode))
             for number in offline:
-                switches[number].turn(True)
-        with bench.without(3):
+                links[number].come_up()
+        with bench.offline(3):
             for afr in graph.find(Afr):
                 await afr.heal()
         reports = await heal_twice(bench)
@@ -274,23 +274,23 @@ async def test_inner_split_brain_is_not_resolved_while_third_replica_offline() -
         assert all(report.clean for report in reports), reports
         assert (await top.stat(bench.call, Loc(gfid))).iatt.mode & 0o777 == 0o755
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_inner_mirror_with_offline_replica_is_not_a_heal_source() -> None:
     """The left pair's online replica blames the right pair, which has a different write."""
     async with binary_tree() as bench:
         await bench.write("f", b"....")
-        b0, b1, b2, b3 = bench.switches
+        b0, b1, b2, b3 = bench.links
         for offline, data, offset in (((b0, b2, b3), b"one", 0), ((b1,), b"two", 1)):
-            for switch in offline:
-                switch.turn(False)
+            for link in offline:
+                link.go_down()
             fd = await bench.open("f")
             await bench.top.writev(bench.call, fd, data, offset)
             await bench.top.flush(bench.call, fd)
-            for switch in offline:
-                switch.turn(True)
-        with bench.without(0):
+            for link in offline:
+                link.come_up()
+        with bench.offline(0):
             for afr in bench.graph.find(Afr):
                 await afr.heal()
         reports = await heal_twice(bench)
@@ -303,16 +303,16 @@ async def test_inner_mirror_with_offline_replica_is_not_a_heal_source() -> None:
 async def test_inner_split_brain_holding_unique_write_is_not_overwritten() -> None:
     """One replica applied a write while the other pair was offline, and only its changelog records that."""
     async with binary_tree() as bench:
-        b0, b1, b2, b3 = bench.switches
+        b0, b1, b2, b3 = bench.links
         await bench.write("f", b"....")
         for offline, data in (((b0, b1, b2), b"one"), ((b3,), b"two")):
-            for switch in offline:
-                switch.turn(False)
+            for link in offline:
+                link.go_down()
             fd = await bench.open("f")
             await bench.top.writev(bench.call, fd, data, 0)
             await bench.top.flush(bench.call, fd)
-            for switch in offline:
-                switch.turn(True)
+            for link in offline:
+                link.come_up()
         contents = [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks]
         reports = await heal_twice(bench)
 
@@ -343,12 +343,12 @@ async def test_inner_split_brain_heal_can_resume_after_any_fop(fop: int) -> None
             )
             return fail(errno.EIO, "broken off") if changes and next(seen) >= fop else None
 
-        for switch in bench.switches:
-            switch.refuse = broken
+        for link in bench.links:
+            link.refuse = broken
         top = bench.graph.find(Afr)[2]
         await top.heal()
-        for switch in bench.switches:
-            switch.refuse = lambda name, args: None
+        for link in bench.links:
+            link.refuse = lambda name, args: None
         assert await bench.read("f") == b"otwo"
         for _ in range(3):
             reports = [await afr.heal() for afr in bench.graph.find(Afr)]
@@ -356,7 +356,7 @@ async def test_inner_split_brain_heal_can_resume_after_any_fop(fop: int) -> None
         assert all(report.clean for report in reports), reports
         assert await bench.read("f") == b"otwo"
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_outer_heal_repairs_inner_suspect_before_trusting_the_pair() -> None:
@@ -382,4 +382,4 @@ async def test_outer_heal_repairs_inner_suspect_before_trusting_the_pair() -> No
 
         assert not any(brick.store.suspect for brick in bricks)
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())

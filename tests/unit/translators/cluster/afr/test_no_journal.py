@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.kit.legs import Forgetful
+from tests.support.kit.replica_wrappers import NoJournal
 from tests.support.protocol.wired import wired
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph import Translator
@@ -22,7 +22,7 @@ def distribute():
 @pytest.mark.parametrize(
     ("leg", "warns"),
     [
-        pytest.param(lambda: Forgetful("leg", [Memory("x")]), True, id="plugin"),
+        pytest.param(lambda: NoJournal("leg", [Memory("x")]), True, id="plugin"),
         pytest.param(distribute, True, id="distribute"),
         pytest.param(lambda: wired(distribute()), True, id="served distribute"),
         pytest.param(lambda: wired(Memory("x")), False, id="served brick"),

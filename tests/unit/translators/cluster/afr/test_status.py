@@ -7,7 +7,7 @@ import copy
 import pytest
 
 from tests.support.cluster.bench import Bench, afr_of
-from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
+from tests.support.cluster.identity_bench import accept_and_heal, blank_stores, mirror_of_stores, populated_stores
 from volgraph.graph.admin import Diagnosable, find
 from volgraph.graph.status import SPEC, Code, Impact, Problem
 from volgraph.graph.status.diagnosis import diagnose
@@ -38,12 +38,12 @@ def test_every_rejection_reason_has_a_message() -> None:
 
 
 async def test_healthy_mirror_reports_no_problems() -> None:
-    async with mirror_of_stores(await used(2)) as bench:
+    async with mirror_of_stores(await populated_stores(2)) as bench:
         assert known(bench) == await investigated(bench) == {}
 
 
 async def test_mounting_is_suggested_before_accepting_a_blank_replica() -> None:
-    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
+    async with mirror_of_stores([(await populated_stores(2))[0], MemoryStore()]) as bench:
         (blank,) = known(bench).values()
         assert (blank.node, blank.code, blank.impact) == ("b1", Code.BLANK, Impact.QUARANTINED)
         assert commands(blank) == ["heal", "accept b1"]
@@ -51,8 +51,8 @@ async def test_mounting_is_suggested_before_accepting_a_blank_replica() -> None:
 
 
 async def test_accept_is_not_suggested_while_source_is_offline() -> None:
-    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
-        bench.switches[0].turn(False)
+    async with mirror_of_stores([(await populated_stores(2))[0], MemoryStore()]) as bench:
+        bench.links[0].go_down()
         problems = known(bench)
         assert problems["mirror", "no-quorum"].impact is Impact.OFFLINE
         assert commands(problems["b1", Code.BLANK]) == ["status"]
@@ -60,10 +60,10 @@ async def test_accept_is_not_suggested_while_source_is_offline() -> None:
 
 
 async def test_reconnecting_the_source_is_suggested_before_forgetting_it() -> None:
-    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
+    async with mirror_of_stores([(await populated_stores(2))[0], MemoryStore()]) as bench:
         await afr_of(bench).accept("b1")
         assert commands((await investigated(bench))["mirror", "resyncing"]) == ["heal"]
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         incomplete = known(bench)["b1", Reject.INCOMPLETE]
         assert commands(incomplete) == ["heal", "forget b0"]
         assert [remedy.urgent for remedy in incomplete.remedies] == [True, False, False]
@@ -71,12 +71,12 @@ async def test_reconnecting_the_source_is_suggested_before_forgetting_it() -> No
 
 @pytest.mark.parametrize("reason", [Reject.ROLLED_BACK, Reject.SUPERSEDED, Reject.REMOVED])
 async def test_accept_hint_for_older_disk_warns_of_resurrected_files(reason: Reject) -> None:
-    first, second = await used(2)
+    first, second = await populated_stores(2)
     old = copy.deepcopy(second)
     new = MemoryStore() if reason is Reject.SUPERSEDED else second
-    async with mirror_of_stores([first, new], off=[1] if reason is Reject.REMOVED else []) as bench:
+    async with mirror_of_stores([first, new], offline=[1] if reason is Reject.REMOVED else []) as bench:
         if reason is Reject.SUPERSEDED:
-            await filled(bench, "b1")
+            await accept_and_heal(bench, "b1")
         await bench.write("f", b"later")
         if reason is Reject.REMOVED:
             await afr_of(bench).take_out("b1")
@@ -87,7 +87,7 @@ async def test_accept_hint_for_older_disk_warns_of_resurrected_files(reason: Rej
 
 
 async def test_hint_for_unrelated_disks_joins_the_one_with_fewer_files() -> None:
-    small, large = (await used(2))[0], await used(2)
+    small, large = (await populated_stores(2))[0], await populated_stores(2)
     async with mirror_of_stores(large) as bench:
         await bench.write("more", b"x")
     async with mirror_of_stores([small, large[1]]) as bench:
@@ -96,26 +96,26 @@ async def test_hint_for_unrelated_disks_joins_the_one_with_fewer_files() -> None
 
 
 async def test_hint_for_outdated_replica_names_required_peer() -> None:
-    async with mirror_of_stores(await used(2), self_heal_daemon=True) as bench:
-        bench.switches[1].turn(False)
+    async with mirror_of_stores(await populated_stores(2), self_heal_daemon=True) as bench:
+        bench.links[1].go_down()
         await bench.write("f", b"x")
-        bench.switches[0].turn(False)
-        bench.switches[1].turn(True)
+        bench.links[0].go_down()
+        bench.links[1].come_up()
         assert commands(known(bench)["b1", "outdated"]) == ["status", "forget b0"]
 
 
 async def test_offline_replica_is_reported_possibly_newer_until_next_write() -> None:
-    async with mirror_of_stores(await used(2), off=[1]) as bench:
+    async with mirror_of_stores(await populated_stores(2), offline=[1]) as bench:
         assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
         await bench.write("f", b"x")
         assert await investigated(bench) == {}
 
 
 async def test_replica_omitted_from_spec_is_reported() -> None:
-    async with mirror_of_stores((await used(2))[:1]) as bench:
+    async with mirror_of_stores((await populated_stores(2))[:1]) as bench:
         assert commands(known(bench)["b1", Code.LEFT_OUT]) == ["forget b1"]
 
 
 async def test_new_mirror_with_offline_replica_reports_uninitialized() -> None:
-    async with mirror_of_stores(disks(2), off=[1]) as bench:
+    async with mirror_of_stores(blank_stores(2), offline=[1]) as bench:
         assert known(bench).keys() == {("mirror", "uninitialized")}

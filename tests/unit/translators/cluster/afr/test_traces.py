@@ -20,7 +20,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.protocol.distance import FarHosts
+from tests.support.protocol.fixed_latency import FixedLatencyNetwork
 from volgraph.graph import ROOT_GFID, Call, ChildDown, ChildUp, Fd, Flock, Gfid, Graph, Loc, Seams
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.testing import run, simulated
@@ -303,7 +303,7 @@ async def rename_that_adds_a_replica(stage):
 
 async def record_scenario(name, trace):
     function, replicas, served, options = SCENARIOS[name]
-    network, bricks = FarHosts(), {replica: Memory(replica) for replica in replicas}
+    network, bricks = FixedLatencyNetwork(), {replica: Memory(replica) for replica in replicas}
 
     def seams():
         found = simulated(1)

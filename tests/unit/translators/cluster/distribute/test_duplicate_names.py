@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 import volgraph
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.distribute_bench import Bench, breaches, over_mirrors
+from tests.support.cluster.distribute_bench import Bench, over_mirrors, placement_violations
+from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import error_of
 from volgraph.cli.cp import OneCopy
 from volgraph.graph import ROOT_GFID, Loc
@@ -36,14 +36,14 @@ async def two_pairs() -> AsyncIterator[tuple[Bench, volgraph.Volume, str]]:
 
 async def files(bench: Bench) -> dict[str, object]:
     """Return the directory's contents. A conflict copy has the key `kept`."""
-    assert not breaches([pair[0] for pair in bench.disks])
+    assert not placement_violations([pair[0] for pair in bench.disks])
     return {"kept" if is_conflict_copy(path.encode()) else path: text for path, text in (await bench.tree("d")).items()}
 
 
 @pytest.mark.parametrize("change", ["remove", "move", "replace"])
 async def test_shadowed_duplicate_becomes_conflict_copy_on_unlink_or_rename(change: str, caplog) -> None:
     async with two_pairs() as (bench, vol, path):
-        await Paths(bench.graph, bench.gates[1]).write(path, b"hidden")
+        await PathFops(bench.graph, bench.children[1]).write(path, b"hidden")
         if change == "remove":
             await vol.unlink(f"/{path}")
         elif change == "move":
@@ -60,7 +60,7 @@ async def test_shadowed_duplicate_becomes_conflict_copy_on_unlink_or_rename(chan
 @pytest.mark.parametrize("where", ["/", "/d"])
 async def test_scrub_saves_shadowed_duplicate_as_conflict_copy(where: str) -> None:
     async with two_pairs() as (bench, vol, path):
-        await Paths(bench.graph, bench.gates[1]).write(path, b"hidden")
+        await PathFops(bench.graph, bench.children[1]).write(path, b"hidden")
 
         (item,) = (await vol.heal(where, verify=True)).items
 
@@ -72,13 +72,13 @@ async def test_scrub_saves_shadowed_duplicate_as_conflict_copy(where: str) -> No
 async def saved_twice(bench: Bench, path: str) -> None:
     """Replace the file once without each server. The first pair gets a link file and a data file, one per replica."""
     for offline in (1, 0):
-        for pair in bench.gates:
-            pair.children[offline].turn(False)
+        for pair in bench.children:
+            pair.children[offline].go_down()
         made = next(name for name in await bench.names_for(offline, "d") if f"d/{name}" != path)
         await bench.write(f"d/{made}", b"on pair %d" % offline)
         await bench.rename(f"d/{made}", path)
-        for pair in bench.gates:
-            pair.children[offline].turn(True)
+        for pair in bench.children:
+            pair.children[offline].come_up()
 
 
 async def test_conflicting_link_file_is_not_reported_as_empty_version() -> None:

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.distribute_bench import Bench, breaches, distributed
-from tests.support.cluster.unify_bench import Gate, error_of
+from tests.support.cluster.distribute_bench import Bench, distributed, placement_violations
+from tests.support.cluster.unify_bench import FaultyBrick, error_of
 from tests.support.exact_pages import ExactPages
 from volgraph.graph import (
     ROOT_GFID,
@@ -42,8 +42,8 @@ async def test_new_file_is_placed_on_hashed_child() -> None:
         for child in range(3):
             for name, _ in zip(await bench.names_for(child), range(5), strict=False):
                 await bench.write(name, b"text")
-                assert bench.on(name) == {child: "file"}
-        assert not breaches(bench.disks)
+                assert bench.types_at(name) == {child: "file"}
+        assert not placement_violations(bench.disks)
 
 
 async def test_rename_and_link_create_link_files_like_glusterfs() -> None:
@@ -53,19 +53,19 @@ async def test_rename_and_link_create_link_files_like_glusterfs() -> None:
         await bench.write(r1, b"text")
 
         await bench.rename(r1, r4)
-        assert (bench.on(r1), bench.on(r4)) == ({}, {0: "file", 1: "link"})
+        assert (bench.types_at(r1), bench.types_at(r4)) == ({}, {0: "file", 1: "link"})
         await bench.link(r4, r0)
-        assert bench.on(r0) == {0: "file", 2: "link"}
-        assert not breaches(bench.disks)
+        assert bench.types_at(r0) == {0: "file", 2: "link"}
+        assert not placement_violations(bench.disks)
         await bench.unlink(r4)
-        assert (bench.on(r4), bench.on(r0)) == ({}, {0: "file", 2: "link"})
+        assert (bench.types_at(r4), bench.types_at(r0)) == ({}, {0: "file", 2: "link"})
         await bench.rename(r0, r1)
-        assert (bench.on(r0), bench.on(r1)) == ({}, {0: "file"})
+        assert (bench.types_at(r0), bench.types_at(r1)) == ({}, {0: "file"})
         await bench.write(r0, b"replaced")
         await bench.rename(r1, r0)
-        assert (bench.on(r1), bench.on(r0)) == ({}, {0: "file", 2: "link"})
+        assert (bench.types_at(r1), bench.types_at(r0)) == ({}, {0: "file", 2: "link"})
         assert await bench.tree() == {r0: b"text"}
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_lookup_finds_file_and_recreates_missing_link_file() -> None:
@@ -73,11 +73,11 @@ async def test_lookup_finds_file_and_recreates_missing_link_file() -> None:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"text")
         await bench.rename(old, new)
-        await bench.gates[1].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
-        assert bench.on(new) == {0: "file"}
+        await bench.children[1].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
+        assert bench.types_at(new) == {0: "file"}
 
         assert await bench.read(new) == b"text"
-        assert bench.on(new) == {0: "file", 1: "link"}
+        assert bench.types_at(new) == {0: "file", 1: "link"}
         assert list(await bench.entries()) == [new]
 
 
@@ -87,14 +87,14 @@ async def test_stale_link_file_is_hidden_and_does_not_block_create() -> None:
         await bench.mkdir("d")
         await bench.write(old, b"text")
         await bench.rename(old, new)
-        await bench.gates[0].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
-        assert bench.on(new) == {1: "link"}
+        await bench.children[0].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
+        assert bench.types_at(new) == {1: "link"}
 
         assert await error_of(bench.find(new)) == errno.ENOENT
         assert list(await bench.entries()) == ["d"]
         await bench.write(new, b"new")
-        assert bench.on(new) == {1: "file"}
-        assert not breaches(bench.disks)
+        assert bench.types_at(new) == {1: "file"}
+        assert not placement_violations(bench.disks)
 
 
 async def test_rmdir_removes_directory_holding_only_stale_link_files() -> None:
@@ -104,12 +104,12 @@ async def test_rmdir_removes_directory_holding_only_stale_link_files() -> None:
         await bench.write(f"d/{old}", b"text")
         await bench.rename(f"d/{old}", f"d/{new}")
         assert await error_of(bench.rmdir("d")) == errno.ENOTEMPTY
-        assert not breaches(bench.disks)
-        await bench.gates[0].child.unlink(bench.call, Loc(parent=directory, name=new.encode()))
+        assert not placement_violations(bench.disks)
+        await bench.children[0].child.unlink(bench.call, Loc(parent=directory, name=new.encode()))
 
         await bench.rmdir("d")
         assert await bench.tree() == {}
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_directory_changes_reach_all_children() -> None:
@@ -119,12 +119,12 @@ async def test_directory_changes_reach_all_children() -> None:
         await bench.chmod("d", 0o750)
         await bench.top.setxattr(bench.call, Loc((await bench.find("d")).gfid), {"user.colour": b"red"})
 
-        assert bench.on("d/e") == dict.fromkeys(range(3), "directory")
+        assert bench.types_at("d/e") == dict.fromkeys(range(3), "directory")
         assert [store.image()["/d"].xattrs["user.colour"] for store in bench.disks] == [b"red"] * 3
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
         await bench.rename("d", "moved")
-        assert bench.on("moved/e") == dict.fromkeys(range(3), "directory")
-        assert not breaches(bench.disks)
+        assert bench.types_at("moved/e") == dict.fromkeys(range(3), "directory")
+        assert not placement_violations(bench.disks)
 
 
 async def test_exclusive_create_fails_with_eexist_despite_missing_link_file() -> None:
@@ -132,12 +132,12 @@ async def test_exclusive_create_fails_with_eexist_despite_missing_link_file() ->
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"text")
         await bench.rename(old, new)
-        await bench.gates[1].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
+        await bench.children[1].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
 
         assert await error_of(bench.create(new)) == errno.EEXIST
         assert await error_of(bench.mkdir(new)) == errno.EEXIST
         await bench.write(new, b"overwritten")
-        assert bench.on(new) == {0: "file", 1: "link"}
+        assert bench.types_at(new) == {0: "file", 1: "link"}
 
 
 async def test_create_after_negative_lookup_contacts_only_hashed_child() -> None:
@@ -151,7 +151,7 @@ async def test_create_after_negative_lookup_contacts_only_hashed_child() -> None
         assert await error_of(bench.find(two)) == errno.ENOENT
         await bench.rename(one, two)  # takes the name, as another client might
         assert await error_of(bench.create(two)) == errno.EEXIST
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_link_file_pointing_to_unknown_child_gives_eio() -> None:
@@ -161,13 +161,13 @@ async def test_link_file_pointing_to_unknown_child_gives_eio() -> None:
         await bench.write(old, b"text")
         await bench.rename(old, new)
         link = Loc((await bench.find(new)).gfid)
-        await bench.gates[0].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
-        await bench.gates[1].child.setxattr(bench.call, link, {LINKTO_KEY: b"c9\0"})
+        await bench.children[0].child.unlink(bench.call, Loc(parent=ROOT_GFID, name=new.encode()))
+        await bench.children[1].child.setxattr(bench.call, link, {LINKTO_KEY: b"c9\0"})
 
         for attempt in (bench.find(new), bench.create(new), bench.unlink(new), bench.mkdir(new)):
             assert await error_of(attempt) == errno.EIO
         assert list(await bench.entries()) == [new]
-        assert bench.on(new) == {1: "link"}
+        assert bench.types_at(new) == {1: "link"}
 
 
 async def test_layout_xattrs_are_hidden_and_protected() -> None:
@@ -208,7 +208,7 @@ async def test_unlink_behind_link_file_looks_up_each_child_once() -> None:
         bench.plan.seen.clear()
         await bench.top.unlink(bench.call, loc)
         assert sorted(child for child, fop in bench.plan.seen if fop == "lookup") == ["c0", "c1", "c2"]
-        assert bench.on(new) == {}
+        assert bench.types_at(new) == {}
 
 
 async def test_unlink_after_lookup_skips_lookup_on_data_child() -> None:
@@ -240,7 +240,7 @@ async def test_unlink_acts_on_current_entry_not_cached_one(replacement: str) -> 
             errno.EISDIR if replacement == "a directory" else None
         )
         assert await other.tree() == {"moved": b"seen", **({name: None} if replacement == "a directory" else {})}
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 class MalformedChild(Translator):
@@ -301,7 +301,7 @@ async def test_each_listing_page_returns_current_attributes(page_bytes: int, exp
         for name in (*names, old):
             await bench.write(name, b"old")
         await bench.rename(old, moved)
-        fd, sizes, offset = await bench.opened_directory(), list[int](), 0
+        fd, sizes, offset = await bench.open_root(), list[int](), 0
         while page := (await bench.top.readdirp(bench.call, fd, page_bytes, offset)).entries:
             sizes += [entry.iatt.size for entry in page if entry.iatt is not None]
             offset = page[-1].offset
@@ -315,8 +315,8 @@ async def test_child_lost_during_listing_gives_enotconn_after_other_entries() ->
         on0, on1 = [next(await bench.names_for(child)) for child in range(2)]
         for name in (on0, on1):
             await bench.write(name, b"")
-        fd = await bench.opened_directory()
-        bench.gates[1].turn(False)
+        fd = await bench.open_root()
+        bench.children[1].go_down()
         (first,) = (await bench.top.readdirp(bench.call, fd, 4096, 0)).entries
         assert first.name == on0.encode()
         assert await error_of(bench.top.readdirp(bench.call, fd, 4096, first.offset)) == errno.ENOTCONN
@@ -324,14 +324,14 @@ async def test_child_lost_during_listing_gives_enotconn_after_other_entries() ->
 
 async def test_file_io_on_directory_fd_fails_with_eisdir() -> None:
     async with distributed() as bench:
-        fd = await bench.opened_directory()
+        fd = await bench.open_root()
         assert await error_of(bench.top.ftruncate(bench.call, fd, 0)) == errno.EISDIR
         assert await error_of(bench.top.readv(bench.call, fd, 1, 0)) == errno.EISDIR
 
 
 async def test_statfs_sums_blocks_of_all_children() -> None:
     async with distributed() as bench:
-        spaces = [(await gate.statfs(bench.call, ROOT_LOC)).blocks for gate in bench.gates]
+        spaces = [(await child.statfs(bench.call, ROOT_LOC)).blocks for child in bench.children]
         assert (await bench.top.statfs(bench.call, ROOT_LOC)).blocks == sum(spaces)
 
 
@@ -346,12 +346,12 @@ async def test_decommissioned_child_gets_no_files_in_new_directories() -> None:
         await bench.mkdir("d")
         for number in range(20):
             await bench.write(f"d/{number}", b"")
-        assert {child for number in range(20) for child in bench.on(f"d/{number}")} == {0, 2}
+        assert {child for number in range(20) for child in bench.types_at(f"d/{number}")} == {0, 2}
 
 
 async def test_single_child_is_passed_through_without_layout() -> None:
     async with distributed(1) as bench:
-        assert bench.top.readv == bench.gates[0].readv
+        assert bench.top.readv == bench.children[0].readv
         await bench.write("f", b"text")
         assert "trusted.glusterfs.dht" not in bench.disks[0].root.xattrs
 
@@ -368,20 +368,20 @@ async def test_unlinked_open_file_stays_readable_and_writable() -> None:
 
 async def test_new_files_avoid_nearly_full_child() -> None:
     disks = [MemoryStore(), MemoryStore(), MemoryStore()]
-    gates = [
-        Gate(f"c{number}", (Memory(f"m{number}", store=store, size_limit=1 << 20),))
+    children = [
+        FaultyBrick(f"c{number}", (Memory(f"m{number}", store=store, size_limit=1 << 20),))
         for number, store in enumerate(disks)
     ]
-    async with Graph(Distribute("dht", gates)) as graph:
-        bench = Bench(graph, graph.top, gates, disks, gates[0].plan)
+    async with Graph(Distribute("dht", children)) as graph:
+        bench = Bench(graph, graph.top, children, disks, children[0].plan)
         on1 = await bench.names_for(1)
         await bench.write(next(on1), bytes(1000 << 10))
         await bench.write(early := next(on1), b"text")
-        assert bench.on(early) == {1: "file"}
+        assert bench.types_at(early) == {1: "file"}
 
         graph.top.dht.free_space._asked = float("-inf")
         await bench.write(late := next(on1), b"text")
-        places = bench.on(late)
+        places = bench.types_at(late)
         assert places.pop(1) == "link"
         assert list(places.values()) == ["file"]
         assert await bench.read(late) == b"text"
@@ -389,8 +389,8 @@ async def test_new_files_avoid_nearly_full_child() -> None:
         await bench.mkdir("d")
         for number in range(20):
             await bench.write(f"d/{number}", b"")
-            assert 1 not in bench.on(f"d/{number}")
-        assert not breaches(disks)
+            assert 1 not in bench.types_at(f"d/{number}")
+        assert not placement_violations(disks)
 
 
 @pytest.mark.both_loops
@@ -399,8 +399,8 @@ async def test_entry_operation_sends_all_unlocks_before_returning() -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"x")
-        for gate in bench.gates:
-            gate.dither = Random(1)
+        for child in bench.children:
+            child.jitter = Random(1)
         for change in (partial(bench.rename, old, new), partial(bench.unlink, new), partial(bench.mkdir, old)):
             await change()
             bench.plan.seen.clear()

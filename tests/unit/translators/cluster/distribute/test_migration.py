@@ -33,7 +33,7 @@ STATES: dict[str, tuple[tuple[int, str, bytes], tuple[int, str, bytes]]] = {
 
 async def set_state(bench: Bench, child: int, name: str, gfid: Gfid, state: tuple[int, str, bytes]) -> None:
     """Put the file on one child into a state, as GlusterFS does. Open fds stay open."""
-    brick, loc = bench.gates[child].child, Loc(parent=ROOT_GFID, name=name.encode())
+    brick, loc = bench.children[child].child, Loc(parent=ROOT_GFID, name=name.encode())
     mode, linkto, text = state
     if not mode:
         await brick.truncate(REBALANCER, Loc(gfid), 0)
@@ -116,8 +116,8 @@ async def test_short_write_leaves_migration_source_and_target_equal(short: int, 
     async with distributed() as bench:
         name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, "4 being copied")
-        gate = bench.gates[short]
-        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[:2], *rest)
+        member = bench.children[short]
+        member.writev = lambda call, fd, data, *rest: member.child.writev(call, fd, data[:2], *rest)
 
         await bench.top.writev(bench.call, Fd(gfid), b"THE WH", 0)
         assert [contents(bench, child, name) for child in (0, 1)] == [wanted, wanted]
@@ -156,7 +156,7 @@ async def test_unlink_removes_migrating_file_from_all_children(state: str) -> No
         name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, state)
         await bench.unlink(name)
-        assert bench.on(name) == {}
+        assert bench.types_at(name) == {}
         assert await error_of(bench.find(name)) == errno.ENOENT
 
 
@@ -231,14 +231,14 @@ async def test_write_racing_with_end_of_migration_is_kept() -> None:
         name, gfid = await create_misplaced_file(bench)
         open_fd = await bench.open(name)
         await move(bench, name, gfid, "5 complete")
-        gate = bench.gates[0]
+        child = bench.children[0]
 
         async def writev(*args: Any) -> Any:
-            reply = await gate.child.writev(*args)
+            reply = await child.child.writev(*args)
             await move(bench, name, gfid, "6 emptied")
             return reply
 
-        gate.writev = writev
+        child.writev = writev
         await bench.top.writev(bench.call, open_fd, b"THE", 0)
         assert await bench.read(name) == b"THE whole text"
 
@@ -259,14 +259,14 @@ async def test_read_of_stale_link_file_is_retried_despite_concurrent_refresh() -
         open_fd = await bench.open(name)
         await move_away(bench, name, gfid)
         await move_back(bench, name, gfid, b"newer")
-        gate = bench.gates[0]
+        child = bench.children[0]
 
         async def readv(*args: Any) -> Any:
-            reply = await gate.child.readv(*args)
+            reply = await child.child.readv(*args)
             await bench.top.fstat(bench.call, open_fd)
             return reply
 
-        gate.readv = readv
+        child.readv = readv
         assert await text_of(bench, open_fd) == b"newer"
 
 
@@ -338,7 +338,7 @@ async def test_posix_lock_is_released_on_original_child_after_migration() -> Non
         await move(bench, name, gfid, "6 emptied")
         assert await text_of(bench, open_fd) == TEXT
         await bench.top.lk(bench.call, open_fd, LockCommand.SET, Flock(LockType.UNLOCK, 0, 0, owner=b"ours"))
-        await bench.gates[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
+        await bench.children[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
 
 
 @pytest.mark.parametrize("state", MIGRATED)
@@ -354,7 +354,7 @@ async def test_inodelk_is_released_on_original_child_after_migration(state: str)
 
         assert not bench.top._inner_locks._taken
         if state != "7 gone":
-            await bench.gates[0].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+            await bench.children[0].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
 
 
 async def test_inodelk_is_taken_on_migration_target() -> None:
@@ -363,7 +363,7 @@ async def test_inodelk_is_taken_on_migration_target() -> None:
         await move_away(bench, name, gfid)
         await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
         with pytest.raises(BlockingIOError):
-            await bench.gates[1].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
+            await bench.children[1].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
 
 
 @pytest.mark.parametrize("state", MIGRATED)

@@ -8,8 +8,8 @@ from contextlib import aclosing
 import pytest
 
 import volgraph
-from tests.support.cluster.distribute_bench import Bench, breaches, distributed
-from tests.support.cluster.unify_bench import Gate, error_of
+from tests.support.cluster.distribute_bench import Bench, distributed, placement_violations
+from tests.support.cluster.unify_bench import FaultyBrick, error_of
 from volgraph.cli.common import VolumePath
 from volgraph.cli.files import ls
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State
@@ -66,29 +66,29 @@ async def test_fops_needing_offline_child_fail_cleanly_with_enotconn(operation: 
     async with distributed() as bench:
         names = await populate(bench)
         tree = await bench.tree()
-        bench.gates[2].turn(False)
+        bench.children[2].go_down()
         assert await error_of(FAILS[operation](bench, names)) == errno.ENOTCONN
-        bench.gates[2].turn(True)
+        bench.children[2].come_up()
         assert await bench.tree() == tree
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 @pytest.mark.parametrize("operation", SUCCEEDS)
 async def test_fops_not_needing_offline_child_succeed(operation: str) -> None:
     async with distributed() as bench:
         names = await populate(bench)
-        bench.gates[2].turn(False)
+        bench.children[2].go_down()
         await SUCCEEDS[operation](bench, names)
-        bench.gates[2].turn(True)
+        bench.children[2].come_up()
         await bench.tree()
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_readdir_returns_reachable_entries_before_enotconn() -> None:
     async with distributed() as bench:
         names = await populate(bench)
-        bench.gates[2].turn(False)
-        fd = await bench.opened_directory()
+        bench.children[2].go_down()
+        fd = await bench.open_root()
         listed, offset = set(), 0
         with pytest.raises(OSError, match="c2 is offline and may have more") as caught:
             while page := (await bench.top.readdir(bench.call, fd, 1 << 16, offset)).entries:
@@ -101,20 +101,20 @@ async def test_readdir_returns_reachable_entries_before_enotconn() -> None:
 async def test_lookup_creates_directories_that_child_missed() -> None:
     async with distributed() as bench:
         names = await populate(bench)
-        bench.gates[2].turn(False)
+        bench.children[2].go_down()
         made = names["new0"]
         await bench.mkdir(made, 0o700)
         await bench.mkdir(f"{made}/below")
         await bench.write(f"{made}/f", b"text")
         await bench.chmod(made, 0o711)
-        bench.gates[2].turn(True)
+        bench.children[2].come_up()
 
         await bench.tree()
-        assert bench.on(f"{made}/below") == dict.fromkeys(range(3), "directory")
-        assert not breaches(bench.disks)
+        assert bench.types_at(f"{made}/below") == dict.fromkeys(range(3), "directory")
+        assert not placement_violations(bench.disks)
         for number in range(20):
             await bench.write(f"{made}/{number}", b"")
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_lookup_heals_directory_attributes_that_child_missed() -> None:
@@ -123,15 +123,15 @@ async def test_lookup_heals_directory_attributes_that_child_missed() -> None:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
         mds = bench.top.dht.known[loc.gfid].mds
-        for gate in bench.gates:
-            gate.turn(False)
-            if gate is mds:
+        for child in bench.children:
+            child.go_down()
+            if child is mds:
                 assert await error_of(bench.chmod("d", 0o700)) == errno.ENOTCONN
             else:
                 await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o711, mtime_ns=12345))
-            gate.turn(True)
+            child.come_up()
             await bench.find("d")
-            assert not breaches(bench.disks)
+            assert not placement_violations(bench.disks)
         iatt = await bench.find("d")
         assert (iatt.mode & 0o7777, iatt.mtime_ns) == (0o711, 12345)
 
@@ -141,47 +141,47 @@ async def test_lookup_heals_directory_xattrs_that_child_missed() -> None:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
         mds = bench.top.dht.known[loc.gfid].mds
-        other = next(gate for gate in bench.gates if gate is not mds)
+        other = next(child for child in bench.children if child is not mds)
         await bench.top.setxattr(bench.call, loc, {"user.old": b"1", "user.stays": b"1"})
-        other.turn(False)
+        other.go_down()
         await bench.top.setxattr(bench.call, loc, {"user.new": b"2"})
         await bench.top.removexattr(bench.call, loc, "user.old")
-        other.turn(True)
+        other.come_up()
 
         await bench.find("d")
         kept = [store.image()["/d"].xattrs for store in bench.disks]
         assert kept == [{"user.new": b"2", "user.stays": b"1"}] * 3
-        assert not breaches(bench.disks)
+        assert not placement_violations(bench.disks)
 
 
 async def test_distribute_is_up_while_any_child_is() -> None:
     async with distributed() as bench:
         events: list[str] = []
         bench.top.rise = lambda event, rise=bench.top.rise: (events.append(type(event).__name__), rise(event))[0]  # type: ignore[method-assign]
-        for gate in bench.gates:
-            gate.turn(False)
+        for child in bench.children:
+            child.go_down()
         assert (bench.top.state, bench.top.down_reason) == (State.DOWN, "c0, c1, c2 are offline")
-        bench.gates[1].turn(True)
+        bench.children[1].come_up()
         assert bench.top.state is State.UP
         assert events == ["ChildChanged", "ChildChanged", ChildDown.__name__, ChildUp.__name__]
 
 
 async def test_new_volume_needs_all_children_to_assign_layout() -> None:
     disks = [MemoryStore() for _ in range(3)]
-    async with distributed(disks=disks, off=[0]) as bench:
+    async with distributed(disks=disks, offline=[0]) as bench:
         assert await error_of(bench.write("f", b"")) == errno.ENOTCONN
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         await bench.write("f", b"")
-        assert not breaches(disks)
+        assert not placement_violations(disks)
 
 
 async def test_scandir_yields_reachable_entries_then_raises_enotconn() -> None:
-    gates = [Gate(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
-    async with volgraph.open(Distribute("dht", gates)) as vol:
+    children = [FaultyBrick(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
+    async with volgraph.open(Distribute("dht", children)) as vol:
         names = {f"{number}" for number in range(12)}
         for name in names:
             await vol.write_bytes(f"/{name}", b"")
-        gates[1].turn(False)
+        children[1].go_down()
         seen = set()
         with pytest.raises(OSError, match="c1 is offline") as caught:
             async for entry in vol.scandir("/"):
@@ -199,11 +199,11 @@ async def test_duplicate_name_gives_enotconn_while_hashed_child_is_offline() -> 
         name, made = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(made, b"new")
         await bench.rename(made, name)
-        await bench.gates[2].mknod(bench.requesting(), Loc(parent=ROOT_GFID, name=name.encode()), 0o100644, 0, 0)
-        bench.gates[0].turn(False)
+        await bench.children[2].mknod(bench.call_with_gfid(), Loc(parent=ROOT_GFID, name=name.encode()), 0o100644, 0, 0)
+        bench.children[0].go_down()
         for attempt in (bench.find(name), bench.unlink(name), bench.rename(name, made)):
             assert await error_of(attempt) == errno.ENOTCONN
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         assert await bench.read(name) == b"new"
 
 
@@ -214,7 +214,7 @@ async def test_listing_invents_no_attributes_for_file_on_offline_child(tmp_path,
         await vol.write_bytes(f"/{old}", b"data")
         await vol.rename(f"/{old}", f"/{new}")
         st = await vol.stat(f"/{new}")
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         async with aclosing(vol.scandir("/")) as entries:
             entry = await anext(entries)
         assert (entry.name, entry.is_file(), entry.has_attributes) == (new, True, False)
@@ -224,7 +224,7 @@ async def test_listing_invents_no_attributes_for_file_on_offline_child(tmp_path,
             await ls(Namespace(places=[], l=True, N=False), vol, VolumePath("v.vol", "/"))
         assert capsys.readouterr().out.split() == ["-?????????", *"????", new]
 
-        await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.gates[0].turn(True))
+        await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.children[0].come_up())
         copied = (tmp_path / "out" / new).stat()
         assert (copied.st_mode, copied.st_size, copied.st_mtime_ns) == (st.st_mode, 4, st.st_mtime_ns)
 
@@ -242,12 +242,12 @@ async def test_every_fop_fails_with_enotconn_when_all_children_offline(is_known:
     async with distributed() as bench:
         top, call = bench.top, bench.call
         directory = await bench.mkdir("d")
-        file, listing = await bench.create("d/f"), await bench.opened_directory()
+        file, listing = await bench.create("d/f"), await bench.open_root()
         if not is_known:
             for gfid in (ROOT_GFID, directory, file.gfid):
                 top.dht.known.forget(gfid)
-        for gate in bench.gates:
-            gate.turn(False)
+        for child in bench.children:
+            child.go_down()
         old, new = Loc(parent=directory, name=b"f"), Loc(parent=directory, name=b"new")
         fops = [
             *[(fop, Loc(gfid), *more) for gfid in (directory, file.gfid) for fop, *more in ON_AN_OBJECT],
@@ -269,7 +269,7 @@ async def test_directory_stat_ignores_child_that_missed_chmod() -> None:
     async with distributed() as bench:
         name = next(await bench.names_for(1))
         gfid = await bench.mkdir(name, 0o755)
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         await bench.chmod(name, 0o700)
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         assert (await bench.top.stat(bench.call, Loc(gfid))).iatt.mode & 0o777 == 0o700

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Gate, breaches, names_of, unified
+from tests.support.cluster.unify_bench import Bench, FaultyBrick, all_paths, placement_violations, unified
 from volgraph.graph import (
     ROOT_LOC,
     ChildChanged,
@@ -81,14 +81,14 @@ async def test_fops_needing_offline_child_fail_cleanly_with_enotconn(operation: 
         before = await bench.tree()
         if not known:
             bench.top.members.inodes.clear()
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         with pytest.raises(OSError) as caught:
             await NEEDS_THE_FIRST_CHILD[operation](bench)
         assert caught.value.errno == errno.ENOTCONN
 
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         assert await bench.tree() == before
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
@@ -98,21 +98,21 @@ async def test_fops_not_needing_offline_child_succeed(operation: str, known: boo
         await populate(bench)
         if not known:
             bench.top.members.inodes.clear()
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         await WORKS_WITHOUT_FIRST_CHILD[operation](bench)
-        names = await names_of(bench)
+        names = await all_paths(bench)
 
-        bench.gates[0].turn(True)
-        await bench.settled()
+        bench.children[0].come_up()
+        await bench.refresh_members()
         assert sorted(await bench.tree()) == names
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_fd_on_offline_child_fails_with_enotconn() -> None:
     async with unified() as bench:
         await populate(bench)
         fd = await bench.open("on0")
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         attempts: tuple[Callable[[], Awaitable[object]], ...] = (
             lambda: bench.top.readv(bench.call, fd, 10, 0),
             lambda: bench.top.writev(bench.call, fd, b"x", 0),
@@ -132,7 +132,7 @@ async def test_files_on_offline_child_are_listed_without_attributes(known: bool)
         await populate(bench)
         if not known:
             bench.top.members.inodes.clear()
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         entries = await bench.entries()
         assert sorted(entries) == ["d", "empty", "on0", "on1"]
         assert {name for name, iatt in entries.items() if iatt is None} == {"on0"}
@@ -140,7 +140,7 @@ async def test_files_on_offline_child_are_listed_without_attributes(known: bool)
 
 async def test_missing_entry_gives_enoent_while_child_is_offline() -> None:
     async with unified() as bench:
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         with pytest.raises(FileNotFoundError):
             await bench.find("none")
 
@@ -148,7 +148,7 @@ async def test_missing_entry_gives_enoent_while_child_is_offline() -> None:
 async def test_offline_namespace_gives_enotconn_instead_of_enoent() -> None:
     async with unified() as bench:
         await populate(bench)
-        bench.namespace.turn(False)
+        bench.namespace.go_down()
         steps: dict[str, Step] = {
             **NEEDS_THE_FIRST_CHILD,
             **WORKS_WITHOUT_FIRST_CHILD,
@@ -160,8 +160,8 @@ async def test_offline_namespace_gives_enotconn_instead_of_enoent() -> None:
             with pytest.raises(OSError) as caught:
                 await step(bench)
             assert caught.value.errno == errno.ENOTCONN, operation
-        bench.namespace.turn(True)
-        assert breaches(bench.disks) == []
+        bench.namespace.come_up()
+        assert placement_violations(bench.disks) == []
 
 
 async def test_fsyncdir_requires_every_child_online() -> None:
@@ -169,7 +169,7 @@ async def test_fsyncdir_requires_every_child_online() -> None:
         fd = Fd(ROOT_LOC.gfid, is_dir=True)
         await bench.top.opendir(bench.call, ROOT_LOC, fd)
         await bench.top.fsyncdir(bench.call, fd)
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         with pytest.raises(OSError) as caught:
             await bench.top.fsyncdir(bench.call, fd)
         assert caught.value.errno == errno.ENOTCONN
@@ -177,7 +177,7 @@ async def test_fsyncdir_requires_every_child_online() -> None:
 
 async def test_new_files_skip_offline_child() -> None:
     async with unified(3) as bench:
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         for name in "abcd":
             await bench.write(name, b"")
         assert [bench.holders(name) for name in "abcd"] == [[0], [2], [0], [2]]
@@ -185,7 +185,7 @@ async def test_new_files_skip_offline_child() -> None:
 
 async def test_create_without_writable_child_fails_and_leaves_no_entry() -> None:
     async with unified(read_only_subvolumes="c0") as bench:
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         with pytest.raises(OSError) as caught:
             await bench.create("f")
         assert caught.value.errno == errno.ENOTCONN
@@ -195,12 +195,12 @@ async def test_create_without_writable_child_fails_and_leaves_no_entry() -> None
 async def test_lookup_heals_directory_mode_that_child_missed() -> None:
     async with unified() as bench:
         await bench.mkdir("d")
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         await bench.chmod("d", 0o700)
-        bench.gates[0].turn(True)
-        assert breaches(bench.disks) == ["/d: child 0 has another mode or owner"]
+        bench.children[0].come_up()
+        assert placement_violations(bench.disks) == ["/d: child 0 has another mode or owner"]
         await bench.find("d")
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_lookup_heals_default_acl_that_child_missed() -> None:
@@ -214,9 +214,9 @@ async def test_lookup_heals_default_acl_that_child_missed() -> None:
     value = permissions.packed([permissions.AclEntry(*each) for each in entries])
     async with unified() as bench:
         loc = Loc(await bench.mkdir("d"))
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         await bench.top.setxattr(bench.call, loc, {permissions.DEFAULT: value})
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         await bench.find("d")
         for child in bench.disks.children:
             assert child.inodes[loc.gfid].xattrs[permissions.DEFAULT] == value
@@ -235,13 +235,13 @@ class Listener(Translator):
 
 
 async def test_unify_reports_up_with_namespace_and_any_one_child() -> None:
-    nodes = [Gate(f"g{number}", (Memory(f"m{number}"),)) for number in range(3)]
+    nodes = [FaultyBrick(f"g{number}", (Memory(f"m{number}"),)) for number in range(3)]
     names, first, second = nodes
     listener = Listener("top", (Unify("u", [first, second], namespace=names),))
     async with Graph(listener):
         events: list[type[Event]] = listener.__dict__["events"]
         assert events == [ChildUp]
-        for gate, on, wanted in (
+        for child, on, wanted in (
             (first, False, [ChildChanged]),
             (second, False, [ChildDown]),
             (first, True, [ChildUp]),
@@ -250,8 +250,8 @@ async def test_unify_reports_up_with_namespace_and_any_one_child() -> None:
             (names, True, [ChildUp]),
         ):
             events.clear()
-            gate.turn(on)
-            assert events == wanted, (gate.name, on)
+            child.set_reachable(on)
+            assert events == wanted, (child.name, on)
         assert listener.state is State.UP
 
 

@@ -13,7 +13,17 @@ from random import Random
 import pytest
 
 import volgraph
-from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, error_of, filled, names_of, unified
+from tests.support.cluster.unify_bench import (
+    POPULATED_TREE,
+    Bench,
+    Disks,
+    all_paths,
+    error_of,
+    placement_violations,
+    populate_disks,
+    tree_except,
+    unified,
+)
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes
 from volgraph.translators import Memory, Unify
 from volgraph.translators.cluster.unify.backlog import BacklogEntry, LocationRecord
@@ -66,24 +76,27 @@ async def move_then_remove(bench: Bench) -> None:
 
 Step = Callable[[Bench], Awaitable[object]]
 CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
-    "nothing": (names_of, ALL),
-    "rm": (lambda bench: bench.unlink("on1"), but("on1")),
-    "rm, and recreate": (remove_and_recreate, but(on1=b"new")),
-    "mv twice": (move_twice, but("on1") | {"empty/h": b"on1"}),
-    "mv, then rm": (move_then_remove, but("on1")),
-    "mv, and recreate": (move_away_and_recreate, but(on1=b"new", old=b"on1")),
-    "mv over it": (lambda bench: bench.rename("on0", "on1"), but("on0", on1=b"on0")),
-    "mv it over another": (lambda bench: bench.rename("on1", "on0"), but("on1", on0=b"on1")),
-    "mv it over another of its disk": (lambda bench: bench.rename("on1", "d/on1"), but("on1") | {"d/on1": b"on1"}),
-    "swap two of its disk": (swap, but(on1=b"d/on1") | {"d/on1": b"on1"}),
-    "mv into a new directory": (move_into_a_new_directory, but("on1") | {"new": None, "new/on1": b"on1"}),
+    "nothing": (all_paths, POPULATED_TREE),
+    "rm": (lambda bench: bench.unlink("on1"), tree_except("on1")),
+    "rm, and recreate": (remove_and_recreate, tree_except(on1=b"new")),
+    "mv twice": (move_twice, tree_except("on1") | {"empty/h": b"on1"}),
+    "mv, then rm": (move_then_remove, tree_except("on1")),
+    "mv, and recreate": (move_away_and_recreate, tree_except(on1=b"new", old=b"on1")),
+    "mv over it": (lambda bench: bench.rename("on0", "on1"), tree_except("on0", on1=b"on0")),
+    "mv it over another": (lambda bench: bench.rename("on1", "on0"), tree_except("on1", on0=b"on1")),
+    "mv it over another of its disk": (
+        lambda bench: bench.rename("on1", "d/on1"),
+        tree_except("on1") | {"d/on1": b"on1"},
+    ),
+    "swap two of its disk": (swap, tree_except(on1=b"d/on1") | {"d/on1": b"on1"}),
+    "mv into a new directory": (move_into_a_new_directory, tree_except("on1") | {"new": None, "new/on1": b"on1"}),
     "mv a directory, and recreate": (
         move_directory_and_recreate,
-        but("d/on0") | {"d/on1": b"new", "e": None, "e/on0": b"d/on0", "e/on1": b"d/on1"},
+        tree_except("d/on0") | {"d/on1": b"new", "e": None, "e/on0": b"d/on0", "e/on1": b"d/on1"},
     ),
-    "mkdir": (lambda bench: bench.mkdir("new"), but(new=None)),
-    "rmdir": (lambda bench: bench.rmdir("empty"), but("empty")),
-    "rm -r": (remove_all, but("d", "d/on0", "d/on1")),
+    "mkdir": (lambda bench: bench.mkdir("new"), tree_except(new=None)),
+    "rmdir": (lambda bench: bench.rmdir("empty"), tree_except("empty")),
+    "rm -r": (remove_all, tree_except("d", "d/on0", "d/on1")),
 }
 
 
@@ -92,19 +105,19 @@ CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
 async def test_entry_changes_during_outage_are_replayed_on_return(operation: str, returns: str) -> None:
     change, wanted = CHANGES[operation]
     disks = Disks.blank(2)
-    await filled(disks)
-    async with unified(disks=disks, off=[1]) as bench:
+    await populate_disks(disks)
+    async with unified(disks=disks, offline=[1]) as bench:
         await change(bench)
-        assert await names_of(bench) == sorted(wanted)
+        assert await all_paths(bench) == sorted(wanted)
         if returns == "back":
-            bench.gates[1].turn(True)
-            await bench.settled()
+            bench.children[1].come_up()
+            await bench.refresh_members()
             assert await bench.tree() == wanted
     async with unified(disks=disks) as bench:
-        await bench.settled()
+        await bench.refresh_members()
         assert await bench.tree() == wanted
-        await bench.settled()  # a file's move is replayed once a lookup has created its directory
-        assert breaches(disks) == []
+        await bench.refresh_members()  # a file's move is replayed once a lookup has created its directory
+        assert placement_violations(disks) == []
 
 
 async def test_offline_file_reports_last_known_size_and_mtime() -> None:
@@ -113,7 +126,7 @@ async def test_offline_file_reports_last_known_size_and_mtime() -> None:
         for name in ("on0", "on1"):
             await bench.write(name, b"12345")
         before = await bench.find("on1")
-    async with unified(disks=disks, off=[1]) as bench:
+    async with unified(disks=disks, offline=[1]) as bench:
         found = await bench.find("on1")
         assert (found.size, found.mtime_ns, found.mode) == (5, before.mtime_ns, before.mode)
         assert (await bench.top.stat(bench.call, Loc(found.gfid))).iatt.size == 5
@@ -134,7 +147,7 @@ async def test_offline_file_reports_size_from_last_fsync() -> None:
         await bench.top.open(bench.call, Loc(fd.gfid), os.O_RDWR, fd)
         await bench.top.writev(bench.call, fd, b"12345", 0)
         await bench.top.fsync(bench.call, fd)
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         assert (await bench.find("on1")).size == 5
         bench.top.release(fd)
 
@@ -152,58 +165,58 @@ async def test_reserved_names_are_refused_only_in_root(name: str) -> None:
 
 async def test_offline_file_without_location_record_is_listed_but_lookup_fails() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     for inode in disks.namespace.inodes.values():
         inode.xattrs.pop("trusted.volgraph.one.label", None)
-    async with unified(disks=disks, off=[1]) as bench:
-        assert await names_of(bench) == sorted(ALL)
+    async with unified(disks=disks, offline=[1]) as bench:
+        assert await all_paths(bench) == sorted(POPULATED_TREE)
         assert await error_of(bench.find("on1")) == errno.ENOTCONN
         await bench.unlink("on1")
-        assert await names_of(bench) == sorted(but("on1"))
+        assert await all_paths(bench) == sorted(tree_except("on1"))
     async with unified(disks=disks) as bench:
-        await bench.settled()
-        assert await bench.tree() == but("on1")
-        assert breaches(disks) == []
+        await bench.refresh_members()
+        assert await bench.tree() == tree_except("on1")
+        assert placement_violations(disks) == []
 
 
 async def test_replayed_unlink_keeps_other_hard_link() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         await bench.link("on1", "second")
-    async with unified(disks=disks, off=[1]) as bench:
+    async with unified(disks=disks, offline=[1]) as bench:
         await bench.unlink("on1")
     async with unified(disks=disks) as bench:
-        await bench.settled()
-        assert await bench.tree() == but("on1", second=b"on1")
-        assert breaches(disks) == []
+        await bench.refresh_members()
+        assert await bench.tree() == tree_except("on1", second=b"on1")
+        assert placement_violations(disks) == []
 
 
 async def test_chmod_during_outage_is_replayed() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
-    async with unified(disks=disks, off=[1]) as bench:
+    await populate_disks(disks)
+    async with unified(disks=disks, offline=[1]) as bench:
         await bench.chmod("on1", 0o600)
         assert (await bench.find("on1")).mode & 0o777 == 0o600
     async with unified(disks=disks) as bench:
-        await bench.settled()
+        await bench.refresh_members()
         assert disks.children[1].image()["/on1"].mode == 0o600
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_replayed_rmdir_keeps_stray_file() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         empty = (await bench.find("empty")).gfid
-        await bench.gates[1].mknod(bench.requesting(), Loc(parent=empty, name=b"stray"), 0o100644, 0, 0)
-    async with unified(disks=disks, off=[1]) as bench:
+        await bench.children[1].mknod(bench.call_with_gfid(), Loc(parent=empty, name=b"stray"), 0o100644, 0, 0)
+    async with unified(disks=disks, offline=[1]) as bench:
         await bench.rmdir("empty")
     async with unified(disks=disks) as bench:
-        await bench.settled()
-        assert await bench.tree() == but("empty")
+        await bench.refresh_members()
+        assert await bench.tree() == tree_except("empty")
         assert "/empty/stray" in disks.children[1].image()
-        assert [text for text in breaches(disks) if "/empty" not in text] == []
+        assert [text for text in placement_violations(disks) if "/empty" not in text] == []
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -215,20 +228,20 @@ async def test_namespace_matches_model_under_random_outages(seed: int) -> None:
             await bench.mkdir(path)
         for number in range(60):
             if rng.random() < 0.2:
-                gate = rng.choice(bench.gates)
-                gate.turn(not gate.on)
-                if not any(each.on for each in bench.gates):
-                    gate.turn(True)
-                await bench.settled()
+                child = rng.choice(bench.children)
+                child.set_reachable(not child.reachable)
+                if not any(each.reachable for each in bench.children):
+                    child.come_up()
+                await bench.refresh_members()
             await change_both(bench, wanted, rng, number)
-            assert await names_of(bench) == sorted(wanted)
-        for gate in bench.gates:
-            if not gate.on:
-                gate.turn(True)
-        await bench.settled()
+            assert await all_paths(bench) == sorted(wanted)
+        for child in bench.children:
+            if not child.reachable:
+                child.come_up()
+        await bench.refresh_members()
         assert await bench.tree() == wanted
-        await bench.settled()
-        assert breaches(disks) == []
+        await bench.refresh_members()
+        assert placement_violations(disks) == []
 
 
 async def change_both(bench: Bench, wanted: dict[str, object], rng: Random, number: int) -> None:
@@ -264,7 +277,7 @@ async def test_chmod_and_rename_of_offline_file_return_its_size() -> None:
     async with unified(disks=disks) as bench:
         for name in ("on0", "on1"):
             await bench.write(name, b"12345")
-    async with unified(disks=disks, off=[1]) as bench:
+    async with unified(disks=disks, offline=[1]) as bench:
         loc = await bench.loc("on1")
         changed = await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o600))
         assert changed.post is not None
@@ -278,19 +291,19 @@ async def test_renamed_file_is_writable_before_backlog_is_replayed() -> None:
     async with unified(disks=disks) as bench:
         await bench.write("old", b"old text")
         (holder,) = bench.holders("old")
-        bench.gates[holder].turn(False)
+        bench.children[holder].go_down()
         await bench.rename("old", "new")
-        bench.gates[holder].turn(True)
+        bench.children[holder].come_up()
         await bench.write("new", b"new")
         assert await bench.read("new") == b"new"
-        await bench.settled()
+        await bench.refresh_members()
         assert await bench.tree() == {"new": b"new"}
-    assert breaches(disks) == []
+    assert placement_violations(disks) == []
 
 
 async def test_flush_of_any_fd_updates_recorded_size() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         gfid = (await bench.find("on1")).gfid
         writer, other = Fd(gfid, os.O_RDWR), Fd(gfid, os.O_RDWR)
@@ -299,7 +312,7 @@ async def test_flush_of_any_fd_updates_recorded_size() -> None:
         for offset in (10, 20):
             await bench.top.writev(bench.call, writer, b"x", offset)
             await bench.top.flush(bench.call, other)
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         assert (await bench.find("on1")).size == 21
         for fd in (writer, other):
             bench.top.release(fd)

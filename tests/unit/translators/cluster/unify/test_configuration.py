@@ -51,7 +51,7 @@ async def test_forget_drops_cached_location_and_stat_still_works() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         gfid: Gfid = (await bench.find("f")).gfid
-        assert bench.top.members.known_place(gfid) is bench.gates[0]
+        assert bench.top.members.known_place(gfid) is bench.children[0]
         bench.top.forget(gfid)
         assert bench.top.members.known_place(gfid) is None
         assert (await bench.top.stat(bench.call, Loc(gfid))).iatt.size == 1

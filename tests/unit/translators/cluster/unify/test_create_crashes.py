@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
 from volgraph.graph import Call, Loc
 from volgraph.translators import Posix

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, replace, unified
+from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, replace_disk, unified
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -34,7 +34,7 @@ async def test_lookup_recreates_directories_on_replaced_disk() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await populate(bench)
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(disks=disks) as bench:
         await bench.find("d/in")
         assert sorted(disks.children[1].image()) == ["/", "/d", "/d/in"]
@@ -46,15 +46,15 @@ async def test_directory_heal_skips_offline_child_and_obeys_self_heal_off() -> N
     disks = Disks.blank(3)
     async with unified(3, disks=disks) as bench:
         await populate(bench)
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(3, disks=disks, self_heal="off") as bench:
         await bench.find("d")
-    async with unified(3, disks=disks, off=[0]) as bench:
+    async with unified(3, disks=disks, offline=[0]) as bench:
         assert sorted(disks.children[1].image()) == ["/"]
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         await bench.find("d")
         assert sorted(disks.children[1].image()) == ["/"]
-        bench.gates[1].turn(True)
+        bench.children[1].come_up()
         await bench.find("d")
         assert sorted(disks.children[1].image()) == ["/", "/d"]
 
@@ -64,7 +64,7 @@ async def test_lost_files_stay_listed_and_fail_with_eio() -> None:
     async with unified(disks=disks) as bench:
         await populate(bench)
         gfids = {path: (await bench.find(path)).gfid for path in ("a", "b", "d/c", "d/in/e")}
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(disks=disks) as bench:
         gone = [path for path in gfids if not bench.holders(path)]
         assert len(gone) == 2
@@ -84,7 +84,7 @@ async def test_lost_file_can_be_unlinked_renamed_or_replaced() -> None:
     async with unified(disks=disks) as bench:
         for name in ("keep", "lost", "other", "lost too", "skip", "lost and moved"):
             await bench.write(name, name.encode())
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(disks=disks) as bench:
         assert bench.holders("lost") == []
         await bench.unlink("lost")
@@ -93,15 +93,15 @@ async def test_lost_file_can_be_unlinked_renamed_or_replaced() -> None:
         assert await error_of(bench.read("skip")) == errno.EIO
         await bench.unlink("skip")
         assert await bench.tree() == {"keep": b"keep", "lost too": b"other"}
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_file_on_offline_child_is_not_treated_as_lost() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         assert await error_of(bench.read("a")) == errno.ENOTCONN
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         assert await bench.read("a") == b"x"
 
 
@@ -111,7 +111,7 @@ async def test_file_on_offline_child_is_not_treated_as_lost() -> None:
 async def test_duplicate_file_is_read_from_recorded_location() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
-        await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
+        await put(bench, bench.children[1], "a", (await bench.find("a")).gfid)
         bench.top.members.inodes.clear()
         assert await bench.read("a") == b"x"
 
@@ -119,7 +119,7 @@ async def test_duplicate_file_is_read_from_recorded_location() -> None:
 async def test_duplicate_without_location_record_is_unreadable_but_removable() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
-        await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
+        await put(bench, bench.children[1], "a", (await bench.find("a")).gfid)
         await bench.namespace.removexattr(
             bench.call, Loc((await bench.find("a")).gfid), bench.top.members.keys.location
         )
@@ -137,7 +137,7 @@ async def test_file_type_mismatch_with_namespace_gives_eio() -> None:
     async with unified() as bench:
         gfid = bench.graph.seams.new_gfid()
         await put(bench, bench.namespace, "a", gfid)
-        await put(bench, bench.gates[0], "a", gfid, fifo=True)
+        await put(bench, bench.children[0], "a", gfid, fifo=True)
         assert (await bench.find("a")).is_file
         assert await error_of(bench.read("a")) == errno.EIO
         assert (await bench.entries())["a"] is None
@@ -147,13 +147,13 @@ async def test_stray_file_on_child_does_not_hide_directory() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         gfid = await bench.mkdir("d")
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(disks=disks) as bench:
-        await put(bench, bench.gates[1], "d", gfid)
+        await put(bench, bench.children[1], "d", gfid)
         assert (await bench.find("d")).is_dir
-    await replace(disks, 1)
+    await replace_disk(disks, 1)
     async with unified(disks=disks) as bench:
-        await put(bench, bench.gates[1], "d")
+        await put(bench, bench.children[1], "d")
         assert (await bench.find("d")).is_dir
         assert {path: item.kind for path, item in disks.children[1].image().items()} == {
             "/": "directory",
@@ -165,7 +165,7 @@ async def test_stray_file_on_child_does_not_hide_directory() -> None:
 async def test_stray_file_is_hidden_and_create_uses_another_child() -> None:
     async with unified() as bench:
         await bench.mkdir("d")
-        await put(bench, bench.gates[0], "stray")
+        await put(bench, bench.children[0], "stray")
         assert await error_of(bench.find("stray")) == errno.ENOENT
         assert list(await bench.entries()) == ["d"]
         await bench.write("stray", b"new")
@@ -190,22 +190,24 @@ async def test_stray_blocking_new_entry_is_renamed_not_overwritten(operation: st
         await bench.mkdir("d")
         await bench.write("f", b"F")
         strays = []
-        for gate in bench.gates:
-            await put(bench, gate, "stray")
-            strays.append(await gate.lookup(bench.call, Loc(parent=ROOT_GFID, name=b"stray")))
+        for child in bench.children:
+            await put(bench, child, "stray")
+            strays.append(await child.lookup(bench.call, Loc(parent=ROOT_GFID, name=b"stray")))
         await BLOCKED[operation](bench)
         assert "stray" in await bench.tree()
         for number, (stray, store) in enumerate(zip(strays, bench.disks.children, strict=True)):
             paths = [path for path, item in store.image().items() if item.gfid == stray.iatt.gfid]
             assert paths in (["/stray"], [f"/stray.from-c{number}"])
-        assert [text for text in breaches(bench.disks) if "stray.from" not in text and "/stray:" not in text] == []
+        assert [
+            text for text in placement_violations(bench.disks) if "stray.from" not in text and "/stray:" not in text
+        ] == []
 
 
 async def test_stray_file_makes_rmdir_fail_on_all_children() -> None:
     async with unified() as bench:
         gfid = await bench.mkdir("d")
-        call = bench.requesting()
-        await bench.gates[1].mknod(call, Loc(parent=gfid, name=b"stray"), 0o100644, 0, 0)
+        call = bench.call_with_gfid()
+        await bench.children[1].mknod(call, Loc(parent=gfid, name=b"stray"), 0o100644, 0, 0)
         assert await error_of(bench.rmdir("d")) == errno.ENOTEMPTY
         assert bench.holders("d") == [0, 1]
         assert await bench.tree() == {"d": None}
@@ -214,7 +216,7 @@ async def test_stray_file_makes_rmdir_fail_on_all_children() -> None:
 async def test_stray_with_same_name_does_not_hide_real_file() -> None:
     async with unified() as bench:
         await bench.write("a", b"real")
-        await put(bench, bench.gates[1], "a")
+        await put(bench, bench.children[1], "a")
         bench.top.members.inodes.clear()
         assert await bench.read("a") == b"real"
         await bench.unlink("a")
@@ -239,7 +241,7 @@ async def test_empty_namespace_over_populated_children_is_refused() -> None:
         lambda bench: bench.mkdir("new"),
     )
     for step in steps:
-        async with unified(disks=disks, self_heal="off", off=[1]) as bench:
+        async with unified(disks=disks, self_heal="off", offline=[1]) as bench:
             with pytest.raises(OSError, match="but c0 has files") as caught:
                 await step(bench)
             assert caught.value.errno == errno.EIO
@@ -252,9 +254,9 @@ async def test_lost_namespace_is_detected_when_populated_child_connects_late() -
     async with unified(disks=disks) as bench:
         await bench.write("a", b"x")
     disks.namespace = MemoryStore()
-    async with unified(disks=disks, off=[0]) as bench:
+    async with unified(disks=disks, offline=[0]) as bench:
         assert await bench.entries() == {}
-        bench.gates[0].turn(True)
+        bench.children[0].come_up()
         assert await error_of(bench.entries()) == errno.EIO
 
 

@@ -12,7 +12,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.support.cluster.unify_bench import pool
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
 
 pytestmark = pytest.mark.anyio

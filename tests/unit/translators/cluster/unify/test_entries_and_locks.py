@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.cluster.unify_bench import breaches, unified
+from tests.support.cluster.unify_bench import placement_violations, unified
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.translators.cluster.unify.leases import unlock_with_retry
 
@@ -29,7 +29,7 @@ async def test_hard_link_is_created_on_files_data_child() -> None:
         await bench.mkdir("d")
         with pytest.raises(PermissionError):
             await bench.link("d", "e")
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_rename_over_a_file_of_another_child_removes_it_there() -> None:
@@ -40,7 +40,7 @@ async def test_rename_over_a_file_of_another_child_removes_it_there() -> None:
 
         assert await bench.tree() == {"b": b"A"}
         assert bench.holders("b") == [0]
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_rename_over_a_file_of_the_same_child_replaces_it() -> None:
@@ -49,7 +49,7 @@ async def test_rename_over_a_file_of_the_same_child_replaces_it() -> None:
         await bench.write("b", b"B")
         await bench.rename("a", "b")
         assert await bench.tree() == {"b": b"A"}
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_rename_of_directories_is_done_on_all_children() -> None:
@@ -67,7 +67,7 @@ async def test_rename_of_directories_is_done_on_all_children() -> None:
         with pytest.raises(OSError) as caught:
             await bench.rename("top", "top/inside")
         assert caught.value.errno == errno.EINVAL
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_rename_onto_hard_link_of_same_file_changes_nothing() -> None:
@@ -89,7 +89,7 @@ async def test_rename_between_file_and_directory_fails_cleanly() -> None:
         with pytest.raises(FileNotFoundError):
             await bench.rename("none", "f")
         assert await bench.tree() == {"f": b"x", "d": None}
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_unlink_and_rmdir_reject_wrong_type_and_nonempty_directory() -> None:
@@ -107,7 +107,7 @@ async def test_unlink_and_rmdir_reject_wrong_type_and_nonempty_directory() -> No
         await bench.unlink("d/f")
         await bench.rmdir("d")
         assert await bench.tree() == {}
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 # --- locks --------------------------------------------------------------------------------------------------------

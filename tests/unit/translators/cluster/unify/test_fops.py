@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.unify_bench import Gate, Plan, breaches, unified
+from tests.support.cluster.unify_bench import FaultPlan, FaultyBrick, placement_violations, unified
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, SEEK_HOLE, Fd, Loc, NewAttributes, Translator, XattropKind, Xdata
 from volgraph.translators.cluster.unify import Unify
 
@@ -25,14 +25,14 @@ async def test_files_are_placed_round_robin_and_directories_everywhere() -> None
         assert [bench.holders(f"d/f{number}") for number in range(6)] == [[0], [1], [2], [0], [1], [2]]
         assert bench.holders("d") == [0, 1, 2]
         assert [await bench.read(f"d/f{number}") for number in range(6)] == [b"0", b"1", b"2", b"3", b"4", b"5"]
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("children", [2, 32])
 async def test_create_and_negative_lookup_cost_is_independent_of_child_count(children: int, shared: bool) -> None:
     """The create benchmark counts the same fops. Shared disks also need locks, and an intent on the object."""
-    async with unified(children, plan=Plan(shared=shared)) as bench:
+    async with unified(children, plan=FaultPlan(shared=shared)) as bench:
         await bench.write("first", b"")  # the free space is known from here on
         bench.plan.seen.clear()
         with pytest.raises(FileNotFoundError):
@@ -59,7 +59,7 @@ async def test_symlinks_and_fifos_are_stored_on_one_child() -> None:
         assert await bench.readlink("s") == "some/where"
         assert stat.S_ISFIFO((await bench.find("p")).mode)
         assert (bench.holders("s"), bench.holders("p")) == ([0], [1])
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_stat_combines_namespace_mode_with_data_child_size() -> None:
@@ -114,7 +114,7 @@ async def test_create_without_o_excl_opens_existing_file() -> None:
         await bench.mkdir("d")
         with pytest.raises(IsADirectoryError):
             await bench.create("d", os.O_RDWR)
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_create_with_o_trunc_truncates_existing_file() -> None:
@@ -139,10 +139,10 @@ async def test_creation_without_requested_gfid_fails_with_einval() -> None:
 
 async def test_initial_xattrs_go_to_data_child_or_namespace_by_type() -> None:
     async with unified() as bench:
-        call = bench.requesting()
+        call = bench.call_with_gfid()
         marked = call.with_xdata({**(call.xdata or {}), "trusted.afr.x": bytes(11) + b"\1", "user.a": b"1"})
         await bench.top.mknod(marked, Loc(parent=ROOT_GFID, name=b"f"), 0o644, 0, 0)
-        other = bench.requesting()
+        other = bench.call_with_gfid()
         await bench.top.mkdir(
             other.with_xdata({**(other.xdata or {}), "user.d": b"2"}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0
         )
@@ -222,7 +222,7 @@ async def test_fd_fops_work_on_open_and_anonymous_fds() -> None:
             bench.top.release(fd)
             assert fd.slots == {}
         assert stat.S_IMODE((await bench.find("f")).mode) == 0o640
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_unlinked_open_file_supports_read_and_fstat() -> None:
@@ -235,7 +235,7 @@ async def test_unlinked_open_file_supports_read_and_fstat() -> None:
         assert (await bench.top.fstat(bench.call, fd)).iatt.size == 10
         with pytest.raises(FileNotFoundError):
             await bench.find("f")
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_copy_file_range_works_within_child_and_gives_exdev_across() -> None:
@@ -263,7 +263,7 @@ async def test_setattr_updates_namespace_and_all_children_holding_the_object() -
                 assert (stat.S_IMODE(shown.mode), shown.uid, shown.gid, shown.mtime_ns) == (0o700, 7, 8, 5)
         images = [store.image() for store in (*bench.disks.children, bench.disks.namespace)]
         assert {(image["/d"].mode, image["/d"].uid) for image in images} == {(0o700, 7)}
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_access_checks_current_file_mode() -> None:
@@ -280,10 +280,10 @@ async def test_access_checks_current_file_mode() -> None:
 
 async def test_statfs_sums_online_children() -> None:
     async with unified(3) as bench:
-        alone = await bench.gates[0].statfs(bench.call, ROOT_LOC)
+        alone = await bench.children[0].statfs(bench.call, ROOT_LOC)
         whole = await bench.top.statfs(bench.call, ROOT_LOC)
         assert (whole.blocks, whole.bfree) == (3 * alone.blocks, 3 * alone.bfree)
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         assert (await bench.top.statfs(bench.call, ROOT_LOC)).blocks == 2 * alone.blocks
 
 
@@ -318,16 +318,16 @@ async def test_lookup_does_not_forward_gfid_req_to_bricks() -> None:
     async with unified() as bench:
         seen: list[Xdata] = []
 
-        class LookupRecorder(Gate):
+        class LookupRecorder(FaultyBrick):
             def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
                 if fop.__name__ == "lookup":
                     seen.append(args[0].xdata or {})
                 return super().relay(fop, *args, **kwargs)
 
-        for gate in (bench.namespace, *bench.gates):
-            gate.__class__ = LookupRecorder
+        for child in (bench.namespace, *bench.children):
+            child.__class__ = LookupRecorder
         await bench.write("f", b"")
-        await bench.top.lookup(bench.requesting(), await bench.loc("f"))
+        await bench.top.lookup(bench.call_with_gfid(), await bench.loc("f"))
         assert seen
         assert all("gfid-req" not in xdata for xdata in seen)
 

@@ -6,7 +6,15 @@ import re
 
 import pytest
 
-from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, filled, unified
+from tests.support.cluster.unify_bench import (
+    POPULATED_TREE,
+    Bench,
+    Disks,
+    placement_violations,
+    populate_disks,
+    tree_except,
+    unified,
+)
 from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
 from volgraph.graph.admin import Checkable, Finding, find
@@ -49,7 +57,7 @@ async def run_check(bench: Bench, **options: object) -> list[Finding]:
 
 async def test_check_of_consistent_pool_finds_and_changes_nothing() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     before = [store.image() for store in (disks.namespace, *disks.children)]
     async with unified(disks=disks) as bench:
         assert await run_check(bench) == []
@@ -58,37 +66,37 @@ async def test_check_of_consistent_pool_finds_and_changes_nothing() -> None:
 
 async def test_stray_file_is_reported_and_adopted_on_request() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         directory = (await bench.find("d")).gfid
-        await write_on(bench.gates[1], directory, "x", b"film", bench.graph.seams.new_gfid())
-        await write_on(bench.gates[1], ROOT_GFID, "on0", b"other", bench.graph.seams.new_gfid())
+        await write_on(bench.children[1], directory, "x", b"film", bench.graph.seams.new_gfid())
+        await write_on(bench.children[1], ROOT_GFID, "on0", b"other", bench.graph.seams.new_gfid())
         strays = [
             Finding("stray", b"/on0", ("c1",), "another object has this name"),
             Finding("stray", b"/d/x", ("c1",)),
         ]
         assert await run_check(bench, change=False) == strays
         assert await run_check(bench) == strays
-        assert await bench.tree() == ALL
+        assert await bench.tree() == POPULATED_TREE
         assert await run_check(bench, adopt=True, below=b"/d") == [Finding("adopted", b"/d/x", ("c1",))]
         assert await run_check(bench, adopt=True) == [
             Finding("adopted", b"/on0", ("c1",), "as on0.from-c1, newer than the file that keeps the name")
         ]
-        assert await bench.tree() == ALL | {"d/x": b"film", "on0.from-c1": b"other"}
+        assert await bench.tree() == POPULATED_TREE | {"d/x": b"film", "on0.from-c1": b"other"}
         assert await run_check(bench) == []
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_conflict_copy_on_child_is_adopted_automatically() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         name = "on1.conflict-blue-2026-12-23.txt"
-        await write_on(bench.gates[1], ROOT_GFID, name, b"other", bench.graph.seams.new_gfid())
+        await write_on(bench.children[1], ROOT_GFID, name, b"other", bench.graph.seams.new_gfid())
         assert await run_check(bench, change=False) == [Finding("stray", f"/{name}".encode(), ("c1",))]
         assert await run_check(bench) == [Finding("adopted", f"/{name}".encode(), ("c1",))]
-        assert await bench.tree() == ALL | {name: b"other"}
-        assert breaches(disks) == []
+        assert await bench.tree() == POPULATED_TREE | {name: b"other"}
+        assert placement_violations(disks) == []
 
 
 async def test_stray_renamed_on_adoption_keeps_its_extension() -> None:
@@ -96,14 +104,14 @@ async def test_stray_renamed_on_adoption_keeps_its_extension() -> None:
     async with unified(disks=disks, scheduler="most-free") as bench:
         await bench.write("a.jpg", b"1")
         other = 1 - bench.holders("a.jpg")[0]
-        await write_on(bench.gates[other], ROOT_GFID, "a.jpg", b"2", bench.graph.seams.new_gfid())
+        await write_on(bench.children[other], ROOT_GFID, "a.jpg", b"2", bench.graph.seams.new_gfid())
         await run_check(bench, adopt=True)
         assert await bench.tree() == {"a.jpg": b"1", f"a.from-c{other}.jpg": b"2"}
 
 
 async def test_lost_file_is_reported_with_size_until_unlinked() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     disks.children[0].remove_entry(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
         assert await run_check(bench) == [Finding("lost", b"/on0", note="3 bytes")]
@@ -118,14 +126,14 @@ async def test_discard_of_lost_file_yields_to_concurrent_recreate_or_outage(
     monkeypatch: pytest.MonkeyPatch, meanwhile: str, expected: list[str]
 ) -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     disks.children[0].remove_entry(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
         discard = ConsistencyCheck._discard
 
         async def later(self: ConsistencyCheck, gfid: Gfid, loc: Loc) -> bool:
             if meanwhile == "its disk goes offline":
-                bench.gates[0].turn(False)
+                bench.children[0].go_down()
             else:
                 await bench.unlink("on0")
                 await bench.write("on0", b"new")
@@ -138,12 +146,12 @@ async def test_discard_of_lost_file_yields_to_concurrent_recreate_or_outage(
 
 async def test_identical_duplicate_is_removed_and_differing_one_is_reported() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         for name, data in (("on0", b"on0"), ("d/on0", b"differs")):
             above = (await bench.find("d")).gfid if "/" in name else ROOT_GFID
-            await write_on(bench.gates[1], above, "on0", data, (file := await bench.find(name)).gfid)
-            await bench.gates[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
+            await write_on(bench.children[1], above, "on0", data, (file := await bench.find(name)).gfid)
+            await bench.children[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
         (double,) = await run_check(bench)
         assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
         assert re.fullmatch(r"reads use the version on c0; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
@@ -155,15 +163,15 @@ async def test_identical_duplicate_is_removed_and_differing_one_is_reported() ->
         assert await bench.read("d/on0") == b"differs"
         assert await run_check(bench) == []
         assert bench.top.health == "up"
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_resolving_one_duplicate_leaves_other_duplicates_alone() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         for name, above in (("on0", ROOT_GFID), ("d/on0", (await bench.find("d")).gfid)):
-            await write_on(bench.gates[1], above, "on0", b"differs", (await bench.find(name)).gfid)
+            await write_on(bench.children[1], above, "on0", b"differs", (await bench.find(name)).gfid)
         await run_check(bench, keep="other")  # a child that has neither
         assert [bench.holders("on0"), bench.holders("d/on0")] == [[0, 1], [0, 1]]
         await run_check(bench, keep="c1", below=b"/on0")
@@ -172,33 +180,33 @@ async def test_resolving_one_duplicate_leaves_other_duplicates_alone() -> None:
 
 async def test_check_moves_misplaced_file_to_its_namespace_path() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
         loc, old = await bench.loc("on1"), await bench.loc("d/strange")
-        await bench.gates[1].rename(bench.call, loc, old)
+        await bench.children[1].rename(bench.call, loc, old)
         assert await bench.read("on1") == b"on1"
         assert await run_check(bench) == []
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_check_recreates_location_records_and_missing_directories() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     for inode in disks.namespace.inodes.values():
         inode.xattrs.pop("trusted.volgraph.one.label", None)
     disks.children[1].remove_entry(disks.children[1].root, b"empty", 0)
     async with unified(disks=disks) as bench:
         assert await run_check(bench) == []
-        assert breaches(disks) == []
-    async with unified(disks=disks, off=[1]) as bench:
+        assert placement_violations(disks) == []
+    async with unified(disks=disks, offline=[1]) as bench:
         assert (await bench.find("on1")).size == 3
 
 
 async def test_namespace_rebuild_requires_all_disks_online() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     disks.namespace = MemoryStore()
-    async with unified(disks=disks, off=[1]) as bench:
+    async with unified(disks=disks, offline=[1]) as bench:
         with pytest.raises(OSError, match="adopt"):
             await bench.entries()
         with pytest.raises(OSError, match="c1 is offline"):
@@ -206,8 +214,8 @@ async def test_namespace_rebuild_requires_all_disks_online() -> None:
         assert list(disks.namespace.image()) == ["/"]
     async with unified(disks=disks) as bench:
         assert {each.kind for each in await run_check(bench, adopt=True)} == {"adopted"}
-        assert await bench.tree() == ALL
-        assert breaches(disks) == []
+        assert await bench.tree() == POPULATED_TREE
+        assert placement_violations(disks) == []
 
 
 async def test_adopt_merges_populated_disks_into_one_tree() -> None:
@@ -225,17 +233,17 @@ async def test_adopt_merges_populated_disks_into_one_tree() -> None:
             "both.from-c1": b"one",
         }
         assert await run_check(bench) == []
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_check_does_not_report_offline_files_as_lost() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
-    async with unified(disks=disks, off=[1]) as bench:
+    await populate_disks(disks)
+    async with unified(disks=disks, offline=[1]) as bench:
         assert await run_check(bench) == []
         assert sorted(await bench.entries()) == ["d", "empty", "on0", "on1"]
     async with unified(disks=disks) as bench:
-        assert await bench.tree() == but()
+        assert await bench.tree() == tree_except()
 
 
 async def test_namespace_rebuild_reports_empty_disks_as_possibly_unmounted() -> None:
@@ -259,7 +267,7 @@ async def test_namespace_rebuild_reports_empty_disks_as_possibly_unmounted() -> 
 
 async def test_namespace_rebuild_is_refused_while_disk_is_unmounted() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     disks.namespace = MemoryStore()
     real_disk, disks.children[1] = disks.children[1], MemoryStore()
     for _ in range(2):
@@ -271,7 +279,7 @@ async def test_namespace_rebuild_is_refused_while_disk_is_unmounted() -> None:
     disks.children[1] = real_disk
     async with unified(disks=disks) as bench:
         await run_check(bench, adopt=True)
-        assert await bench.tree() == ALL
+        assert await bench.tree() == POPULATED_TREE
         assert bench.top.members.quarantined == {}
 
 
@@ -290,21 +298,21 @@ async def test_adopt_adds_all_hard_links_across_directories() -> None:
         }
         assert await bench.tree() == {"a": None, "a/z": None, "a/z/one": b"1", "a/z/three": b"1", "two": b"1"}
         assert await run_check(bench) == []
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_out_of_band_hard_link_is_reported_as_stray() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
-        await bench.gates[0].link(bench.call, await bench.loc("on0"), await bench.loc("d/again"))
+        await bench.children[0].link(bench.call, await bench.loc("on0"), await bench.loc("d/again"))
         for change in (False, True):
             assert await run_check(bench, change=change) == [
                 Finding("stray", b"/d/again", ("c0",), "a hard link to a file in the volume")
             ]
         assert await run_check(bench, adopt=True) == [Finding("adopted", b"/d/again", ("c0",))]
         assert await bench.read("d/again") == b"on0"
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_adopted_directory_is_renamed_if_file_has_its_name() -> None:
@@ -318,7 +326,7 @@ async def test_adopted_directory_is_renamed_if_file_has_its_name() -> None:
             Finding("adopted", b"/x.from-c1/y", ("c1",)),
         ]
         assert await bench.tree() == {"x": b"1", "x.from-c1": None, "x.from-c1/y": b"2"}
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 def test_findings_beyond_limit_are_summarized_as_count() -> None:

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cluster.unify_bench import Bench, Gate, breaches, error_of, unified
+from tests.support.cluster.unify_bench import Bench, FaultyBrick, error_of, placement_violations, unified
 from volgraph.graph import fail
 from volgraph.graph.admin import Checkable, find
 from volgraph.translators import Memory, Unify
@@ -17,30 +17,30 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 class FullChild:
     """Fails every fop that adds an entry on one child with ENOSPC."""
 
-    def __init__(self, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.on, do = True, Gate._now
+    def __init__(self, child: FaultyBrick, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.on, do = True, FaultyBrick._relay_now
 
-        def now(self_: Gate, fop, *args, **kwargs):
-            if self.on and self_ is gate and fop.__name__ in ("mkdir", "rename", "create", "link"):
+        def now(self_: FaultyBrick, fop, *args, **kwargs):
+            if self.on and self_ is child and fop.__name__ in ("mkdir", "rename", "create", "link"):
                 raise fail(errno.ENOSPC, self_.name)
             return do(self_, fop, *args, **kwargs)
 
-        monkeypatch.setattr(Gate, "_now", now)
+        monkeypatch.setattr(FaultyBrick, "_relay_now", now)
 
 
 async def free_space(bench: Bench, full: FullChild) -> None:
     """Free space on the disk, and reconnect it so that unify probes it again."""
     full.on = False
-    bench.gates[1].turn(False)
-    bench.gates[1].turn(True)
-    await bench.settled()
+    bench.children[1].go_down()
+    bench.children[1].come_up()
+    await bench.refresh_members()
 
 
 async def test_mkdir_and_directory_rename_succeed_with_one_disk_full(monkeypatch: pytest.MonkeyPatch) -> None:
     async with unified(3, scheduler="most-free") as bench:
         await bench.mkdir("old")
         await bench.write("old/f", b"text")
-        full = FullChild(bench.gates[1], monkeypatch)
+        full = FullChild(bench.children[1], monkeypatch)
         await bench.mkdir("2025")
         await bench.mkdir("2025/may")
         await bench.rename("old", "new")
@@ -51,12 +51,12 @@ async def test_mkdir_and_directory_rename_succeed_with_one_disk_full(monkeypatch
         await free_space(bench, full)
         for path in ("2025", "2025/may", "new"):
             await bench.find(path)
-        assert breaches(bench.disks) == []
+        assert placement_violations(bench.disks) == []
 
 
 async def test_mkdir_fails_with_enospc_when_every_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     async with unified(1) as bench:
-        FullChild(bench.gates[0], monkeypatch)
+        FullChild(bench.children[0], monkeypatch)
         assert await error_of(bench.mkdir("d")) == errno.ENOSPC
         assert await bench.entries() == {}
 

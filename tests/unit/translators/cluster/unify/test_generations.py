@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.unify_bench import Disks, Plan, error_of, unified
+from tests.support.cluster.unify_bench import Disks, FaultPlan, error_of, unified
 from tests.support.status import findings
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
@@ -225,7 +225,7 @@ async def test_accept_refuses_second_route_to_same_disk(tmp_path: Path) -> None:
 @pytest.mark.parametrize("fate", ["die", "refuse", "lose", "down"])
 def test_interrupted_generation_advance_quarantines_nothing(fate: str) -> None:
     async def cut_at(at: int) -> bool:
-        disks, plan = Disks.blank(2), Plan(fate=fate, armed=False)
+        disks, plan = Disks.blank(2), FaultPlan(fate=fate, armed=False)
         async with unified(disks=disks) as bench:
             await bench.write("first", b"")
         async with unified(disks=disks, plan=plan) as bench:

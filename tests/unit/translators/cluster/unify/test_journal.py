@@ -8,7 +8,7 @@ from stat import S_IFREG
 import anyio
 import pytest
 
-from tests.support.cluster.unify_bench import Disks, Plan, breaches, error_of, unified
+from tests.support.cluster.unify_bench import Disks, FaultPlan, error_of, placement_violations, unified
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc
 from volgraph.graph.admin import Checkable, find
 from volgraph.translators.cluster.unify.ondisk import JOURNAL, RECORD_BYTES
@@ -25,7 +25,7 @@ ON_DISK = f"/{JOURNAL.name.decode()}"
 
 async def left_by_a_killed_client(disks: Disks) -> None:
     """The client dies while it removes a file."""
-    plan = Plan(shared=False)
+    plan = FaultPlan(shared=False)
     async with unified(disks=disks, plan=plan) as bench:
         await bench.write("a", b"A")
         await bench.write("b", b"B")
@@ -51,16 +51,16 @@ async def test_journal_file_is_hidden_and_removed_at_shutdown() -> None:
 async def test_next_client_replays_journal_of_killed_client(shared: bool) -> None:
     disks = Disks.blank(2)
     await left_by_a_killed_client(disks)
-    async with unified(disks=disks, plan=Plan(shared=shared)) as bench:
+    async with unified(disks=disks, plan=FaultPlan(shared=shared)) as bench:
         assert await bench.tree() == {"b": b"B"}
         assert ON_DISK not in disks.namespace.image()
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_partially_written_journal_record_is_discarded() -> None:
     async with unified() as bench:
-        gate, journal = bench.namespace, bench.top.members.journal
-        gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
+        child, journal = bench.namespace, bench.top.members.journal
+        child.writev = lambda call, fd, data, *rest: child.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
         assert not await journal.add(ONE, b"an intent")
         assert journal.in_progress == {}
         assert not any(bench.disks.namespace.image()[ON_DISK].content[:HEAD_BYTES])
@@ -87,7 +87,7 @@ async def test_unlink_succeeds_when_namespace_is_full() -> None:
         brick.store.pages = brick.size_limit // PAGE
         await bench.unlink("a")
         assert await bench.tree() == {}
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 @pytest.mark.both_loops
@@ -97,7 +97,7 @@ async def test_erasing_journal_record_does_not_clobber_concurrent_one() -> None:
         async with unified() as bench:
             journal = bench.top.members.journal
             await journal.add(ONE, b"one")
-            bench.namespace.dither = Random(seed)
+            bench.namespace.jitter = Random(seed)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(journal.remove, ONE)
                 tasks.start_soon(journal.add, OTHER, b"other")

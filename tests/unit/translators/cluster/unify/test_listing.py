@@ -6,7 +6,7 @@ import stat
 
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Plan, unified
+from tests.support.cluster.unify_bench import Bench, FaultPlan, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
 from volgraph.translators.cluster.unify.intents import Intent, intent_on
 from volgraph.translators.cluster.unify.problems import Cause, Quarantine
@@ -38,7 +38,7 @@ async def sizes(bench: Bench) -> dict[str, int | None]:
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
 async def test_listing_shared_disks_costs_one_readdirp_per_child(known: bool) -> None:
-    async with unified(CHILDREN, plan=Plan(shared=True)) as bench:
+    async with unified(CHILDREN, plan=FaultPlan(shared=True)) as bench:
         await fill(bench, known)
         assert await sizes(bench) == SIZES
         queried = [node for node, fop in bench.plan.seen if fop in ("lookup", "readdirp")]
@@ -56,7 +56,7 @@ async def test_listing_exclusive_disks_stats_each_file(known: bool) -> None:
 
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
 async def test_paged_listing_costs_one_child_fop_per_file(shared: bool) -> None:
-    async with unified(CHILDREN, plan=Plan(shared=shared)) as bench:
+    async with unified(CHILDREN, plan=FaultPlan(shared=shared)) as bench:
         await fill(bench, known=False)
         for _ in range(3):
             fd, offset, found = Fd(ROOT_GFID, is_dir=True), 0, {}
@@ -89,7 +89,7 @@ async def test_listing_does_not_cache_file_with_intent_as_settled() -> None:
 async def test_files_on_offline_child_are_listed_without_attributes(known: bool) -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known)
-        bench.gates[0].turn(False)
+        bench.children[0].go_down()
         assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
 
 
@@ -104,7 +104,7 @@ async def test_listing_resolves_duplicate_name_by_location_record(same: bool, ha
             await members.namespace.removexattr(bench.call, Loc(own), members.keys.location)
         bench.top.members.inodes.clear()
         loc = Loc(parent=ROOT_GFID, name=b"f03")
-        await bench.gates[1].mknod(bench.call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o644, 0, 0)
+        await bench.children[1].mknod(bench.call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o644, 0, 0)
         assert await sizes(bench) == {**SIZES, "f03": None if same and not has_record else 3}
 
 

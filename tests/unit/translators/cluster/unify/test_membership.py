@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
+from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, unified
 from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.membership import (
     Disk,
@@ -65,7 +65,7 @@ async def test_empty_mount_point_is_quarantined_and_never_written() -> None:
     async with unified(disks=disks) as bench:
         assert await quarantined(bench) == {}
         assert await bench.read("on1") == b"on1"
-        assert breaches(disks) == []
+        assert placement_violations(disks) == []
 
 
 async def test_disk_unmounted_during_use_is_treated_as_offline() -> None:
@@ -73,14 +73,14 @@ async def test_disk_unmounted_during_use_is_treated_as_offline() -> None:
     await populate(disks)
     async with unified(disks=disks) as bench:
         assert await bench.read("on1") == b"on1"
-        gate = bench.gates[1]
-        gate.turn(False)
-        real_disk, gate.child.store = gate.child.store, MemoryStore()
-        gate.turn(True)
+        child = bench.children[1]
+        child.go_down()
+        real_disk, child.child.store = child.child.store, MemoryStore()
+        child.come_up()
         assert await error_of(bench.read("on1")) == errno.ENOTCONN
-        gate.turn(False)
-        gate.child.store = real_disk
-        gate.turn(True)
+        child.go_down()
+        child.child.store = real_disk
+        child.come_up()
         assert await bench.read("on1") == b"on1"
 
 
@@ -140,7 +140,7 @@ async def test_first_release_volume_gets_ids_once_all_children_online() -> None:
     disks = Disks.blank(2)
     await populate(disks)
     as_released(disks)
-    async with unified(disks=disks, off=[1]) as bench:
+    async with unified(disks=disks, offline=[1]) as bench:
         assert await bench.read("on0") == b"on0"
         assert disks.namespace.root.xattrs.get(bench.top.members.keys.disk_list) is None
     async with unified(disks=disks) as bench:

@@ -10,7 +10,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
+from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, clients, error_of, placement_violations, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
 from volgraph.graph.admin import Unmoved
 from volgraph.translators.cluster.unify.maintenance.migrate import ON_TWO_DISKS, Copy, have_same_bytes
@@ -38,7 +38,7 @@ async def with_second_disk(disks: Disks) -> None:
     """Add a blank disk to the pool."""
     disks.children.append(MemoryStore())
     async with unified(disks=disks) as bench:
-        await bench.settled()
+        await bench.refresh_members()
         await bench.find("d")
 
 
@@ -57,12 +57,12 @@ async def fail_at_every(step: int, fate: str) -> None:
     """Fail a drain at every `step`th call. Files must stay intact and writable, and the next drain must finish."""
     injected, at = True, 0
     while injected:
-        disks, plan = Disks.blank(1), Plan(armed=False)
+        disks, plan = Disks.blank(1), FaultPlan(armed=False)
         async with unified(disks=disks) as bench:
             wanted = await fill(bench)
         await with_second_disk(disks)
         async with unified(disks=disks, plan=plan) as bench:
-            await bench.settled()
+            await bench.refresh_members()
             plan.at, plan.fate, plan.armed = at, fate, True
             with suppress(OSError):
                 await bench.top.drain("c0")
@@ -73,7 +73,7 @@ async def fail_at_every(step: int, fate: str) -> None:
             moved = await bench.top.drain("c0")
             assert moved.left == [], at
             assert await bench.tree() == {**wanted, "f": b"new"}, at
-        assert breaches(disks) == [], at
+        assert placement_violations(disks) == [], at
         assert [path for path in disks.children[0].image() if path not in ("/", "/d")] == [], at
         at += step
     assert at > 100
@@ -112,7 +112,7 @@ async def test_later_copy_pass_applies_new_data_and_holes_sparsely() -> None:
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"old", punched)
         await bench.top.ftruncate(bench.call, fd, size)
-        copy = await Copy.begin(bench.top.members, fd.gfid, *bench.gates)
+        copy = await Copy.begin(bench.top.members, fd.gfid, *bench.children)
         await copy.catch_up(size)
         await bench.top.discard(bench.call, fd, punched, PAGE)
         await bench.top.writev(bench.call, fd, b"new", written)
@@ -190,7 +190,7 @@ async def test_migrated_open_file_stays_usable_after_own_unlink() -> None:
 
 
 def leave_free(bench: Bench, number: int, pages: int) -> None:
-    brick = bench.gates[number].child
+    brick = bench.children[number].child
     assert isinstance(brick, Memory)
     brick.store.pages = brick.size_limit // PAGE - pages
 
@@ -207,18 +207,18 @@ async def test_drain_picks_disk_with_space_or_reports_enospc() -> None:
         moved = await bench.top.drain("c2")
         assert [(each.path, each.why) for each in moved.left] == [(b"/big", os.strerror(errno.ENOSPC))]
         assert await bench.tree() == {"big": b"x" * 5 * PAGE}
-    assert breaches(bench.disks) == []
+    assert placement_violations(bench.disks) == []
 
 
 async def test_drain_skips_offline_target_and_requires_online_source() -> None:
     async with unified(3) as bench:
         for number in range(3):
             await bench.write(f"{number}", b"x")
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         assert (await bench.top.drain("c0")).left == []
         assert bench.holders("0") == [2]
         assert await error_of(bench.top.drain("c1")) == errno.ENOTCONN
-        bench.gates[1].turn(True)
+        bench.children[1].come_up()
         assert await bench.tree() == {"0": b"x", "1": b"x", "2": b"x"}
 
 
@@ -251,7 +251,7 @@ async def test_drain_migrates_files_without_location_records() -> None:
     async with unified(disks=disks) as bench:
         assert (await bench.top.drain("c0")).left == []
         assert await bench.tree() == wanted
-    assert breaches(disks) == []
+    assert placement_violations(disks) == []
 
 
 async def test_stale_duplicate_on_drained_disk_does_not_replace_file() -> None:
@@ -260,8 +260,8 @@ async def test_stale_duplicate_on_drained_disk_does_not_replace_file() -> None:
         gfid = (await bench.find("f")).gfid
         call = bench.call.with_xdata({"gfid-req": gfid})
         fd = Fd()
-        await bench.gates[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
-        await bench.gates[1].writev(call, Fd(gfid), b"wrong", 0)
+        await bench.children[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
+        await bench.children[1].writev(call, Fd(gfid), b"wrong", 0)
         moved = await bench.top.drain("c1")
         assert moved.left == [Unmoved(b"/f", ON_TWO_DISKS)]
         assert await bench.read("f") == b"right"
@@ -271,7 +271,7 @@ async def test_drain_reports_stray_file_as_unmoved() -> None:
     async with unified(2) as bench:
         await bench.mkdir("d")
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
-        await bench.gates[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
+        await bench.children[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
         assert (await bench.top.drain("c0")).left == [
             Unmoved(b"/stray", "it is not in the namespace; run volgraph adopt to add it")
         ]
@@ -287,13 +287,13 @@ async def test_balance_equalizes_disk_usage() -> None:
             await bench.write(f"{number}", b"x" * PAGE)
     disks.children.append(MemoryStore())
     async with unified(disks=disks) as bench:
-        for gate in bench.gates:
-            assert isinstance(gate.child, Memory)
-            gate.child.size_limit = 40 * PAGE
+        for child in bench.children:
+            assert isinstance(child.child, Memory)
+            child.child.size_limit = 40 * PAGE
         assert (await bench.top.balance()).files in range(7, 12)
         assert (await bench.top.balance()).files == 0
         assert len(await bench.tree()) == 20
-    assert breaches(disks) == []
+    assert placement_violations(disks) == []
 
 
 async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
@@ -316,6 +316,6 @@ async def test_migration_releases_source_fd_if_target_open_fails() -> None:
         await bench.write("f", b"data")
         assert bench.holders("f") == [0]
         gfid = (await bench.find("f")).gfid
-        bench.gates[1].__dict__["open"] = refuse
-        assert await error_of(Copy.begin(bench.top.members, gfid, *bench.gates)) == errno.EMFILE
+        bench.children[1].__dict__["open"] = refuse
+        assert await error_of(Copy.begin(bench.top.members, gfid, *bench.children)) == errno.EMFILE
         assert dict(bench.disks.children[0].walk())["/f"].open_fds == 0

@@ -126,7 +126,7 @@ async def test_full_switch_group_gives_enospc_despite_space_elsewhere() -> None:
 
 def fill(bench: Bench, number: int, left: int) -> None:
     """Leave `left` pages free on a child."""
-    brick = bench.gates[number].child
+    brick = bench.children[number].child
     assert isinstance(brick, Memory)
     brick.store.pages = brick.size_limit // PAGE - left
 
@@ -154,9 +154,9 @@ async def test_nearly_full_pool_accepts_files_until_enospc() -> None:
 @pytest.mark.parametrize("scheduler", ["free", "most-free", "random", "together"])
 async def test_sequential_copies_fill_all_disks_without_failure(scheduler: str) -> None:
     async with unified(scheduler=scheduler) as bench:
-        for gate, pages in zip(bench.gates, (26, 62), strict=True):
-            assert isinstance(gate.child, Memory)
-            gate.child.size_limit = pages * PAGE
+        for child, pages in zip(bench.children, (26, 62), strict=True):
+            assert isinstance(child.child, Memory)
+            child.child.size_limit = pages * PAGE
         for number in range(8 + 20):
             fd = await bench.create(f"f{number}")
             await bench.top.writev(bench.call, fd, b"x" * 3 * PAGE, 0)

@@ -9,8 +9,8 @@ from random import Random
 import anyio
 import pytest
 
-from tests.support.cluster.by_path import Paths
-from tests.support.cluster.unify_bench import Disks, Gate, breaches
+from tests.support.cluster.path_fops import PathFops
+from tests.support.cluster.unify_bench import Disks, FaultyBrick, placement_violations
 from volgraph.graph import Flock, Graph, LockCommand, LockType, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
@@ -20,22 +20,22 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-Gates = dict[str, Gate]
+Gates = dict[str, FaultyBrick]
 
 
-def brick(name: str, gates: Gates) -> Gate:
-    gates[name] = Gate(name, (Memory(f"m-{name}"),))
-    return gates[name]
+def brick(name: str, children: Gates) -> FaultyBrick:
+    children[name] = FaultyBrick(name, (Memory(f"m-{name}"),))
+    return children[name]
 
 
-def store_of(gate: Gate) -> MemoryStore:
-    memory = gate.child
+def store_of(child: FaultyBrick) -> MemoryStore:
+    memory = child.child
     assert isinstance(memory, Memory)
     return memory.store
 
 
-def disks_of(side: str, gates: Gates) -> Disks:
-    return Disks(store_of(gates[f"{side}-names"]), [store_of(gates[f"{side}-{child}"]) for child in "01"])
+def disks_of(side: str, children: Gates) -> Disks:
+    return Disks(store_of(children[f"{side}-names"]), [store_of(children[f"{side}-{child}"]) for child in "01"])
 
 
 def without_placement(disks: Disks) -> dict[str, object]:
@@ -47,30 +47,30 @@ def without_placement(disks: Disks) -> dict[str, object]:
 
 
 @asynccontextmanager
-async def mirror_of_unifies() -> AsyncIterator[tuple[Paths, Gates, Afr]]:
-    gates: Gates = {}
+async def mirror_of_unifies() -> AsyncIterator[tuple[PathFops, Gates, Afr]]:
+    children: Gates = {}
     unifies = [
-        Unify(side, [brick(f"{side}-{child}", gates) for child in "01"], namespace=brick(f"{side}-names", gates))
+        Unify(side, [brick(f"{side}-{child}", children) for child in "01"], namespace=brick(f"{side}-names", children))
         for side in ("left", "right")
     ]
     top = Afr("mirror", unifies, self_heal_daemon=False, known_children=False)
     async with Graph(top) as graph:
-        yield Paths(graph, top), gates, top
+        yield PathFops(graph, top), children, top
 
 
 @asynccontextmanager
-async def unify_of_mirrors() -> AsyncIterator[tuple[Paths, Gates, list[Afr]]]:
-    gates: Gates = {}
+async def unify_of_mirrors() -> AsyncIterator[tuple[PathFops, Gates, list[Afr]]]:
+    children: Gates = {}
     mirrors = [
-        Afr(name, [brick(f"{name}-{copy}", gates) for copy in "ab"], self_heal_daemon=False, known_children=False)
+        Afr(name, [brick(f"{name}-{copy}", children) for copy in "ab"], self_heal_daemon=False, known_children=False)
         for name in ("names", "first", "second")
     ]
     top = Unify("one", mirrors[1:], namespace=mirrors[0])
     async with Graph(top) as graph:
-        yield Paths(graph, top), gates, mirrors
+        yield PathFops(graph, top), children, mirrors
 
 
-async def fill(bench: Paths) -> None:
+async def fill(bench: PathFops) -> None:
     await bench.mkdir("d")
     await bench.mkdir("d/deep")
     await bench.mkdir("gone")
@@ -80,7 +80,7 @@ async def fill(bench: Paths) -> None:
     await bench.link("two", "d/two")
 
 
-async def change(bench: Paths) -> None:
+async def change(bench: PathFops) -> None:
     await bench.write("one", b"changed")
     await bench.rename("d/three", "d/deep/three")
     await bench.rename("two", "d/four")
@@ -116,18 +116,18 @@ async def test_mirror_over_unify_and_unify_over_mirror_show_same_tree() -> None:
 
 @pytest.mark.parametrize("lost", ["right-names", "right-0", "right-1", "left-names", "left-0", "left-1"])
 async def test_mirror_of_unifies_survives_brick_outage_and_heals(lost: str) -> None:
-    async with mirror_of_unifies() as (bench, gates, mirror):
+    async with mirror_of_unifies() as (bench, children, mirror):
         await fill(bench)
-        gates[lost].turn(False)
+        children[lost].go_down()
         await change(bench)
         assert await bench.tree() == AFTER
-        gates[lost].turn(True)
+        children[lost].come_up()
 
         report = await mirror.heal()
         assert (report.pending, report.split_brain, report.failed) == ([], [], [])
-        left, right = disks_of("left", gates), disks_of("right", gates)
+        left, right = disks_of("left", children), disks_of("right", children)
         assert without_placement(left) == without_placement(right)
-        assert breaches(left) == breaches(right) == []
+        assert placement_violations(left) == placement_violations(right) == []
         assert await bench.tree() == AFTER
 
 
@@ -135,39 +135,39 @@ async def test_mirror_of_unifies_survives_brick_outage_and_heals(lost: str) -> N
 async def test_unify_of_mirrors_survives_brick_outage_and_heals(
     lost: str,
 ) -> None:
-    async with unify_of_mirrors() as (bench, gates, mirrors):
+    async with unify_of_mirrors() as (bench, children, mirrors):
         await fill(bench)
-        gates[lost].turn(False)
+        children[lost].go_down()
         await change(bench)
         assert await bench.tree() == AFTER
-        gates[lost].turn(True)
+        children[lost].come_up()
 
         for mirror in mirrors:
             report = await mirror.heal()
             assert (report.pending, report.split_brain, report.failed) == ([], [], [])
-            one, other = [store_of(gates[f"{mirror.name}-{copy}"]).image() for copy in "ab"]
+            one, other = [store_of(children[f"{mirror.name}-{copy}"]).image() for copy in "ab"]
             assert one == other
         assert await bench.tree() == AFTER
-        disks = Disks(store_of(gates["names-b"]), [store_of(gates["first-a"]), store_of(gates["second-b"])])
-        assert breaches(disks) == []
+        disks = Disks(store_of(children["names-b"]), [store_of(children["first-a"]), store_of(children["second-b"])])
+        assert placement_violations(disks) == []
 
 
 async def test_background_heal_starts_when_brick_below_unify_reconnects() -> None:
-    gates: Gates = {}
+    children: Gates = {}
     unifies = [
-        Unify(side, [brick(f"{side}-{child}", gates) for child in "01"], namespace=brick(f"{side}-names", gates))
+        Unify(side, [brick(f"{side}-{child}", children) for child in "01"], namespace=brick(f"{side}-names", children))
         for side in ("left", "right")
     ]
     top = Afr("mirror", unifies, known_children=False)
     async with Graph(top) as graph:
-        bench = Paths(graph, top)
+        bench = PathFops(graph, top)
         await fill(bench)
-        gates["right-0"].turn(False)
+        children["right-0"].go_down()
         await change(bench)
-        gates["right-0"].turn(True)
+        children["right-0"].come_up()
         await top.crawler.rest()
         await unifies[1]._refresh_members()  # it replays its backlog concurrently with the heal
-        assert without_placement(disks_of("left", gates)) == without_placement(disks_of("right", gates))
+        assert without_placement(disks_of("left", children)) == without_placement(disks_of("right", children))
 
 
 @pytest.mark.parametrize("served", ["the bricks", "the unify"])
@@ -185,21 +185,21 @@ async def test_unify_works_on_client_and_server_side(served: str) -> None:
         top = far[0] if served == "the unify" else Unify("one", far[1:], namespace=far[0])
         async with Graph(top) as graph:
             assert await graph.up(10)
-            bench = Paths(graph, top)
+            bench = PathFops(graph, top)
             await fill(bench)
             await change(bench)
             assert await bench.tree() == AFTER
-    assert breaches(Disks(bricks[0].store, [brick.store for brick in bricks[1:]])) == []
+    assert placement_violations(Disks(bricks[0].store, [brick.store for brick in bricks[1:]])) == []
 
 
 async def test_mirror_reacquires_lock_dropped_by_brick_below_unify() -> None:
     """The unify stays up, so afr gets no event. It learns of the lost lock from the fd."""
-    async with mirror_of_unifies() as (bench, gates, _):
+    async with mirror_of_unifies() as (bench, children, _):
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"text", 0)
         flock = Flock(LockType.WRITE)
         await bench.top.lk(bench.call, fd, LockCommand.SET, flock)
-        bricks = [gate.child for gate in gates.values() if isinstance(gate.child, Memory)]
+        bricks = [child.child for child in children.values() if isinstance(child.child, Memory)]
         holder = next(brick for brick in bricks if brick.locks.lk_count(fd.gfid))
         holder.crash()
         holder.restart()
@@ -212,16 +212,16 @@ async def test_mirror_reacquires_lock_dropped_by_brick_below_unify() -> None:
 
 
 async def test_lock_on_unreplicated_brick_is_lost_when_it_restarts() -> None:
-    gates: Gates = {}
-    top = Unify("one", [brick("0", gates), brick("1", gates)], namespace=brick("names", gates))
+    children: Gates = {}
+    top = Unify("one", [brick("0", children), brick("1", children)], namespace=brick("names", children))
     async with Graph(top) as graph:
-        bench = Paths(graph, top)
+        bench = PathFops(graph, top)
         fd, other = await bench.create("f"), await bench.open("f")
         await top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.WRITE))
-        for gate in gates.values():
-            assert isinstance(gate.child, Memory)
-            gate.child.crash()
-            gate.child.restart()
+        for child in children.values():
+            assert isinstance(child.child, Memory)
+            child.child.crash()
+            child.child.restart()
         await top.lk(bench.call.owned_by(b"another"), other, LockCommand.SET, Flock(LockType.WRITE))
 
         with pytest.raises(OSError, match="locks held through this fd were lost"):
@@ -232,11 +232,11 @@ async def test_lock_on_unreplicated_brick_is_lost_when_it_restarts() -> None:
 @pytest.mark.both_loops
 @pytest.mark.parametrize("stack", [mirror_of_unifies, unify_of_mirrors])
 async def test_drain_above_or_below_mirror_keeps_concurrent_writes(
-    stack: Callable[[], AbstractAsyncContextManager[tuple[Paths, Gates, object]]],
+    stack: Callable[[], AbstractAsyncContextManager[tuple[PathFops, Gates, object]]],
 ) -> None:
-    async with stack() as (bench, gates, _):
-        for gate in gates.values():
-            gate.dither = Random(1)
+    async with stack() as (bench, children, _):
+        for member in children.values():
+            member.jitter = Random(1)
         (unify, *_others) = bench.graph.find(Unify)
         fds = [await bench.create(f"{number}") for number in range(3)]
         written, over = 0, anyio.Event()

@@ -575,8 +575,8 @@ def test_changed_spec_may_not_use_local_storage(backend: str) -> None:
 
 def test_tls_brick_is_found_through_plaintext_portmap(backend: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    authority.signed("server", "DNS:server")
-    authority.signed("client")
+    authority.issue("server", "DNS:server")
+    authority.issue("client")
 
     def fields(name: str) -> dict[str, object]:
         options = authority.options(name)

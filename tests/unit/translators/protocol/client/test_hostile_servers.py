@@ -7,7 +7,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from tests.support.protocol.fake_server import Answer, Liar, whole
+from tests.support.protocol.fake_server import Responder, ScriptedServer, reply_record
 from tests.support.protocol.golden import record
 from tests.support.protocol.simulated import CALL, PORT, both_backends, fails
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, Event, Fd, Graph, State
@@ -25,12 +25,14 @@ pytestmark = both_backends
 PORTMAP = (Program("portmap", rpc.PORTMAP_PROGRAM, 1), Program("dump", rpc.DUMP_PROGRAM, 1))
 
 
-def against(respond: Answer, test: Callable[[Client, Graph], Awaitable[None]], backend: str, **options: object) -> None:
+def against(
+    respond: Responder, test: Callable[[Client, Graph], Awaitable[None]], backend: str, **options: object
+) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 
-        def accept(connection: Connection) -> Liar:
-            return Liar(respond, connection=connection, **options)  # type: ignore[arg-type]
+        def accept(connection: Connection) -> ScriptedServer:
+            return ScriptedServer(respond, connection=connection, **options)  # type: ignore[arg-type]
 
         await network.at("server").listen("*", PORT, accept)
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="b", ping_timeout=10.0)
@@ -50,17 +52,17 @@ STAT = bytes(8) + codecs.NULL_DICT + good_iatt()
 @pytest.mark.parametrize(
     "respond",
     [
-        lambda self, header, reader: whole(header.xid + 77, STAT),  # a reply to a call that was never made
-        lambda self, header, reader: whole(header.xid, STAT) * 2,  # a duplicate reply
-        lambda self, header, reader: whole(header.xid, STAT + b"more"),
-        lambda self, header, reader: whole(header.xid, STAT[:-1]),
-        lambda self, header, reader: whole(header.xid, b""),
+        lambda self, header, reader: reply_record(header.xid + 77, STAT),  # a reply to a call that was never made
+        lambda self, header, reader: reply_record(header.xid, STAT) * 2,  # a duplicate reply
+        lambda self, header, reader: reply_record(header.xid, STAT + b"more"),
+        lambda self, header, reader: reply_record(header.xid, STAT[:-1]),
+        lambda self, header, reader: reply_record(header.xid, b""),
         lambda self, header, reader: b"\x80\0\0\2ab",
         lambda self, header, reader: b"\xff\xff\xff\xff",
         lambda self, header, reader: b"\x80\0\0\x18" + WORD.pack(header.xid) + WORD.pack(7) + bytes(16),
     ],
 )
-def test_malformed_reply_closes_connection(backend: str, respond: Answer) -> None:
+def test_malformed_reply_closes_connection(backend: str, respond: Responder) -> None:
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
         with suppress(OSError):  # the first of two replies is valid
@@ -87,7 +89,7 @@ def test_connection_lost_during_handshake_is_never_reported_up(backend: str) -> 
         with fails(errno.ENOTCONN):
             client.stat(CALL, ROOT_LOC)
 
-    against(lambda self, header, reader: None, test, backend, behind_it=whole(4711, b""))
+    against(lambda self, header, reader: None, test, backend, after_handshake=reply_record(4711, b""))
 
 
 @pytest.mark.parametrize("pieces", range(1, 4))
@@ -101,7 +103,7 @@ def test_callback_after_handshake_reply_overrides_its_state(backend: str, pieces
     procedures = [handshake.CHILD_UP, handshake.CHILD_DOWN, handshake.CHILD_UP][-pieces:]
     callbacks = [rpc.plain_call(1, program, version, procedure, b"", rpc.AUTH_NULL) for procedure in procedures]
     down = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 0})
-    against(lambda self, header, reader: None, test, backend, attached=down, behind_it=b"".join(callbacks))
+    against(lambda self, header, reader: None, test, backend, attached=down, after_handshake=b"".join(callbacks))
 
 
 @pytest.mark.parametrize(
@@ -129,17 +131,17 @@ def test_invalid_errno_becomes_eio(backend: str) -> None:
         with fails(errno.EIO):
             await client.stat(CALL, ROOT_LOC)
 
-    against(lambda self, header, reader: whole(header.xid, BY_FOP["stat"].encode_failure(99999)), test, backend)
+    against(lambda self, header, reader: reply_record(header.xid, BY_FOP["stat"].encode_failure(99999)), test, backend)
 
 
 def test_reply_after_timeout_is_dropped(backend: str) -> None:
     overdue: list[int] = []
 
-    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes | None:
+    def respond(self: ScriptedServer, header: rpc.CallHeader, reader: Reader) -> bytes | None:
         if not overdue:
             overdue.append(header.xid)
             return None
-        return whole(overdue[0], STAT) + whole(header.xid, STAT)
+        return reply_record(overdue[0], STAT) + reply_record(header.xid, STAT)
 
     async def test(client: Client, graph: Graph) -> None:
         client.frame_timeout = 20.0
@@ -153,9 +155,9 @@ def test_reply_after_timeout_is_dropped(backend: str) -> None:
 
 
 def test_invalid_entry_name_in_listing_closes_connection(backend: str) -> None:
-    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
+    def respond(self: ScriptedServer, header: rpc.CallHeader, reader: Reader) -> bytes:
         entry = b"\0\0\0\1" + bytes(8) + bytes(8) + bytes(8) + opaque(b"../../etc")
-        return whole(header.xid, b"\0\0\0\1" + bytes(4) + codecs.NULL_DICT + entry + bytes(4))
+        return reply_record(header.xid, b"\0\0\0\1" + bytes(4) + codecs.NULL_DICT + entry + bytes(4))
 
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
@@ -176,12 +178,12 @@ def test_unsupported_protocol_version_is_reported_as_down_reason(backend: str) -
 
 
 def test_unknown_callbacks_are_ignored(backend: str) -> None:
-    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
+    def respond(self: ScriptedServer, header: rpc.CallHeader, reader: Reader) -> bytes:
         callbacks = b"".join(
             rpc.plain_call(1, rpc.CALLBACK_PROGRAM, 1, procedure, b"whatever", rpc.AUTH_NULL)
             for procedure in (1, 2, 3, 4, 5, 8, 9, 99)
         )
-        return callbacks + rpc.plain_call(1, 4711, 1, 1, b"") + whole(header.xid, STAT)
+        return callbacks + rpc.plain_call(1, 4711, 1, 1, b"") + reply_record(header.xid, STAT)
 
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
@@ -194,11 +196,11 @@ def test_client_without_port_queries_portmap(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 
-        def port_map(connection: Connection) -> Liar:
-            return Liar(lambda *_: None, PORTMAP, ports={"b": 49152}, connection=connection)
+        def port_map(connection: Connection) -> ScriptedServer:
+            return ScriptedServer(lambda *_: None, PORTMAP, ports={"b": 49152}, connection=connection)
 
-        def brick(connection: Connection) -> Liar:
-            return Liar(lambda self, header, reader: whole(header.xid, STAT), connection=connection)
+        def brick(connection: Connection) -> ScriptedServer:
+            return ScriptedServer(lambda self, header, reader: reply_record(header.xid, STAT), connection=connection)
 
         await network.at("server").listen("*", PORT, port_map)
         await network.at("server").listen("*", 49152, brick)
@@ -218,8 +220,8 @@ def test_client_without_port_uses_brick_on_default_port(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 
-        def brick(connection: Connection) -> Liar:
-            return Liar(lambda self, header, reader: whole(header.xid, STAT), connection=connection)
+        def brick(connection: Connection) -> ScriptedServer:
+            return ScriptedServer(lambda self, header, reader: reply_record(header.xid, STAT), connection=connection)
 
         await network.at("server").listen("*", PORT, brick)
         client = Client("client", remote_host="server", remote_subvolume="b")

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from tests.support.protocol.simulated import CALL, World, both_backends, in_a_world, made
+from tests.support.protocol.simulated import CALL, ServedBrick, both_backends, create_file, run_with_server
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Flock, LockCommand, LockType
 from volgraph.translators import Client
 
@@ -14,7 +14,7 @@ pytestmark = both_backends
 def test_long_wait_for_internal_lock_is_logged_once(
     backend: str, caplog: pytest.LogCaptureFixture, seconds: int, warnings: int
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected("one") as (_, one), world.connected("two") as (_, two):
             await one.entrylk(CALL, "d", ROOT_LOC, b"log", EntryLockCommand.LOCK, LockType.WRITE)
             granted = two.entrylk(CALL, "d", ROOT_LOC, b"log", EntryLockCommand.LOCK, LockType.WRITE)
@@ -23,21 +23,21 @@ def test_long_wait_for_internal_lock_is_logged_once(
             await granted
             await anyio.sleep(100)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
     assert len(caplog.messages) == warnings
     assert all("locked the name 'log' on two (server:24007)" in text and "Ctrl-Z" in text for text in caplog.messages)
 
 
 def test_wait_for_application_lock_is_not_logged(backend: str, caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             await client.lk(CALL, fd, LockCommand.WAIT, Flock())
             with anyio.move_on_after(10) as waited:
                 await client.lk(Call(lk_owner=b"other"), fd, LockCommand.WAIT, Flock())
             assert waited.cancelled_caught
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
     assert not caplog.messages
 
 
@@ -45,7 +45,7 @@ def test_shutdown_abandons_silent_server_after_ping_timeout(backend: str) -> Non
     async def ask(client: Client) -> None:
         await client.stat(CALL, ROOT_LOC)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected(ping_timeout=5.0) as (graph, client):
             world.network.black_hole("client", "server")
             work, began = graph.tasks.start(ask(client)), anyio.current_time()
@@ -53,4 +53,4 @@ def test_shutdown_abandons_silent_server_after_ping_timeout(backend: str) -> Non
         with pytest.raises(OSError, match="no reply for 5 s"):
             await work
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)

@@ -7,7 +7,15 @@ from collections.abc import Awaitable
 import anyio
 import pytest
 
-from tests.support.protocol.simulated import CALL, World, both_backends, client_of, fails, in_a_world, made
+from tests.support.protocol.simulated import (
+    CALL,
+    ServedBrick,
+    both_backends,
+    client_of,
+    create_file,
+    fails,
+    run_with_server,
+)
 from volgraph.graph import Call, ChildDown, ChildUp, Fd, Flock, Graph, Loc, LockCommand, LockType, State
 from volgraph.translators import Client, Memory
 
@@ -21,7 +29,7 @@ def unlocked(start: int = 0, length: int = 0) -> Flock:
     return Flock(LockType.UNLOCK, start, length)
 
 
-async def reconnect(world: World, graph: Graph, host: str = "client") -> None:
+async def reconnect(world: ServedBrick, graph: Graph, host: str = "client") -> None:
     world.cut(host)
     await anyio.sleep(1)
     assert client_of(graph).state is State.DOWN
@@ -33,7 +41,7 @@ async def contend(first: Graph, second: Graph) -> tuple[Fd, Fd, Awaitable[object
     assert await first.up(10)
     assert await second.up(10)
     one, two = client_of(first), client_of(second)
-    mine = await made(one)
+    mine = await create_file(one)
     theirs = Fd(mine.gfid, os.O_RDWR)
     await two.open(TWO, Loc(mine.gfid), os.O_RDWR, theirs)
     await one.lk(ONE, mine, LockCommand.SET, WHOLE)
@@ -61,7 +69,7 @@ async def is_bad(client: Client, fd: Fd, call: Call = ONE) -> bool:
 
 
 def test_client_cannot_write_after_losing_its_lock(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client("one") as first, world.client("two") as second:
             one, two = client_of(first), client_of(second)
             mine, theirs, waiting = await contend(first, second)
@@ -75,13 +83,13 @@ def test_client_cannot_write_after_losing_its_lock(backend: str) -> None:
             await two.writev(TWO, theirs, b"mine now", 0)
             assert bytes((await two.readv(TWO, theirs, 100, 0)).data) == b"mine now"
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_file_with_lost_locks_can_be_reopened_and_locked(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            lost = await made(client)
+            lost = await create_file(client)
             await client.lk(ONE, lost, LockCommand.SET, WHOLE)
             await reconnect(world, graph)
             assert await is_bad(client, lost)
@@ -93,15 +101,15 @@ def test_file_with_lost_locks_can_be_reopened_and_locked(backend: str) -> None:
             await client.lk(ONE, fd, LockCommand.SET, WHOLE)
             assert not await is_bad(client, fd)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_fd_without_locks_survives_reconnect(backend: str) -> None:
     """This includes fds whose locks were released, refused or only queried."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            holder = await made(client, b"locked")
+            holder = await create_file(client, b"locked")
             await client.lk(TWO, holder, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
             fds = [Fd(holder.gfid, os.O_RDWR) for _ in range(5)]
             for fd in fds:
@@ -121,14 +129,14 @@ def test_fd_without_locks_survives_reconnect(backend: str) -> None:
             assert [await is_bad(client, fd) for fd in (plain, released, flushed, refused, asked)] == [False] * 5
             assert await is_bad(client, holder)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize("left", [(0, 10), (90, 10)])
 def test_partly_released_lock_still_invalidates_fd_on_disconnect(backend: str, left: tuple[int, int]) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            fd = await made(client)
+            fd = await create_file(client)
             await client.lk(ONE, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 100))
             for start in range(0, 100, 10):
                 if start != left[0]:
@@ -137,13 +145,13 @@ def test_partly_released_lock_still_invalidates_fd_on_disconnect(backend: str, l
 
             assert await is_bad(client, fd)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_disconnect_invalidates_only_fd_that_took_lock_last(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            first = await made(client)
+            first = await create_file(client)
             second = Fd(first.gfid, os.O_RDWR)
             await client.open(ONE, Loc(first.gfid), os.O_RDWR, second)
             await client.lk(ONE, first, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
@@ -155,13 +163,13 @@ def test_disconnect_invalidates_only_fd_that_took_lock_last(backend: str) -> Non
             assert not await is_bad(client, first)
             assert await is_bad(client, second)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_disconnect_cancels_waiting_lock_request(backend: str) -> None:
     """The caller gets ENOTCONN. No lock was taken through the fd, so it still works."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client("one") as first, world.client("two") as second:
             one, two = client_of(first), client_of(second)
             mine, theirs, waiting = await contend(first, second)
@@ -176,15 +184,15 @@ def test_disconnect_cancels_waiting_lock_request(backend: str) -> None:
             await one.lk(ONE, mine, LockCommand.SET, WHOLE)
             assert not await is_bad(one, mine)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_locks_are_lost_when_served_volume_goes_down(backend: str) -> None:
     """A brick goes down like this when its disk hangs. The connection stays up."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            locked, plain = await made(client, b"locked"), await made(client, b"plain")
+            locked, plain = await create_file(client, b"locked"), await create_file(client, b"plain")
             await client.lk(ONE, locked, LockCommand.SET, WHOLE)
             assert isinstance(world.brick, Memory)
             world.brick.locks.close()
@@ -201,16 +209,16 @@ def test_locks_are_lost_when_served_volume_goes_down(backend: str) -> None:
             asked = CALL.with_xdata({"glusterfs.open-fd-count": 0})
             assert (await client.stat(asked, Loc(locked.gfid))).xdata == {"glusterfs.open-fd-count": 0}
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_fd_is_reopened_without_strict_locks(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected(strict_locks=False) as (graph, client):
-            fd = await made(client)
+            fd = await create_file(client)
             await client.lk(ONE, fd, LockCommand.SET, WHOLE)
             await reconnect(world, graph)
 
             assert not await is_bad(client, fd)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)

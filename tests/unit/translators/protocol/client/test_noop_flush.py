@@ -7,7 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.path_hints import record_messages
-from tests.support.protocol.simulated import CALL, fails, in_a_world, made
+from tests.support.protocol.simulated import CALL, create_file, fails, run_with_server
 from volgraph import testing
 from volgraph.graph import Call, Fd, Flock, Graph, LockCommand, Translator
 from volgraph.graph.features import features_of
@@ -17,7 +17,7 @@ from volgraph.translators import Afr, Client, Memory, Server
 def test_flush_is_sent_only_after_lock_request(monkeypatch):
     async def test(world):
         async with world.connected() as (_, client), world.connected("other") as (_, other):
-            fd = await made(client)
+            fd = await create_file(client)
             sent = record_messages(monkeypatch)
             await client.flush(CALL, fd)
             assert sent == []
@@ -28,19 +28,19 @@ def test_flush_is_sent_only_after_lock_request(monkeypatch):
             await client.flush(CALL, fd)
             await other.lk(Call(lk_owner=b"other"), Fd(fd.gfid), LockCommand.SET, Flock())
 
-    in_a_world(test, "asyncio")
+    run_with_server(test, "asyncio")
 
 
 def test_flush_fails_while_server_is_offline():
     async def test(world):
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             world.cut()
             await anyio.sleep(1)
             with fails(errno.ENOTCONN):
                 await client.flush(CALL, fd)
 
-    in_a_world(test, "asyncio")
+    run_with_server(test, "asyncio")
 
 
 class FailingFlush(Translator):

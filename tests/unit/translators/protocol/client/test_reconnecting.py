@@ -11,12 +11,12 @@ import pytest
 from tests.support.protocol.simulated import (
     CALL,
     PORT,
-    World,
+    ServedBrick,
     both_backends,
     client_of,
+    create_file,
     fails,
-    in_a_world,
-    made,
+    run_with_server,
     serving,
 )
 from volgraph.graph import (
@@ -44,7 +44,7 @@ pytestmark = both_backends
 
 
 def test_disconnect_fails_calls_in_flight_then_client_reconnects(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
             reply = client.stat(CALL, ROOT_LOC)
             world.cut()
@@ -57,13 +57,13 @@ def test_disconnect_fails_calls_in_flight_then_client_reconnects(backend: str) -
             assert await graph.up(10)
             assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
 
-    assert 3 < in_a_world(test, backend) < 4  # the reconnect interval, and the latency of a few messages
+    assert 3 < run_with_server(test, backend) < 4  # the reconnect interval, and the latency of a few messages
 
 
 def test_files_and_directories_are_reopened_after_reconnect(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
-            fd = await made(client, flags=os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_TRUNC)
+            fd = await create_file(client, flags=os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_TRUNC)
             directory = Fd(ROOT_GFID, is_dir=True)
             await client.opendir(CALL, ROOT_LOC, directory)
             world.cut()
@@ -79,11 +79,11 @@ def test_files_and_directories_are_reopened_after_reconnect(backend: str) -> Non
             client.release(directory)
             assert not fd.slots
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_writable_fd_is_reopened_despite_lost_permission(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
             await client.setattr(CALL, ROOT_LOC, NewAttributes(mode=0o777))
             maker = Call(1234, 1234, xdata={"gfid-req": Gfid(b"r" * 16)})
@@ -99,15 +99,15 @@ def test_writable_fd_is_reopened_despite_lost_permission(backend: str) -> None:
                 await client.open(Call(1234, 1234), Loc(fd.gfid), os.O_WRONLY, Fd(fd.gfid))
             client.release(fd)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_client_state_matches_connection_under_random_disconnects(backend: str, seed: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         rng = random.Random(seed)
         async with world.connected(reconnect_interval=0.001) as (graph, client):
-            fd = await made(client)
+            fd = await create_file(client)
             for _ in range(60):
                 await anyio.sleep(rng.uniform(0, 0.012))
                 world.cut()
@@ -119,7 +119,7 @@ def test_client_state_matches_connection_under_random_disconnects(backend: str, 
             assert await graph.up(10)
             assert bytes((await client.readv(CALL, fd, 100, 0)).data) == b"contents"
 
-    in_a_world(test, backend, seed)
+    run_with_server(test, backend, seed)
 
 
 def test_failed_reopen_gives_ebadfd_on_next_use(backend: str) -> None:
@@ -137,7 +137,7 @@ def test_failed_reopen_gives_ebadfd_on_next_use(backend: str) -> None:
         async with anyio.create_task_group() as tasks, Graph(client, simulated(1, "client", network)) as graph:
             tasks.start_soon(serve_the_first)
             assert await graph.up(10)
-            fd = await made(client)
+            fd = await create_file(client)
             stopped.set()
             await anyio.sleep(1)
             assert client.state is State.DOWN
@@ -152,9 +152,9 @@ def test_failed_reopen_gives_ebadfd_on_next_use(backend: str) -> None:
 
 
 def test_strict_locks_invalidate_locked_fd_on_disconnect(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected(strict_locks=True) as (graph, client):
-            locked, other = await made(client, b"locked"), await made(client, b"other")
+            locked, other = await create_file(client, b"locked"), await create_file(client, b"other")
             await client.lk(CALL, locked, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
             world.cut()
             await anyio.sleep(1)
@@ -164,11 +164,11 @@ def test_strict_locks_invalidate_locked_fd_on_disconnect(backend: str) -> None:
                 await client.fstat(CALL, locked)
             assert (await client.fstat(CALL, other)).iatt.size == 8
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_silent_server_is_detected_after_one_ping_timeout(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected(ping_timeout=8.0) as (graph, client):
             await anyio.sleep(101.3)  # silence alone is no fault
             assert client.state is State.UP
@@ -180,16 +180,16 @@ def test_silent_server_is_detected_after_one_ping_timeout(backend: str) -> None:
             assert "no reply for 8 s" in client.down_reason
             assert await graph.up(10)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_silent_server_is_detected_during_lock_wait(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client(ping_timeout=8.0) as graph, world.client("other") as others:
             client, other = client_of(graph), client_of(others)
             assert await graph.up(10)
             assert await others.up(10)
-            fd = await made(other)
+            fd = await create_file(other)
             mine = CALL.owned_by(b"one")
             await other.inodelk(mine, "domain", _loc(fd), LockCommand.SET, Flock(LockType.WRITE))
             waiting = client.inodelk(mine, "domain", _loc(fd), LockCommand.WAIT, Flock(LockType.WRITE))
@@ -201,7 +201,7 @@ def test_silent_server_is_detected_during_lock_wait(backend: str) -> None:
                 await waiting
             assert client.seams.clock.monotonic() - began < 8.1
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 class CoarseClock(Clock):
@@ -212,13 +212,13 @@ class CoarseClock(Clock):
 
 
 def test_coarse_clock_causes_no_false_ping_timeout(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client(ping_timeout=8.0) as graph, world.client("other") as others:
             graph.seams.clock = CoarseClock()
             client, other = client_of(graph), client_of(others)
             assert await graph.up(10)
             assert await others.up(10)
-            fd = await made(other)
+            fd = await create_file(other)
             mine = CALL.owned_by(b"one")
             await other.inodelk(mine, "domain", _loc(fd), LockCommand.SET, Flock(LockType.WRITE))
             waiting = client.inodelk(mine, "domain", _loc(fd), LockCommand.WAIT, Flock(LockType.WRITE))
@@ -227,7 +227,7 @@ def test_coarse_clock_causes_no_false_ping_timeout(backend: str) -> None:
             await other.inodelk(mine, "domain", _loc(fd), LockCommand.SET, Flock(LockType.UNLOCK))
             await waiting
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def _loc(fd: Fd) -> Loc:
@@ -235,10 +235,10 @@ def _loc(fd: Fd) -> Loc:
 
 
 def test_frame_timeout_fails_only_overdue_call(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         world.brick.__dict__["fsync"] = lambda *_: never()
         async with world.connected(frame_timeout=30.0) as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             began = client.seams.clock.monotonic()
             overdue = client.fsync(CALL, fd)
             await anyio.sleep(20)
@@ -248,7 +248,7 @@ def test_frame_timeout_fails_only_overdue_call(backend: str) -> None:
             assert 30.0 <= client.seams.clock.monotonic() - began < 30.1
             assert client.state is State.UP
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 async def never() -> None:
@@ -256,9 +256,9 @@ async def never() -> None:
 
 
 def test_blocking_lock_is_exempt_from_frame_timeout(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected(frame_timeout=30.0) as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             one, two = CALL.owned_by(b"one"), CALL.owned_by(b"two")
             await client.inodelk(one, "domain", _loc(fd), LockCommand.SET, Flock(LockType.WRITE))
             waiting = client.inodelk(two, "domain", _loc(fd), LockCommand.WAIT, Flock(LockType.WRITE))
@@ -266,7 +266,7 @@ def test_blocking_lock_is_exempt_from_frame_timeout(backend: str) -> None:
             await client.inodelk(one, "domain", _loc(fd), LockCommand.SET, Flock(LockType.UNLOCK))
             await waiting
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_client_reports_unreachable_after_first_failed_connect(backend: str) -> None:
@@ -301,7 +301,7 @@ def test_unresponsive_host_is_reported_down_within_timeout(backend: str) -> None
 def test_refused_client_reports_reason_and_backs_off(backend: str) -> None:
     network_attempts: list[float] = []
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         admitted = world.server.admitted
 
         def counting(peer: str, options: dict[str, bytes]) -> object:
@@ -318,7 +318,7 @@ def test_refused_client_reports_reason_and_backs_off(backend: str) -> None:
             await anyio.sleep(300)
         assert 5 <= len(network_attempts) <= 6
 
-    in_a_world(test, backend, auth={})
+    run_with_server(test, backend, auth={})
 
 
 def test_failed_connect_is_retried_every_reconnect_interval(backend: str) -> None:
@@ -337,22 +337,22 @@ def test_failed_connect_is_retried_every_reconnect_interval(backend: str) -> Non
 
 
 def test_cancelled_call_leaves_connection_usable(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             with anyio.move_on_after(0.0001) as scope:
                 await client.writev(CALL, fd, b"CONTENTS", 0)
             assert scope.cancelled_caught
             assert bytes((await client.readv(CALL, fd, 100, 0)).data) == b"CONTENTS"
             assert client.state is State.UP
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_fd_released_before_open_reply_is_closed_on_server(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             client.release(fd)
             again = Fd(fd.gfid)
             reply = client.open(CALL, Loc(fd.gfid), 0, again)
@@ -362,17 +362,17 @@ def test_fd_released_before_open_reply_is_closed_on_server(backend: str) -> None
             asked = CALL.with_xdata({"glusterfs.open-fd-count": 0})
             assert (await client.stat(asked, Loc(fd.gfid))).xdata == {"glusterfs.open-fd-count": 0}
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_closing_graph_fails_calls_in_flight(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
             reply = client.stat(CALL, ROOT_LOC)
         with fails(errno.ENOTCONN):
             await reply
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize(
@@ -386,7 +386,7 @@ def test_closing_graph_fails_calls_in_flight(backend: str) -> None:
 def test_wrong_login_or_subvolume_is_diagnosed_as_misconfigured(
     backend: str, options: dict[str, str], corrects: str
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         how = {"remote_host": "server", "remote_port": PORT, "remote_subvolume": "brick", **options}
         async with Graph(Client("far", **how), simulated(1, "client", world.network)) as graph:
             await graph.heard_from_top(10)
@@ -394,7 +394,7 @@ def test_wrong_login_or_subvolume_is_diagnosed_as_misconfigured(
             assert problem.code == Code.MISCONFIGURED
             assert corrects in problem.remedies[0].purpose
 
-    in_a_world(test, backend, auth={}, auth_login={"brick": "u"}, auth_password={"u": "p"})
+    run_with_server(test, backend, auth={}, auth_login={"brick": "u"}, auth_password={"u": "p"})
 
 
 def test_each_failed_standby_gets_its_own_remedy(backend: str) -> None:

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from tests.support.protocol.path_hints import A, B, count_messages, make, way
+from tests.support.protocol.path_hints import A, B, count_messages, make, path_hint
 from tests.support.protocol.simulated import CALL, fails
 from tests.support.protocol.wired import wired
 from tests.support.waiting import until
@@ -15,7 +15,7 @@ from volgraph.translators.protocol.wire import handshake
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
 
-TO_B = way((A, b"a"), (NULL_GFID, b"b"))
+TO_B = path_hint((A, b"a"), (NULL_GFID, b"b"))
 
 
 class HeldLookups(Memory):
@@ -39,7 +39,7 @@ async def served(monkeypatch):
     brick = HeldLookups("brick")
     async with Graph(wired(brick)) as graph:
         assert await graph.up(10)
-        await make(graph.top, way((A, b"a"), (B, b"b")))
+        await make(graph.top, path_hint((A, b"a"), (B, b"b")))
         yield graph.top.client, brick
 
 

@@ -12,11 +12,11 @@ from tests.support.protocol.simulated import (
     CALL,
     PORT,
     RawPeer,
-    World,
+    ServedBrick,
     both_backends,
     client_of,
     fails,
-    in_a_world,
+    run_with_server,
 )
 from volgraph.graph import (
     ROOT_LOC,
@@ -39,17 +39,17 @@ pytestmark = both_backends
 
 
 def test_volume_without_rules_admits_no_client(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         op_ret, op_errno, options = await peer.attach()
         assert (op_ret, op_errno) == (-1, errno.EACCES)
         assert "auth.addr.brick.allow" in (codecs.old_text(options, "ERROR") or "")
 
-    in_a_world(test, backend, auth={})
+    run_with_server(test, backend, auth={})
 
 
 def test_invalid_attach_fails_with_specific_errno(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         assert (await peer.attach(volume=""))[:2] == (-1, errno.EINVAL)
         assert (await peer.attach(volume="none"))[:2] == (-1, errno.ENOENT)
@@ -64,22 +64,22 @@ def test_invalid_attach_fails_with_specific_errno(backend: str) -> None:
         }
         assert (await peer.attach())[:2] == (-1, errno.EBUSY)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_login_admits_client_whose_address_is_not_listed(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         assert (await peer.attach())[1] == errno.EACCES
         assert (await peer.attach(username="u", password="wrong"))[1] == errno.EACCES
         assert (await peer.attach(username="other", password="secret"))[1] == errno.EACCES
         assert (await peer.attach(username="u", password="secret"))[0] == 0
 
-    in_a_world(test, backend, auth={}, auth_login={"brick": "u,v"}, auth_password={"u": "secret"})
+    run_with_server(test, backend, auth={}, auth_login={"brick": "u,v"}, auth_password={"u": "secret"})
 
 
 def test_only_handshake_calls_are_served_before_attach(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         body = BY_FOP["stat"].encode_request([ROOT_LOC], lambda fd: -2, None)
         assert await peer.call(rpc.FOPS_PROGRAM, 400, 1, body) == (Accept.GARBAGE_ARGUMENTS, b"")
@@ -89,36 +89,36 @@ def test_only_handshake_calls_are_served_before_attach(backend: str) -> None:
         assert await peer.call(rpc.HANDSHAKE_PROGRAM, 2, 77, b"") == (Accept.PROCEDURE_UNKNOWN, b"")
         assert await peer.call(rpc.HANDSHAKE_PROGRAM, 2, 1, b"\0\0\0\7") == (Accept.GARBAGE_ARGUMENTS, b"")
         peer.send(mark(1 << 20).to_bytes(4, "big"))  # longer than any handshake
-        await peer.ended()
+        await peer.wait_closed()
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_client_that_does_not_attach_is_dropped(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
-        await peer.ended()
+        await peer.wait_closed()
 
-    assert HANDSHAKE_SECONDS <= in_a_world(test, backend) < HANDSHAKE_SECONDS + 6
+    assert HANDSHAKE_SECONDS <= run_with_server(test, backend) < HANDSHAKE_SECONDS + 6
 
 
 def test_client_that_does_not_finish_record_is_dropped(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         peer.send(b"\x80\0\0\x64abc")
-        await peer.ended()
+        await peer.wait_closed()
 
-    assert RECORD_SECONDS <= in_a_world(test, backend) < RECORD_SECONDS + 6
+    assert RECORD_SECONDS <= run_with_server(test, backend) < RECORD_SECONDS + 6
 
 
 def test_clients_beyond_limit_are_refused(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CLIENTS_MAX", 2)
     monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 3)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peers = [await RawPeer(world.network, f"host{number}").connect() for number in range(4)]
-        await peers[3].ended()
+        await peers[3].wait_closed()
         assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
         op_ret, op_errno, options = await peers[2].attach()
         assert (op_ret, op_errno) == (-1, errno.EUSERS)
@@ -127,7 +127,7 @@ def test_clients_beyond_limit_are_refused(backend: str, monkeypatch: pytest.Monk
         await anyio.sleep(1)
         assert (await peers[2].attach())[0] == 0
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 # --- the spec --------------------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ def test_getspec_returns_spec_for_key_or_default(backend: str, tmp_path: Path) -
     common.write_text("volume common\n")
     special.write_text("volume special\n")
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         network = world.network.at("client")
         assert (await fetch_spec(network, "server", "anything", PORT)).text == "volume common\n"
         assert (await fetch_spec(network, "server", "special", PORT)).text == "volume special\n"
@@ -149,7 +149,7 @@ def test_getspec_returns_spec_for_key_or_default(backend: str, tmp_path: Path) -
         with fails(errno.ENOENT):
             await fetch_spec(network, "server", "special", PORT)
 
-    in_a_world(test, backend, volume_filename=str(common), volume_filenames={"special": str(special)})
+    run_with_server(test, backend, volume_filename=str(common), volume_filenames={"special": str(special)})
 
 
 def client_spec(directory: Path, password: str, volume: str = "brick") -> Path:
@@ -176,12 +176,12 @@ def test_rejected_address_gets_no_spec_with_password(
 ) -> None:
     path = client_spec(tmp_path, password, volume)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         assert password in (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text
         with fails(errno.EACCES) if withheld else nullcontext():
             await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
 
-    in_a_world(test, backend, volume_filename=str(path), **rules)
+    run_with_server(test, backend, volume_filename=str(path), **rules)
     warnings = Server("s", (Memory("brick"),), volume_filenames={"id": str(path)}, **rules).warnings()
     assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
 
@@ -194,19 +194,19 @@ def test_rule_for_another_volume_does_not_withhold_spec(backend: str, tmp_path: 
 
 
 def test_getspec_without_spec_fails_with_enoent(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         with fails(errno.ENOENT):
             await fetch_spec(world.network.at("client"), "server", "volume", PORT)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_port_in_use_fails_startup_and_names_address(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         other = Server("other", [Memory("b")], listen_port=PORT, auth={})
         with fails(errno.EADDRINUSE) as caught:
             async with Graph(other, simulated(1, "server", world.network)):
                 pass
         assert any(f":{PORT}" in note for note in caught.value.__notes__)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)

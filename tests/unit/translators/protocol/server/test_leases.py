@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from tests.support.clock import jump
-from tests.support.protocol.simulated import CALL, PORT, RawPeer, fails, made
+from tests.support.protocol.simulated import CALL, PORT, RawPeer, create_file, fails
 from tests.support.waiting import until
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Graph, Loc, LockCommand, ReplyFuture, Translator
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -70,7 +70,7 @@ class Site(AsyncExitStack):
 
 
 async def shared_file(first, *others):
-    fds = [await made(first)]
+    fds = [await create_file(first)]
     for other in others:
         fds.append(Fd(fds[0].gfid, os.O_RDWR))
         await other.open(CALL, Loc(fds[0].gfid), os.O_RDWR, fds[-1])
@@ -158,7 +158,7 @@ async def test_fcntl_lock_extends_lease_except_for_inner_servers(is_server, seco
     async with Site() as site:
         server, holder = await site.serve(), remote("server")
         await (site.serve if is_server else site.run)("holder", holder)
-        await lock(holder, "fcntl", await made(holder))
+        await lock(holder, "fcntl", await create_file(holder))
         await lock(holder)
         site.freeze()
         await assert_granted_after(seconds, server.child)
@@ -196,7 +196,7 @@ async def test_client_without_locks_is_not_probed():
     async with Site() as site:
         await site.serve()
         (client,) = await site.clients("client")
-        fd = await made(client)
+        fd = await create_file(client)
         await lock(client, "fcntl", fd)
         await client.flush(OWNER, fd)
         before = site.network.bytes_sent.total()
@@ -239,7 +239,7 @@ async def raw_holder(site, **options):
     await peer.attach(**options)
     body = BY_FOP["inodelk"].encode_request(("test", ROOT_LOC, LockCommand.SET, Flock()), None, None)
     peer.send(rpc.fop_call(1, BY_FOP["inodelk"].number, OWNER, b"owner", len(body), False) + body)
-    await peer.answer()
+    await peer.next_record()
     return peer
 
 
@@ -258,7 +258,7 @@ async def test_slowly_received_reply_keeps_lease_alive(monkeypatch):
     async with Site() as site:
         server = await site.serve()
         (holder,) = await site.clients("holder")
-        fd = await made(holder, contents=bytes(60_000))
+        fd = await create_file(holder, contents=bytes(60_000))
         await lock(holder)
         request, began, delays = lock(server.child), anyio.current_time(), iter(range(60))
         monkeypatch.setattr(site.network, "pieces", lambda raw: [raw[i : i + 1000] for i in range(0, len(raw), 1000)])
@@ -273,7 +273,7 @@ async def test_frozen_client_with_unread_replies_loses_lease(monkeypatch):
     async with Site() as site:
         server = await site.serve()
         (holder,) = await site.clients("holder", ping_timeout=0)  # a frozen host's timers keep running
-        fd = await made(holder, contents=bytes(60_000))
+        fd = await create_file(holder, contents=bytes(60_000))
         await lock(holder)
         holder.readv(CALL, fd, 60_000, 0)
         site.freeze()
@@ -290,7 +290,7 @@ async def test_older_client_is_disconnected_only_if_it_requested_lease(options, 
         peer = await raw_holder(site, **options)
         request = lock(*await site.clients("waiter"))
         await anyio.sleep(2 * GRACE)
-        assert request.settled == peer.over == is_ended
+        assert request.settled == peer.closed == is_ended
 
 
 @pytest.mark.parametrize("is_server", [False, True])

@@ -13,12 +13,12 @@ import pytest
 from tests.support.protocol.simulated import (
     CALL,
     RawPeer,
-    World,
+    ServedBrick,
     both_backends,
     client_of,
+    create_file,
     fails,
-    in_a_world,
-    made,
+    run_with_server,
 )
 from volgraph.graph import (
     ROOT_LOC,
@@ -54,7 +54,7 @@ UNLOCK = Flock(LockType.UNLOCK)
 
 
 def test_client_follows_state_of_served_volume(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (graph, client):
             world.brick.rise(ChildDown(world.brick, "its disk is gone"))
             await anyio.sleep(1)
@@ -69,7 +69,7 @@ def test_client_follows_state_of_served_volume(backend: str) -> None:
                 assert await late.up(1)
             assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_server_is_up_while_one_of_its_volumes_is(backend: str) -> None:
@@ -98,13 +98,13 @@ def test_call_stack_from_socket_to_fop_stays_shallow(backend: str, monkeypatch: 
         stacks.append(names[names.index("received") : -1])
         return stat(self, *args)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
             await client.stat(CALL, ROOT_LOC)
 
     noted.__module__ = Memory.__module__  # otherwise it would be wrapped like a plugin's fop
     monkeypatch.setattr(Memory, "stat", noted)
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
     assert stacks == [["received", "_resume", "_process_slice", "_answer", "take", "wind", "start"]]
 
@@ -112,7 +112,7 @@ def test_call_stack_from_socket_to_fop_stays_shallow(backend: str, monkeypatch: 
 def test_burst_of_calls_yields_to_other_tasks(backend: str) -> None:
     """Of 300 calls that arrive together, 64 are served before other tasks run."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         connection = CountingConnection()
         session = Session(world.server, connection, 77)
         ping = rpc.plain_call(1, rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"")
@@ -126,7 +126,7 @@ def test_burst_of_calls_yields_to_other_tasks(backend: str) -> None:
         assert connection.count == 20300
         assert connection.reading
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @attrs.define(eq=False)
@@ -158,7 +158,7 @@ class CountingConnection:
 def test_calls_beyond_outstanding_limit_are_queued(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "OUTSTANDING_MAX", 3)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         resume = anyio.Event()
         real = world.brick.stat
         begun = 0
@@ -186,15 +186,15 @@ def test_calls_beyond_outstanding_limit_are_queued(backend: str, monkeypatch: py
             for answer in busy:
                 assert (await answer).iatt.is_dir
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_unread_replies_apply_backpressure(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 3 * MIB)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client, contents=bytes(MIB))
+            fd = await create_file(client, contents=bytes(MIB))
             peer = await RawPeer(world.network).connect()
             await peer.attach()
             (session,) = [each for each in world.server._sessions if "raw" in each.client]
@@ -205,11 +205,11 @@ def test_unread_replies_apply_backpressure(backend: str, monkeypatch: pytest.Mon
                 peer.send(rpc.plain_call(9, rpc.FOPS_PROGRAM, rpc.FOPS_VERSION, procedure.number, body))
             await anyio.sleep(1)
             assert 3 * MIB < session.connection.unsent < 5 * MIB
-            peer.read_on()
+            peer.resume_reading()
             for _ in range(50):
-                assert len(await peer.answer()) > MIB
+                assert len(await peer.next_record()) > MIB
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize("seconds", [0, 0.01])
@@ -221,7 +221,7 @@ def test_client_throttles_burst_below_server_buffer_limit(
     monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 4 * MIB)
     paused: list[Session] = []
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         real = world.brick.writev
 
         async def slow(*args: Any) -> object:
@@ -231,7 +231,7 @@ def test_client_throttles_burst_below_server_buffer_limit(
         if seconds:
             world.brick.__dict__["writev"] = slow
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             (session,) = world.server._sessions
             monkeypatch.setattr(session.connection, "stop_reading", lambda: paused.append(session))
             data = [bytes([number]) * MIB for number in range(40)]
@@ -242,13 +242,13 @@ def test_client_throttles_burst_below_server_buffer_limit(
             assert [(await read).data for read in reads] == data
             assert not paused
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_queued_calls_fail_on_disconnect(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls_module, "IN_FLIGHT_MAX", 2)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async def never(call: Call, loc: Loc) -> None:
             await anyio.sleep_forever()
 
@@ -261,7 +261,7 @@ def test_queued_calls_fail_on_disconnect(backend: str, monkeypatch: pytest.Monke
                 with fails(errno.ENOTCONN):
                     await answer
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_slow_link_with_progress_does_not_time_out(backend: str) -> None:

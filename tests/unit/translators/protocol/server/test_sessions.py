@@ -12,12 +12,12 @@ from tests.support.protocol.simulated import (
     CALL,
     PORT,
     RawPeer,
-    World,
+    ServedBrick,
     both_backends,
     client_of,
+    create_file,
     fails,
-    in_a_world,
-    made,
+    run_with_server,
 )
 from volgraph.graph import (
     ROOT_GFID,
@@ -44,7 +44,7 @@ WRITE = Flock(LockType.WRITE)
 UNLOCK = Flock(LockType.UNLOCK)
 
 
-def brick_of(world: World) -> Memory:
+def brick_of(world: ServedBrick) -> Memory:
     assert isinstance(world.brick, Memory)
     return world.brick
 
@@ -53,7 +53,7 @@ def brick_of(world: World) -> Memory:
 
 
 def test_server_assigns_lowest_free_fd_and_rejects_unknown_ones(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
 
@@ -70,38 +70,38 @@ def test_server_assigns_lowest_free_fd_and_rejects_unknown_ones(backend: str) ->
             assert (await peer.fop("release", Fd(ROOT_GFID), number=number))[:2] == (-1, errno.EBADF)
         assert (await peer.fop("fstat", Fd(ROOT_GFID), number=-2))[0] == 0
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_fd_number_of_another_connection_is_rejected(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         one, two = await RawPeer(world.network).connect(), await RawPeer(world.network, "two").connect()
         await one.attach()
         await two.attach()
         assert (await one.fop("opendir", ROOT_LOC))[0] == 0
         assert (await two.fop("fstat", Fd(ROOT_GFID), number=0))[:2] == (-1, errno.EBADF)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_fds_are_released_when_client_disconnects(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client("watcher") as watching:
             watcher = client_of(watching)
             assert await watching.up(10)
             async with world.client() as graph:
                 assert await graph.up(10)
-                fd = await made(client_of(graph))
+                fd = await create_file(client_of(graph))
                 asked = CALL.with_xdata({"glusterfs.open-fd-count": 0})
                 assert (await watcher.stat(asked, Loc(fd.gfid))).xdata == {"glusterfs.open-fd-count": 1}
             await anyio.sleep(1)
             assert (await watcher.stat(asked, Loc(fd.gfid))).xdata == {"glusterfs.open-fd-count": 0}
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_release_waits_for_fops_in_flight(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         released: list[Fd] = []
         resume = anyio.Event()
         real, real_release = world.brick.fstat, world.brick.release
@@ -117,7 +117,7 @@ def test_release_waits_for_fops_in_flight(backend: str) -> None:
 
         world.brick.__dict__.update(fstat=slow, release=releasing)
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             reply = client.fstat(CALL, fd)
             client.release(fd)
             await anyio.sleep(1)
@@ -126,14 +126,14 @@ def test_release_waits_for_fops_in_flight(backend: str) -> None:
             assert (await reply).iatt.size == 8
             assert len(released) == 1
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize("fop", ["open", "opendir", "create"])
 def test_asynchronously_opened_fd_is_released(backend: str, fop: str) -> None:
     """A mirror replies asynchronously, unlike a memory brick."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         opened: list[Fd] = []
         released: list[Fd] = []
         real, real_release = getattr(world.brick, fop), world.brick.release
@@ -149,7 +149,7 @@ def test_asynchronously_opened_fd_is_released(backend: str, fop: str) -> None:
 
         world.brick.__dict__["release"] = releasing
         async with world.connected() as (_, client):
-            file = await made(client)
+            file = await create_file(client)
             world.brick.__dict__[fop] = slow
             fd = Fd(flags=os.O_RDWR)
             if fop == "create":
@@ -164,13 +164,13 @@ def test_asynchronously_opened_fd_is_released(backend: str, fop: str) -> None:
             assert released == opened
             assert len(opened) == 1
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_oversized_read_is_shortened_and_oversized_write_refused(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             most = 16 * 1024 * 1024
             assert (await client.writev(CALL, fd, bytes(most), 0)).count == most
             with fails(errno.EMSGSIZE):
@@ -179,15 +179,15 @@ def test_oversized_read_is_shortened_and_oversized_write_refused(backend: str) -
             assert len((await client.readv(CALL, fd, 2 * most, 0)).data) == most
             assert client.state is State.UP
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_server_limit_errors_name_the_limit(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "FDS_MAX", 3)
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             assert (await client.writev(CALL, fd, bytes(60_000), 0)).count == 60_000
             with fails(errno.EMSGSIZE) as too_long:
                 client.writev(CALL, fd, bytes(65_536), 0)
@@ -202,18 +202,18 @@ def test_server_limit_errors_name_the_limit(backend: str, monkeypatch: pytest.Mo
             await client.opendir(CALL, ROOT_LOC, others[2])
             assert client.state is State.UP
 
-    in_a_world(test, backend, record_size_max=65_536)
+    run_with_server(test, backend, record_size_max=65_536)
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
 
 
 def test_locks_are_released_when_client_disconnects(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client("other") as others:
             other = client_of(others)
             assert await others.up(10)
-            fd = await made(other)
+            fd = await create_file(other)
             async with world.connected() as (_, client):
                 await client.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.SET, WRITE)
                 await client.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
@@ -226,11 +226,11 @@ def test_locks_are_released_when_client_disconnects(backend: str) -> None:
             await other.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
             await other.lk(CALL, fd, LockCommand.SET, WRITE)
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_lock_granted_after_disconnect_is_released(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         started, resume = anyio.Event(), anyio.Event()
         real = world.brick.inodelk
 
@@ -240,7 +240,7 @@ def test_lock_granted_after_disconnect_is_released(backend: str) -> None:
             return await real(*args)
 
         async with world.connected() as (_, client):
-            fd = await made(client)
+            fd = await create_file(client)
             world.brick.__dict__["inodelk"] = slow
             lost = client.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.SET, WRITE)
             await started.wait()
@@ -252,18 +252,18 @@ def test_lock_granted_after_disconnect_is_released(backend: str) -> None:
             await anyio.sleep(1)
             assert brick_of(world).locks.holders(fd.gfid) == []
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_lock_holder_is_notified_of_contention(backend: str) -> None:
     events: list[Contention] = []
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.client("other") as others, world.client() as graph:
             client, other = client_of(graph), client_of(others)
             assert await graph.up(10)
             assert await others.up(10)
-            fd = await made(client)
+            fd = await create_file(client)
             client.__dict__["rise"] = events.append
             await client.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.SET, WRITE)
             await client.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
@@ -280,13 +280,13 @@ def test_lock_holder_is_notified_of_contention(backend: str) -> None:
             await two
             del client.__dict__["rise"]
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_proxy_releases_locks_of_disconnected_client(backend: str) -> None:
     """The proxy's own connection to the brick's server stays up."""
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
         proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
 
@@ -299,7 +299,7 @@ def test_proxy_releases_locks_of_disconnected_client(backend: str) -> None:
             async with outer("two") as seconds:
                 two = client_of(seconds)
                 assert await seconds.up(10)
-                fd = await made(two)
+                fd = await create_file(two)
                 async with outer("one") as firsts:
                     one = client_of(firsts)
                     assert await firsts.up(10)
@@ -323,13 +323,13 @@ def test_proxy_releases_locks_of_disconnected_client(backend: str) -> None:
                 await two.inodelk(CALL.owned_by(b"third"), "third", Loc(fd.gfid), LockCommand.SET, UNLOCK)
                 await two.inodelk(CALL, "third", Loc(fd.gfid), LockCommand.SET, WRITE)  # no request is left that waits
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_proxy_forwards_contention_to_lock_holder(backend: str) -> None:
     events: list[Contention] = []
 
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
         proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
         outer = Client("outer", remote_host="between", remote_port=PORT, remote_subvolume="inner")
@@ -351,11 +351,11 @@ def test_proxy_forwards_contention_to_lock_holder(backend: str) -> None:
             await outer.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.UNLOCK, LockType.WRITE)
             await waiting
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 def test_proxy_withdraws_lock_request_of_disconnected_client(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
         proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
         outer = Client("outer", remote_host="between", remote_port=PORT, remote_subvolume="inner")
@@ -363,7 +363,7 @@ def test_proxy_withdraws_lock_request_of_disconnected_client(backend: str) -> No
             assert await graph.up(10)
             assert await others.up(10)
             other = client_of(others)
-            fd = await made(other)
+            fd = await create_file(other)
             await other.lk(CALL, fd, LockCommand.SET, Flock(LockType.WRITE, 5, 5))
             async with Graph(outer, simulated(1, "outer", world.network)) as outside:
                 assert await outside.up(10)
@@ -375,14 +375,14 @@ def test_proxy_withdraws_lock_request_of_disconnected_client(backend: str) -> No
             assert [(lock.start, lock.end) for lock in brick_of(world).locks.holders(fd.gfid)] == [(5, 10)]
             assert brick_of(world).locks.lk_count(fd.gfid) == 1
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)
 
 
 @pytest.mark.parametrize("holds_another", [False, True])
 def test_forwarded_lock_request_survives_whole_file_unlock_by_its_owner(backend: str, holds_another: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
-            fd, served = await made(client), Call(client="served", lk_owner=b"owner")
+            fd, served = await create_file(client), Call(client="served", lk_owner=b"owner")
             await client.lk(CALL, fd, LockCommand.SET, Flock(LockType.WRITE, 5, 5))
             if holds_another:
                 await client.lk(served, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 5))
@@ -396,4 +396,4 @@ def test_forwarded_lock_request_survives_whole_file_unlock_by_its_owner(backend:
             await anyio.sleep(1)
             assert brick_of(world).locks.lk_count(fd.gfid) == 0
 
-    in_a_world(test, backend)
+    run_with_server(test, backend)

@@ -10,12 +10,12 @@ import volgraph
 from tests.support.protocol.simulated import (
     CALL,
     PORT,
-    World,
+    ServedBrick,
     both_backends,
     client_of,
+    create_file,
     fails,
-    in_a_world,
-    made,
+    run_with_server,
     serving,
 )
 from volgraph.graph import (
@@ -127,7 +127,7 @@ def test_stopping_server_completes_calls_in_flight(backend: str) -> None:
             client = client_of(graph)
             async with serving(network, brick):
                 assert await graph.up(10)
-                fd = await made(client)
+                fd = await create_file(client)
                 brick.__dict__["writev"] = slow
                 other = CALL.owned_by(b"other")
                 whole = Flock(LockType.WRITE)
@@ -145,7 +145,7 @@ def test_stopping_server_completes_calls_in_flight(backend: str) -> None:
 
 
 def test_waiting_lock_request_does_not_delay_shutdown(backend: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
             whole = Flock(LockType.WRITE)
             await client.inodelk(CALL, "domain", ROOT_LOC, LockCommand.SET, whole)
@@ -155,4 +155,4 @@ def test_waiting_lock_request_does_not_delay_shutdown(backend: str) -> None:
             await anyio.sleep(1)
             assert client.state is State.DOWN
 
-    assert in_a_world(test, backend) < 4
+    assert run_with_server(test, backend) < 4

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.sick import seams_with
+from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.disk_faults import seams_with
 from tests.support.waiting import until
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.graph.runtime.syscalls import Disk
@@ -47,7 +47,7 @@ class SmallDisk(Disk):
         self.free += 1
 
 
-async def add_blame(bench: Hand, gfid: Gfid, change: int) -> None:
+async def add_blame(bench: PosixBench, gfid: Gfid, change: int) -> None:
     values = {BLAME: struct.pack(">3i", change, 0, 0)}
     await bench.brick.xattrop(Call(pid=-1), Loc(gfid), XattropKind.ADD_ARRAY, values)
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.storage.bricks import Hand, running
-from tests.support.storage.crashes import Watched, seams_on
+from tests.support.storage.bricks import PosixBench, running
+from tests.support.storage.crashes import RecordingDisk, seams_on
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Outcome, Translator, wind
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.storage.posix.fops import file_ops
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.anyio
 BATCHED = Call(pid=-6, xdata={BATCH_FSYNC_KEY: 1}, attributes=False)
 
 
-async def fsync_all(bench: Hand, files: list[Gfid], call: Call = BATCHED) -> list[Outcome[Any]]:
+async def fsync_all(bench: PosixBench, files: list[Gfid], call: Call = BATCHED) -> list[Outcome[Any]]:
     """Send an fsync for every file before awaiting any reply."""
     pending = wind([], Translator.fsync, call, Fd(), 0)
     for gfid in files:
@@ -26,12 +26,12 @@ async def fsync_all(bench: Hand, files: list[Gfid], call: Call = BATCHED) -> lis
     return list(await pending.all())
 
 
-async def some_files(bench: Hand) -> list[Gfid]:
+async def some_files(bench: PosixBench) -> list[Gfid]:
     return [await bench.file(b"f%d" % number, b"x") for number in range(5)]
 
 
 async def test_concurrent_batched_fsyncs_cost_one_syncfs(tmp_path: Path) -> None:
-    disk = Watched()
+    disk = RecordingDisk()
     async with running(tmp_path, "xattr", seams_on(disk)) as bench:
         files = await some_files(bench)
         disk.calls.clear()
@@ -41,7 +41,7 @@ async def test_concurrent_batched_fsyncs_cost_one_syncfs(tmp_path: Path) -> None
 
 
 async def test_batched_fsync_returns_attributes_on_request(tmp_path: Path) -> None:
-    disk = Watched()
+    disk = RecordingDisk()
     async with running(tmp_path, "xattr", seams_on(disk)) as bench:
         files = await some_files(bench)
         disk.calls.clear()
@@ -52,7 +52,7 @@ async def test_batched_fsync_returns_attributes_on_request(tmp_path: Path) -> No
 
 
 async def test_batched_fsyncdir_also_syncs_handles_of_entries(tmp_path: Path) -> None:
-    disk = Watched()
+    disk = RecordingDisk()
     async with running(tmp_path, "xattr", seams_on(disk)) as bench:
         await some_files(bench)
         disk.calls.clear()
@@ -65,7 +65,7 @@ async def test_batched_fsyncdir_also_syncs_handles_of_entries(tmp_path: Path) ->
 
 async def test_syncfs_error_fails_current_and_next_batch(tmp_path: Path) -> None:
     """The kernel reports the error once, and it may concern a file of the next batch."""
-    disk = Watched()
+    disk = RecordingDisk()
     async with running(tmp_path, "xattr", seams_on(disk)) as bench:
         files = await some_files(bench)
         disk.refused = "syncfs"
@@ -82,7 +82,7 @@ async def test_fsyncs_are_not_batched_unrequested_or_on_old_kernel(
 ) -> None:
     if reason == "an old kernel":
         monkeypatch.setattr(file_ops, "SYNCFS_ERRORS_SINCE", (99, 0))
-    disk = Watched()
+    disk = RecordingDisk()
     xdata = None if reason == "not requested" else BATCHED.xdata
     async with running(tmp_path, "xattr", seams_on(disk)) as bench:
         files = await some_files(bench)
@@ -93,7 +93,7 @@ async def test_fsyncs_are_not_batched_unrequested_or_on_old_kernel(
 
 
 async def test_worker_mode_does_not_batch_fsyncs(tmp_path: Path) -> None:
-    disk = Watched()
+    disk = RecordingDisk()
     async with running(tmp_path, "xattr", seams_on(disk), io_mode="worker") as bench:
         files = await some_files(bench)
         disk.calls.clear()

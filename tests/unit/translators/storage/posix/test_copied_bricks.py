@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.storage.bricks import MODES, Hand, running
+from tests.support.storage.bricks import MODES, PosixBench, running
 from tests.support.waiting import until
 from volgraph.graph import Gfid, Loc, XattropKind
 
@@ -37,12 +37,12 @@ def without_links(old: Path, new: Path) -> None:
                 shutil.copyfile(path, target / name)
 
 
-async def add_blame(bench: Hand, gfid: Gfid) -> Gfid:
+async def add_blame(bench: PosixBench, gfid: Gfid) -> Gfid:
     await bench.brick.xattrop(bench.call(), Loc(gfid), XattropKind.ADD_ARRAY, {PENDING_KEY: ONE})
     return gfid
 
 
-async def blame_of(bench: Hand, gfid: Gfid) -> bytes:
+async def blame_of(bench: PosixBench, gfid: Gfid) -> bytes:
     return (await bench.brick.xattrop(bench.call(), Loc(gfid), XattropKind.ADD_ARRAY, {PENDING_KEY: bytes(12)})).values[
         PENDING_KEY
     ]

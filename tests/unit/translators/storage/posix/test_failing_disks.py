@@ -14,17 +14,17 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.support.clock import jump
-from tests.support.scenarios.brick_contents import contents, differences, marks
-from tests.support.storage.bricks import Hand, fails, running
-from tests.support.storage.sick import (
+from tests.support.scenarios.brick_contents import contents, differences, pending_heals
+from tests.support.storage.bricks import PosixBench, fails, running
+from tests.support.storage.disk_faults import (
     SECONDS,
     TIMEOUT,
-    hangs,
     outcome,
     outcomes,
     seams_with,
     timing_out,
-    told,
+    wait_for_state,
+    wait_until_hung,
 )
 from volgraph.graph import (
     ROOT_GFID,
@@ -67,19 +67,19 @@ async def test_mirror_survives_hung_disk_and_heals_it_afterwards(tmp_path: Path)
         with disk.hanging():
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(volume.write_bytes, "/f", b"while it hangs")
-                await hangs(disk)
+                await wait_until_hung(disk)
                 await unrelated.write_bytes("/g", b"g")
                 assert failing.state is State.UP, "another brick waited for the timeout"
                 jump(TIMEOUT)
-            await told(failing, State.DOWN)
+            await wait_for_state(failing, State.DOWN)
             assert "io-timeout" in failing.health
             with anyio.fail_after(TIMEOUT):  # later writes do not wait for another timeout
                 await volume.write_bytes("/more", b"more")
-        await told(failing, State.UP)
+        await wait_for_state(failing, State.UP)
         assert (await volume.heal()).clean
         assert (tmp_path / "sick/f").read_bytes() == b"while it hangs"
         assert differences(*(contents(tmp_path / name) for name in ("sick", "well"))) == []
-        assert marks(tmp_path / "sick") == marks(tmp_path / "well") == []
+        assert pending_heals(tmp_path / "sick") == pending_heals(tmp_path / "well") == []
     assert failing.health == "down: stopped"
 
 
@@ -95,7 +95,7 @@ async def test_io_timeout_fails_queued_fops_and_never_runs_them(tmp_path: Path) 
             assert results == [errno.ENOTCONN] * 4
             with fails(errno.ENOTCONN):
                 brick.readv(Call(), fd, 4, 0)
-        await told(brick, State.UP)
+        await wait_for_state(brick, State.UP)
         assert bytes((await brick.readv(Call(), fd, 4, 0)).data) == b"x---"  # only the running write completed
 
 
@@ -123,7 +123,7 @@ async def test_io_timeout_keeps_open_fds_but_drops_locks(tmp_path: Path) -> None
                 brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock())
             brick.disconnect("a")
             brick.release(closed)
-        await told(brick, State.UP)
+        await wait_for_state(brick, State.UP)
         assert bytes((await brick.readv(Call(), fd, 4, 0)).data) == b"data"
         await brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock())
         await brick.entrylk(
@@ -188,7 +188,7 @@ async def test_fd_released_during_hung_open_is_not_leaked(tmp_path: Path) -> Non
         fd = Fd(gfid, os.O_RDONLY)
         with disk.hanging("open"):
             opening = bench.brick.open(Call(), Loc(gfid), os.O_RDONLY, fd)
-            await hangs(disk)
+            await wait_until_hung(disk)
             bench.brick.release(fd)
         await opening
         await bench.names()
@@ -207,7 +207,7 @@ async def test_replica_hanging_at_startup_is_down_and_comes_up_later(tmp_path: P
     async with timing_out(disk), Graph(Afr("mirror", [failing, healthy]), seams_with(disk)):
         reason = failing.down_reason
         disk.go_on()
-        await told(failing, State.UP)
+        await wait_for_state(failing, State.UP)
         await failing.stat(Call(), Loc(ROOT_GFID))
     assert f"{tmp_path}/sick" in reason
     assert "io-timeout" in reason
@@ -238,7 +238,7 @@ async def test_hung_brick_stops_immediately_and_later_releases_directory(tmp_pat
         hanging = disk.hanging()
         hanging.__enter__()
         reply = bench.brick.fsync(Call(), fd)
-        await hangs(disk)
+        await wait_until_hung(disk)
         jump(TIMEOUT)
         await outcome(results, lambda: reply)
         start = anyio.current_time()
@@ -272,14 +272,14 @@ async def test_hung_fsync_does_not_block_fsync_on_another_brick(tmp_path: Path) 
     disk = HangingDisk(tmp_path / "sick")
     failing, healthy = (Posix(name, directory=str(tmp_path / name), io_mode="inline") for name in ("sick", "well"))
     async with Graph(Afr("mirror", [failing, healthy]), seams_with(disk)):
-        benches = [Hand(brick, tmp_path / brick.name) for brick in (failing, healthy)]
+        benches = [PosixBench(brick, tmp_path / brick.name) for brick in (failing, healthy)]
         one, two = [await bench.opened(await bench.file(b"f")) for bench in benches]
         results: list[object] = []
         with disk.hanging("fsync"):
             async with anyio.create_task_group() as tasks:
                 for _ in range(8):
                     tasks.start_soon(outcome, results, lambda: failing.fsync(Call(), one))
-                await hangs(disk, 4)
+                await wait_until_hung(disk, 4)
                 with anyio.fail_after(SECONDS):
                     await healthy.fsync(Call(), two)
                 assert results == []
@@ -294,7 +294,7 @@ async def test_brick_stop_waits_for_running_thread_calls(tmp_path: Path) -> None
         waits = disk.hanging("fdatasync")
         waits.__enter__()
         synced = bench.brick.fsync(Call(), fd, 1)
-        await hangs(disk)
+        await wait_until_hung(disk)
         threading.Timer(0.2, disk.go_on).start()
     assert isinstance(synced, ReplyFuture)
     assert synced.settled

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.storage.bricks import MODES, Hand, fails, in_both_modes, running
+from tests.support.storage.bricks import MODES, PosixBench, fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
@@ -106,7 +106,7 @@ async def test_existing_gfid2path_xattrs_follow_link_rename_and_unlink(tmp_path:
 # --- a restart --------------------------------------------------------------------------------------------------------
 
 
-async def tree(bench: Hand) -> dict[bytes, Gfid]:
+async def tree(bench: PosixBench) -> dict[bytes, Gfid]:
     """Create one object of each kind, and two entries in a directory."""
     directory = await bench.dir(b"d")
     fifo = await bench.brick.mknod(bench.call(), Loc(parent=ROOT_GFID, name=b"p"), stat.S_IFIFO | 0o400, 0, 0)
@@ -119,7 +119,7 @@ async def tree(bench: Hand) -> dict[bytes, Gfid]:
     }
 
 
-async def found(bench: Hand, made: dict[bytes, Gfid]) -> dict[bytes, Gfid]:
+async def found(bench: PosixBench, made: dict[bytes, Gfid]) -> dict[bytes, Gfid]:
     return {
         path: await bench.find(path.rpartition(b"/")[2], made[b"d"] if b"/" in path else ROOT_GFID) for path in made
     }
@@ -188,7 +188,7 @@ async def test_creation_failing_at_any_step_leaves_nothing_behind(tmp_path: Path
                     raise OSError(errno.ENOSPC, "full")
             return object.__getattribute__(self, name)
 
-    async def make(bench: Hand, gfid: Gfid) -> None:
+    async def make(bench: PosixBench, gfid: Gfid) -> None:
         call, loc = Call(xdata={"gfid-req": gfid, "trusted.mine": b"1"}), Loc(parent=ROOT_GFID, name=b"new")
         if kind == "file":
             fd = Fd()
@@ -225,7 +225,7 @@ async def test_creation_failing_at_any_step_leaves_nothing_behind(tmp_path: Path
         await make_again(bench, gfid)
 
 
-async def make_again(bench: Hand, gfid: Gfid) -> None:
+async def make_again(bench: PosixBench, gfid: Gfid) -> None:
     """A removed object leaves its name and its gfid free."""
     iatt = (await bench.brick.stat(Call(), Loc(gfid))).iatt
     remove = bench.brick.rmdir if iatt.is_dir else bench.brick.unlink

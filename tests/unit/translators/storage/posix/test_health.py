@@ -15,8 +15,8 @@ import anyio.to_thread
 import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
-from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.sick import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, told
+from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.disk_faults import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, wait_for_state
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, LockType, State, XattropKind
 from volgraph.graph.runtime.mounts import DISKS
@@ -58,7 +58,7 @@ async def test_failed_health_check_takes_brick_down_until_one_passes(tmp_path: P
         fd, closed = await bench.opened(gfid), await bench.opened(gfid)
         await brick.lk(Call(client="a", lk_owner=b"a"), fd, LockCommand.SET, Flock())
         disk.fail(errno.EIO)
-        await told(brick, State.DOWN)
+        await wait_for_state(brick, State.DOWN)
         assert "Input/output error" in brick.down_reason
         assert brick.health == f"down: {brick.down_reason}"
         fops: list[Callable[[], Any]] = [
@@ -78,7 +78,7 @@ async def test_failed_health_check_takes_brick_down_until_one_passes(tmp_path: P
         brick.release(closed)
         brick.disconnect("a")
         disk.fail(0)
-        await told(brick, State.UP)
+        await wait_for_state(brick, State.UP)
         assert bytes((await brick.readv(Call(), fd, 4, 0)).data) == b"data"
         assert await bench.names() == [b"f"]
         await brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock())
@@ -99,13 +99,13 @@ async def test_fd_that_lost_lock_in_outage_fails_with_ebadfd(tmp_path: Path, mod
             await brick.lk(call, fd, LockCommand.SET, Flock(LockType.WRITE, start, 1))
         await brick.lk(third, unlocked, LockCommand.SET, Flock(LockType.UNLOCK))
         disk.fail(errno.EIO)
-        await told(brick, State.DOWN)
+        await wait_for_state(brick, State.DOWN)
         with fails(errno.ENOTCONN):
             await brick.readv(own, held, 4, 0)
         brick.release(closed)
         brick.disconnect("b")
         disk.fail(0)
-        await told(brick, State.UP)
+        await wait_for_state(brick, State.UP)
 
         fops: list[Callable[[], Any]] = [
             lambda: brick.readv(own, held, 4, 0),
@@ -136,10 +136,10 @@ async def test_hung_health_check_takes_brick_down_without_starting_another(tmp_p
     disk = HangingDisk(tmp_path)
     async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **FREQUENT_CHECKS) as bench:
         async with timing_out(disk, "fdatasync"):
-            await told(bench.brick, State.DOWN)
+            await wait_for_state(bench.brick, State.DOWN)
             assert "health-check-timeout" in bench.brick.health
             checks = [each for each in threading.enumerate() if each.name.startswith("volgraph-pool")]
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert bench.brick.health == "up"
     assert len(checks) == 1
 
@@ -159,7 +159,7 @@ async def test_hung_fsync_fails_with_enotconn_when_brick_goes_down(tmp_path: Pat
                 results = await outcomes(replies)
             assert bench.brick.state is State.DOWN
         assert results == [errno.ENOTCONN] * 6
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         await bench.brick.fsync(Call(), fd)
 
 
@@ -187,7 +187,7 @@ async def test_health_check_fails_if_read_back_data_differs(tmp_path: Path) -> N
             return bytes(len(data)) if name == "pread" and args[1] == 31 else data
 
     async with running(tmp_path, "auto", seams_with(CorruptingDisk()), **FREQUENT_CHECKS) as bench:
-        await told(bench.brick, State.DOWN)
+        await wait_for_state(bench.brick, State.DOWN)
         assert "different data" in bench.brick.health
 
 
@@ -206,17 +206,17 @@ async def test_brick_is_down_while_its_directory_is_missing_or_replaced(
         mount_point.rename(unmounted)
         if replaced:
             mount_point.mkdir()
-        await told(bench.brick, State.DOWN)
+        await wait_for_state(bench.brick, State.DOWN)
         await until(lambda: len(reasons) > 2)  # the brick has closed the disk, and is trying to reopen it
         assert [code for _, code, *_ in set(reasons)] == [Code.BLANK if replaced else Code.UNMOUNTED]
         if replaced:
             mount_point.rmdir()
         unmounted.rename(mount_point)
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert await bench.names() == [b"f"]
 
 
-DETECTING_FOPS: dict[str, Callable[[Hand], Any]] = {
+DETECTING_FOPS: dict[str, Callable[[PosixBench], Any]] = {
     "lookup": lambda bench: bench.brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"none")),
     "lookup of the root": lambda bench: bench.brick.lookup(Call(), Loc(ROOT_GFID)),
     "mkdir": lambda bench: bench.brick.mkdir(bench.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
@@ -233,7 +233,7 @@ async def test_first_fop_on_deleted_brick_directory_takes_brick_down(tmp_path: P
         shutil.rmtree(mount_point)
         with pytest.raises(OSError):
             await DETECTING_FOPS[fop](bench)
-        await told(bench.brick, State.DOWN)
+        await wait_for_state(bench.brick, State.DOWN)
 
 
 @pytest.mark.both_loops
@@ -273,7 +273,7 @@ async def test_eio_triggers_a_check_even_with_interval_0(tmp_path: Path, io_mode
         disk.dead = True
         with pytest.raises(OSError):
             await FOPS_ON_A_DEAD_DISK[fop](bench, fd)
-        await told(bench.brick, State.DOWN)
+        await wait_for_state(bench.brick, State.DOWN)
         disk.dead = False
 
 
@@ -306,8 +306,8 @@ async def test_brick_comes_up_when_its_disk_is_mounted_late(tmp_path: Path, io_m
         assert late.state is State.DOWN
         mount_point.rmdir()
         unmounted.rename(mount_point)
-        await told(late, State.UP)
-        assert await Hand(late, mount_point).read(await Hand(late, mount_point).find(b"f")) == b"data"
+        await wait_for_state(late, State.UP)
+        assert await PosixBench(late, mount_point).read(await PosixBench(late, mount_point).find(b"f")) == b"data"
 
 
 class UnmountedDisk(SickDisk):
@@ -336,10 +336,10 @@ async def test_remounted_brick_is_reopened_and_old_fds_fail(tmp_path: Path, io_m
         brick = bench.brick
         fd = await bench.opened(await bench.file(b"f", b"old"))
         mount_point.rename(gone)
-        await told(brick, State.DOWN)
+        await wait_for_state(brick, State.DOWN)
         assert str(mount_point) in brick.health
         new.rename(mount_point)
-        await told(brick, State.UP)
+        await wait_for_state(brick, State.UP)
         assert await bench.read(await bench.find(b"f")) == b"new"
         with fails(errno.EBADF):
             await brick.readv(Call(), fd, 4, 0)
@@ -375,7 +375,7 @@ async def test_ejected_disk_stays_closed_until_replugged_or_undone(tmp_path: Pat
         mount_point.rename(unmounted)
         await until(lambda: bench.brick.fault.code != Code.EJECTED)
         unmounted.rename(mount_point)
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert bytes((await bench.brick.readv(Call(), fd, 4, 0)).data) == b"data"
         bench.brick.release(fd)
         assert await bench.names() == [b"f"]
@@ -392,7 +392,7 @@ async def test_undo_eject_racing_with_health_check_brings_brick_up(tmp_path: Pat
         group.start_soon(bench.brick.undo_eject)
         await anyio.lowlevel.checkpoint()
         bench.brick.check_passed()  # by the check that began before
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
 
 
 async def test_brick_closes_descriptors_on_force_unmounted_disk(tmp_path: Path) -> None:
@@ -423,7 +423,7 @@ async def test_unplugged_disk_is_closed_and_returns_as_suspect(tmp_path: Path) -
         await until(lambda: bench.brick.fault and bench.brick.fault.code == "unplugged")
         assert not _open_fds_below(tmp_path)
         disk.fail(0)
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert bench.brick.suspect
 
 
@@ -434,12 +434,12 @@ async def test_disk_unmounted_after_failure_returns_as_suspect(tmp_path: Path) -
     async with running(mount_point, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
         await bench.file(b"f", b"data")
         disk.fail(errno.EIO)
-        await told(bench.brick, State.DOWN)
+        await wait_for_state(bench.brick, State.DOWN)
         mount_point.rename(tmp_path / "away")
         await until(lambda: not _open_fds_below(tmp_path))
         disk.fail(0)
         (tmp_path / "away").rename(mount_point)
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert bench.brick.suspect
 
 
@@ -484,7 +484,7 @@ async def test_force_unmounted_healthy_disk_is_not_suspect(tmp_path: Path) -> No
         await until(lambda: not _open_fds_below(tmp_path))
         disk.mount_id = "2"
         (tmp_path / "away").rename(mount_point)
-        await told(bench.brick, State.UP)
+        await wait_for_state(bench.brick, State.UP)
         assert not bench.brick.suspect
 
 

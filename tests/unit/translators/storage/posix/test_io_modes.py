@@ -11,8 +11,8 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import SickDisk
-from tests.support.storage.bricks import Hand
-from tests.support.storage.sick import seams_with
+from tests.support.storage.bricks import PosixBench
+from tests.support.storage.disk_faults import seams_with
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
@@ -37,7 +37,7 @@ async def test_worker_mode_makes_all_system_calls_on_one_worker_thread(tmp_path:
     graph = Graph(brick, seams_with(disk))  # here the mount table may be read
     disk._threads.clear()
     async with graph:
-        bench = Hand(brick, tmp_path)
+        bench = PosixBench(brick, tmp_path)
         await brick.fsync(Call(), await bench.opened(await bench.file(b"f", b"x" * 5000)))
         await brick.setattr(Call(), Loc(await bench.find(b"f")), volgraph.graph.NewAttributes(size=1, mode=0o600))
         await bench.names()
@@ -57,7 +57,7 @@ async def test_subclass_fop_override_may_call_other_fops(tmp_path: Path, io_mode
 
     brick = Doubling("brick", directory=str(tmp_path), io_mode=io_mode)
     async with Graph(brick):
-        bench = Hand(brick, tmp_path)
+        bench = PosixBench(brick, tmp_path)
         await bench.symlink(b"s", b"ab")
         assert (await brick.readlink(Call(), Loc(await bench.find(b"s")), 100)).target == b"abab"
 
@@ -93,7 +93,7 @@ async def test_async_and_lock_overrides_run_on_the_event_loop(tmp_path: Path, io
 
     brick = Watching("brick", directory=str(tmp_path), io_mode=io_mode, health_check_interval=0)
     async with Graph(brick, seams_with(Recording())):
-        bench = Hand(brick, tmp_path)
+        bench = PosixBench(brick, tmp_path)
         fd = await bench.opened(await bench.file(b"f"))
         await brick.writev(Call(), fd, b"ab", 0)
         assert (threads["pwrite"] == loop) == (io_mode == "inline")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.storage.bricks import AS_ROOT, running
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
 from volgraph.graph import Loc, XattropKind, fail
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import remedies_of

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 import pytest
 
 from tests.proofs.power_loss.failing_disk import SickDisk
-from tests.support.storage.bricks import Hand, in_both_modes, running
-from tests.support.storage.crashes import killed
-from tests.support.storage.sick import seams_with
+from tests.support.storage.bricks import PosixBench, in_both_modes, running
+from tests.support.storage.crashes import mark_unclean
+from tests.support.storage.disk_faults import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.graph.xdata import MISSED_KEY
@@ -40,11 +40,11 @@ NEW = PreImage(ROOT_GFID, 6, 8_000_000)
 NAMES = ".glusterfs/indices/entry-changes"
 
 
-async def blame(bench: Hand, key: str, *missed: MissedChange) -> None:
+async def blame(bench: PosixBench, key: str, *missed: MissedChange) -> None:
     await bench.brick.xattrop(Call(xdata={MISSED_KEY: pack(missed)}), ROOT_LOC, XattropKind.ADD_ARRAY, {key: UP})
 
 
-async def read_journal(bench: Hand) -> list[MissedChange]:
+async def read_journal(bench: PosixBench) -> list[MissedChange]:
     call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID)})
     return list(unpack((await bench.brick.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]))
 
@@ -106,12 +106,12 @@ async def test_sweep_after_crash_removes_orphaned_journal_entries(tmp_path: Path
         await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"goes"))
     os.symlink(text, contents / files[1].text)
     os.symlink(text, tmp_path / ".glusterfs/volgraph.new/missed")
-    killed(tmp_path)
+    mark_unclean(tmp_path)
     async with running(tmp_path, mode) as bench:
         await until(lambda: bench.brick.brick.owner.swept)
         assert len(os.listdir(contents)) == 2  # the stale replica may have the file under an old name
         await bench.brick.removexattr(Call(), Loc(files[0]), KEY_B)
-    killed(tmp_path)
+    mark_unclean(tmp_path)
     async with running(tmp_path, mode) as bench:
         await until(lambda: bench.brick.brick.owner.swept)
         assert os.listdir(contents) == [files[0].text]

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from tests.support.storage.bricks import AS_ROOT, fails, running
-from tests.support.storage.ordinary_user import USER, as_user, users_folder
+from tests.support.storage.unprivileged import USER, as_user, user_directory
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes, XattropKind
 
 HEAL = Call(pid=-6)
@@ -25,7 +25,7 @@ needs_root = pytest.mark.skipif(not AS_ROOT, reason="needs root, to make files o
 @pytest.fixture
 def directory() -> Iterator[Path]:
     """A directory that the ordinary user owns and can reach."""
-    with users_folder() as path:
+    with user_directory() as path:
         yield path
 
 

@@ -15,9 +15,9 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.storage.bricks import AS_ROOT, fails, in_both_modes, running
-from tests.support.storage.ordinary_user import as_user, users_folder
-from tests.support.storage.posix_cases import CASES, World, at
-from tests.support.storage.sick import seams_with
+from tests.support.storage.disk_faults import seams_with
+from tests.support.storage.posix_cases import CASES, PopulatedBrick, at
+from tests.support.storage.unprivileged import as_user, user_directory
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, Seams, State
 from volgraph.graph.status import Code
@@ -52,9 +52,9 @@ def snapshot(directory: Path) -> dict[str, object]:
     return found
 
 
-async def populate(directory: Path, mode: str) -> World:
+async def populate(directory: Path, mode: str) -> PopulatedBrick:
     async with running(directory, mode, io_mode="inline", health_check_interval=0) as bench:
-        w = World(bench.brick, directory, FailingDisk())
+        w = PopulatedBrick(bench.brick, directory, FailingDisk())
         await w.fill()
     return w
 
@@ -64,7 +64,7 @@ async def test_read_only_brick_serves_reads_and_refuses_every_change(tmp_path: P
     before = await populate(tmp_path, mode)
     original = snapshot(tmp_path)
     async with running(tmp_path, "auto", read_only(), io_mode="inline") as bench:
-        w = World(bench.brick, tmp_path, FailingDisk())
+        w = PopulatedBrick(bench.brick, tmp_path, FailingDisk())
         w.d, w.f, w.new = before.d, before.f, w.gfid()
         w.fd, w.dir_fd = await w.opened(w.f, os.O_RDONLY), Fd(w.d)
         await w.brick.opendir(Call(), Loc(w.d), w.dir_fd)
@@ -186,13 +186,13 @@ async def test_read_only_sidecar_includes_uncheckpointed_wal(tmp_path: Path) -> 
 
 
 @pytest.fixture
-def user_directory() -> Iterator[Path]:
-    with users_folder() as path:
+def owned_directory() -> Iterator[Path]:
+    with user_directory() as path:
         yield path
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_brick_without_write_permission_opens_read_only(user_directory: Path, backend: str) -> None:
+def test_brick_without_write_permission_opens_read_only(owned_directory: Path, backend: str) -> None:
     async def scenario(directory: Path) -> None:
         async with running(directory) as bench:
             subdirectory = await bench.dir(b"d")
@@ -213,11 +213,11 @@ def test_brick_without_write_permission_opens_read_only(user_directory: Path, ba
         async with running(directory) as bench:
             await bench.brick.unlink(Call(), at(subdirectory, b"f"))
 
-    as_user(backend, scenario, user_directory)
+    as_user(backend, scenario, owned_directory)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_brick_with_unwritable_sidecar_opens_read_only(user_directory: Path, backend: str) -> None:
+def test_brick_with_unwritable_sidecar_opens_read_only(owned_directory: Path, backend: str) -> None:
     async def scenario(directory: Path) -> None:
         async with running(directory, "sidecar") as bench:
             gfid = await bench.file(b"f", b"data")
@@ -229,7 +229,7 @@ def test_brick_with_unwritable_sidecar_opens_read_only(user_directory: Path, bac
         async with running(directory, "sidecar") as bench:
             assert bench.brick.health == "up"
 
-    as_user(backend, scenario, user_directory)
+    as_user(backend, scenario, owned_directory)
 
 
 @pytest.mark.skipif(not AS_ROOT or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")

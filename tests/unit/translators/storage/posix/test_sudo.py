@@ -10,7 +10,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.storage.bricks import AS_ROOT
-from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own, users_folder
+from tests.support.storage.unprivileged import USER, run_unprivileged, user_directory
 from volgraph.translators import Posix
 
 pytestmark = pytest.mark.skipif(not AS_ROOT, reason="needs root")
@@ -25,7 +25,7 @@ def directories(tmp_path: Path) -> Iterator[list[Path]]:
         disk_mirror(tmp_path, self_heal_daemon=False)
     ) as vol:  # loads what the user may not be able to read
         vol.heal()
-    with users_folder() as above:
+    with user_directory() as above:
         made = [above / name for name in "ab"]
         for directory in made:
             directory.mkdir()
@@ -47,7 +47,7 @@ def use_as_user(directories: list[Path]) -> str:
             assert vol.heal(full=True).clean
         return b"".join(contents).decode()
 
-    return in_a_process_of_its_own(work)
+    return run_unprivileged(work)
 
 
 def owned_by_root(directories: list[Path]) -> list[str]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, mirror
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, mirror
 from tests.support.cluster.identity_bench import mirror_of_stores
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
 from volgraph.translators import Afr, Memory
@@ -63,7 +63,7 @@ async def test_heal_policy_requires_an_online_data_replica() -> None:
         gfid = (await bench.find("f")).gfid
         unfinished = {"trusted.afr.dirty": (1).to_bytes(4, "big") + bytes(8)}
         await bench.bricks[1].setxattr(bench.call, Loc(gfid), unfinished)
-        with bench.without(0):
+        with bench.offline(0):
             (left,) = (await afr_of(bench).heal(gfid, policy=Policy("largest"))).pending
             assert left.reason.startswith("b0 must be online first: ")
         assert await bench.read("f") == b"hello"
@@ -72,7 +72,7 @@ async def test_heal_policy_requires_an_online_data_replica() -> None:
 async def test_data_replica_is_healed_after_missed_write() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("x.txt", b"later")
             await bench.write("new", b"new")
             assert await bench.read("x.txt") == b"later"
@@ -81,7 +81,7 @@ async def test_data_replica_is_healed_after_missed_write() -> None:
 
         assert sizes(bench, "x.txt") == [5, 5, 0, 0]
         assert sizes(bench, "new") == [3, 3, 0, 0]
-        with bench.without(1):
+        with bench.offline(1):
             assert await bench.read("x.txt") == b"later"
         assert await is_healthy(bench)
 
@@ -89,7 +89,7 @@ async def test_data_replica_is_healed_after_missed_write() -> None:
 async def test_offline_arbiter_is_not_blamed_for_writes() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
-        with bench.without(2):
+        with bench.offline(2):
             await bench.write("x.txt", b"later")
 
         assert await is_healthy(bench)
@@ -97,7 +97,7 @@ async def test_offline_arbiter_is_not_blamed_for_writes() -> None:
 
 async def test_arbiter_heal_creates_missed_file_without_data() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
-        with bench.without(2):
+        with bench.offline(2):
             await bench.write("x.txt", b"hello")
             await bench.top.setattr(bench.call, Loc((await bench.find("x.txt")).gfid), NewAttributes(mode=0o600))
         assert not await is_healthy(bench)
@@ -114,7 +114,7 @@ async def test_fops_fail_with_enotconn_when_only_arbiters_are_online() -> None:
     async with mirror(4, replicate=PATTERN, quorum_type="none") as bench:
         await bench.write("x.txt", b"hello")
         fd = await bench.open("x.txt")
-        with bench.without(0), bench.without(1):
+        with bench.offline(0), bench.offline(1):
             assert await errno_of(bench.top.readv(bench.call, fd, 10, 0)) == errno.ENOTCONN
             assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
             assert await errno_of(bench.top.fstat(bench.call, fd)) == errno.ENOTCONN
@@ -127,9 +127,9 @@ async def test_fops_fail_with_enotconn_when_only_arbiters_are_online() -> None:
 async def test_arbiter_blame_prevents_use_of_stale_replica() -> None:
     async with mirror(3, replicate="*:2") as bench:
         await bench.write("x.txt", b"hello")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("x.txt", b"later!")
-        with bench.without(1):
+        with bench.offline(1):
             assert await errno_of(bench.find("x.txt")) == errno.ENOTCONN
             assert await errno_of(bench.write("x.txt", b"oops")) == errno.ENOTCONN
             report = await afr_of(bench).heal()
@@ -143,7 +143,7 @@ async def test_arbiter_blame_prevents_use_of_stale_replica() -> None:
 
 async def test_file_created_with_data_replicas_offline_is_stored_everywhere() -> None:
     async with mirror(3, replicate="*:1") as bench:
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("x.txt", b"hello")
             assert await bench.read("x.txt") == b"hello"
         assert (await afr_of(bench).heal()).clean
@@ -181,7 +181,7 @@ async def test_rename_link_and_create_never_report_arbiter_size() -> None:
 @asynccontextmanager
 async def open_mirror(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] = ()) -> AsyncIterator[Bench]:
     """Open a mirror on existing stores with the given replicate pattern."""
-    async with mirror_of_stores(stores, off=off, replicate=pattern) as bench:
+    async with mirror_of_stores(stores, offline=off, replicate=pattern) as bench:
         await bench.graph.heard_from_all(5)
         yield bench
 
@@ -211,10 +211,10 @@ async def test_rename_or_link_to_higher_count_pattern_adds_replica() -> None:
 async def test_offline_arbiter_promoted_by_rename_gets_data_on_heal() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
-        with bench.without(2):
+        with bench.offline(2):
             await bench.rename("x.txt", "x.pdf")
         assert sizes(bench, "x.txt") == [None, None, 0, None]
-        with bench.without(0):
+        with bench.offline(0):
             assert await bench.read("x.pdf") == b"hello"
         assert (await afr_of(bench).heal()).clean
 
@@ -225,11 +225,11 @@ async def test_offline_arbiter_promoted_by_rename_gets_data_on_heal() -> None:
 async def test_promoted_replica_is_readable_although_arbiter_missed_promotion() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
-        with bench.without(3):
+        with bench.offline(3):
             await bench.rename("x.txt", "x.pdf")
         assert (await afr_of(bench).heal()).clean
 
-        with bench.without(0), bench.without(1):
+        with bench.offline(0), bench.offline(1):
             afr_of(bench).replicas.quorum = Quorum(4, 1)
             assert await bench.read("x.pdf") == b"hello"
 
@@ -271,7 +271,7 @@ async def test_heal_adds_copies_after_replica_count_is_raised() -> None:
     async with open_mirror(stores, "") as bench:
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "y.txt") == [5, 5, 5]
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 # --- specs -----------------------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ async def test_pattern_with_full_replica_count_creates_no_arbiters() -> None:
         await bench.write("x.txt", b"hello")
 
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 # --- replaced and lost disks -----------------------------------------------------------------------------------------
@@ -347,10 +347,10 @@ async def test_arbiter_is_promoted_when_data_replica_is_forgotten() -> None:
     stores = await disks_with("*:2", "x.txt")
     async with open_mirror(stores, "*:2", off=(0,)) as bench:
         await afr_of(bench).take_out("b0")
-    switches = [Switch(f"b{number}", (Memory(f"m{number}", store=stores[number]),)) for number in (1, 2)]
-    top = Afr("mirror", switches, replicate="*:2", self_heal_daemon=False)
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=stores[number]),)) for number in (1, 2)]
+    top = Afr("mirror", links, replicate="*:2", self_heal_daemon=False)
     async with Graph(top) as graph:
-        bench = Bench(graph, top, switches, [switch.child for switch in switches])
+        bench = Bench(graph, top, links, [connection.child for connection in links])
         assert await bench.read("x.txt") == b"hello"
         assert (await top.heal()).clean
 
@@ -359,7 +359,7 @@ async def test_arbiter_is_promoted_when_data_replica_is_forgotten() -> None:
 
 async def test_write_to_entry_created_by_heal_skips_arbiter() -> None:
     async with mirror(3, replicate="*:2") as bench:
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("x.txt", b"hello")
         await afr_of(bench).repairs.settle(ROOT_GFID, b"x.txt")
         assert sizes(bench, "x.txt") == [5, 0, 0]
@@ -373,17 +373,17 @@ async def test_write_to_entry_created_by_heal_skips_arbiter() -> None:
 async def test_added_copy_stays_pending_if_heal_loses_quorum() -> None:
     stores = await disks_with("*:1", "x.txt")
     async with open_mirror(stores, "*:2") as bench:
-        gate = Gate(bench.switches[0], "setxattr")  # the heal records that replica counts are changing
+        gate = ReplyGate(bench.links[0], "setxattr")  # the heal records that replica counts are changing
 
         async def heal() -> None:
             assert len((await afr_of(bench).heal()).pending) == 1
 
         async with gate.holding(heal):
-            bench.switches[1].refuse = bench.switches[2].refuse = lambda fop, args: (
+            bench.links[1].refuse = bench.links[2].refuse = lambda fop, args: (
                 fail(errno.ENOTCONN) if fop == "lookup" else None
             )
             gate.open()
-        bench.switches[1].refuse = bench.switches[2].refuse = lambda fop, args: None
+        bench.links[1].refuse = bench.links[2].refuse = lambda fop, args: None
 
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "x.txt") == [5, 5, 0]

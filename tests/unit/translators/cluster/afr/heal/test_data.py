@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Bench, afr_of, healed, mirror
+from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph import VolumeSync
 from volgraph.graph import Call, Written, fail
 from volgraph.translators import Afr, Posix
@@ -46,14 +46,14 @@ async def test_heal_neither_reads_nor_fills_holes(old_size: int) -> None:
     """The stale replica may have data where the source now has holes."""
     async with mirror() as bench:
         await bench.write("f", b"x" * old_size)
-        with bench.without(1):
+        with bench.offline(1):
             await write_sparse(bench, 10, begin=1)
-        moment = bench.moment()
-        await healed(bench)
+        moment = bench.fop_counts()
+        await heal_and_check(bench)
 
         assert pages(bench) == [9, 9]
         probes = int(old_size > 0)  # one read probes the source before the sink's data is discarded
-        assert bench.asked_since(moment)[0].count("readv") == 9 + probes
+        assert bench.fops_since(moment)[0].count("readv") == 9 + probes
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS])
@@ -61,18 +61,18 @@ async def test_heal_neither_reads_nor_fills_holes(old_size: int) -> None:
 async def test_sparse_file_heals_without_seek_or_discard_support(child: int, code: int) -> None:
     async with mirror() as bench:
         await bench.write("f", b"x" * (3 * MIB + 5))
-        with bench.without(1):
+        with bench.offline(1):
             await write_sparse(bench, 6, begin=1)
-        bench.switches[child].refuse = lambda name, args: fail(code) if name in ("seek", "discard") else None
-        await healed(bench)
+        bench.links[child].refuse = lambda name, args: fail(code) if name in ("seek", "discard") else None
+        await heal_and_check(bench)
 
 
 async def test_heal_report_names_the_full_sink() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new")
-        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         report = await afr_of(bench).heal()
 
         assert [item.reason for item in report.failed] == [f"not healed on b1: {os.strerror(errno.ENOSPC)}"]
@@ -82,7 +82,7 @@ async def test_short_write_on_sink_is_reported_as_enospc(monkeypatch: pytest.Mon
     """The kernel returns a short write when it allocates the last block, and ENOSPC only on the next write."""
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new and longer")
         brick = bench.bricks[1]
 
@@ -146,8 +146,8 @@ async def test_interrupted_scrub_resumes_at_cursor_and_wraps_around() -> None:
 async def test_scrub_compares_checksums_without_taking_inode_locks() -> None:
     async with mirror() as bench:
         await bench.write("f", b"text")
-        for switch in bench.switches:
-            switch.seen.clear()
+        for link in bench.links:
+            link.received.clear()
         assert (await afr_of(bench).heal(full=True)).clean
-        assert [name for switch in bench.switches for name in switch.seen if name == "rchecksum"]
-        assert not [name for switch in bench.switches for name in switch.seen if name == "inodelk"]
+        assert [name for link in bench.links for name in link.received if name == "rchecksum"]
+        assert not [name for link in bench.links for name in link.received if name == "inodelk"]

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.bench import QUIET, Bench, Switch, afr_of
-from tests.support.cluster.power_loss import LostPower, lose_power, pin
+from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink, afr_of
+from tests.support.cluster.power_loss import SuspectBrick, lose_power, sync_on_brick
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -26,17 +26,17 @@ Change = Callable[[Bench], Awaitable[object]]
 async def synced_mirror(strict: bool = False) -> AsyncIterator[Bench]:
     """Yield a mirror with an empty file f, a file g and a non-empty directory d, synced on all replicas."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", switches, strict_reads=strict, **QUIET)) as graph:
-        bench = Bench(graph, graph.top, switches, bricks)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    async with Graph(Afr("mirror", links, strict_reads=strict, **NO_BACKGROUND)) as graph:
+        bench = Bench(graph, graph.top, links, bricks)
         directory = await bench.mkdir("d")
         for name, data in (("f", b""), ("g", b"other"), ("d/inside", b"text")):
             await bench.write(name, data)
             for child in range(3):
-                await pin(bench, child, (await bench.find(name)).gfid)
+                await sync_on_brick(bench, child, (await bench.find(name)).gfid)
         for child in range(3):
-            await pin(bench, child, directory, is_dir=True)
-            await pin(bench, child, ROOT_GFID, is_dir=True)
+            await sync_on_brick(bench, child, directory, is_dir=True)
+            await sync_on_brick(bench, child, ROOT_GFID, is_dir=True)
         yield bench
 
 
@@ -66,7 +66,7 @@ async def rename_twice(bench: Bench) -> None:
     """Rename f, reuse its name for another file, and rename that as well."""
     await bench.rename("f", "g")
     await bench.write("f", b"a second file")
-    with bench.without(LOSER):
+    with bench.offline(LOSER):
         await bench.rename("f", "g")
 
 
@@ -89,34 +89,34 @@ async def test_power_loss_does_not_resurrect_removed_entry(change: Change, offli
         await bench.top.flush(bench.call, fd)
         bench.top.release(fd)
         if offline:
-            bench.switches[LOSER].turn(False)
+            bench.links[LOSER].go_down()
         await change(bench)
         expected = await names_seen(bench)
-        bench.switches[LOSER].turn(True)
+        bench.links[LOSER].come_up()
 
         lose_power(bench, LOSER)
 
         assert bench.bricks[LOSER].image().keys() == {"/", "/f", "/g", "/d", "/d/inside"}
-        marks = bench.marks()
+        marks = bench.pending_counters()
         if not strict:  # strict reads need two trusted replicas
-            with bench.without(1):  # nothing can be healed meanwhile
+            with bench.offline(1):  # nothing can be healed meanwhile
                 assert await names_seen(bench) == expected
         assert await names_seen(bench) == expected
         assert await bench.names() == sorted(name for name in expected if "/" not in name)
-        assert bench.marks() == marks, "reads changed the changelog"
+        assert bench.pending_counters() == marks, "reads changed the changelog"
         for full in (False, True):
             report = await afr_of(bench).heal(full=full)
             assert report.clean, report
             assert await names_seen(bench) == expected
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def write_and_lose_power(bench: Bench) -> Fd:
     """Make one replica of g miss the last write and lose the previous one. Return the open fd."""
     fd = await bench.open("g")
     await bench.top.writev(bench.call, fd, b"newer and longer", 0)
-    with bench.without(LOSER):
+    with bench.offline(LOSER):
         await bench.top.writev(bench.call, fd, b"last", 0)
         await bench.top.flush(bench.call, fd)
     lose_power(bench, LOSER)
@@ -141,7 +141,7 @@ async def test_replica_that_lost_writes_counts_towards_write_quorum() -> None:
     async with synced_mirror() as bench:
         fd = await write_and_lose_power(bench)
 
-        with bench.without(1):
+        with bench.offline(1):
             assert (await bench.top.writev(bench.call, fd, b"more", 16)).count == 4
             await bench.top.flush(bench.call, fd)
 
@@ -153,13 +153,13 @@ async def test_replica_that_lost_writes_counts_towards_write_quorum() -> None:
 async def test_entry_only_on_suspect_replica_is_readable_and_healed() -> None:
     """The suspect replica blames the other one, which was offline when the file was created."""
     bricks = [Memory(f"m{number}") for number in range(2)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", switches, quorum_type="none", **QUIET)) as graph:
-        bench = Bench(graph, graph.top, switches, bricks)
-        with bench.without(0):
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    async with Graph(Afr("mirror", links, quorum_type="none", **NO_BACKGROUND)) as graph:
+        bench = Bench(graph, graph.top, links, bricks)
+        with bench.offline(0):
             await bench.write("f", b"text")
-            await pin(bench, 1, (await bench.find("f")).gfid)
-            await pin(bench, 1, ROOT_GFID, is_dir=True)
+            await sync_on_brick(bench, 1, (await bench.find("f")).gfid)
+            await sync_on_brick(bench, 1, ROOT_GFID, is_dir=True)
         lose_power(bench, 1)
 
         assert await bench.read("f") == b"text"
@@ -175,12 +175,12 @@ async def with_a_deleted_file(root: Path) -> AsyncIterator[tuple[Bench, Path]]:
         disk.mkdir()
     bricks = [Posix(f"p{number}", directory=str(disk)) for number, disk in enumerate(disks)]
     powers: list[Translator] = [
-        LostPower(f"w{number}", (brick,), suspect=number == LOSER) for number, brick in enumerate(bricks)
+        SuspectBrick(f"w{number}", (brick,), suspect=number == LOSER) for number, brick in enumerate(bricks)
     ]
-    switches = [Switch(f"b{number}", (power,)) for number, power in enumerate(powers)]
-    async with Graph(Afr("mirror", switches, **QUIET)) as graph:
+    links = [FaultyLink(f"b{number}", (power,)) for number, power in enumerate(powers)]
+    async with Graph(Afr("mirror", links, **NO_BACKGROUND)) as graph:
         await graph.heard_from_all(5)
-        bench = Bench(graph, graph.top, switches, [])
+        bench = Bench(graph, graph.top, links, [])
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
         await bench.unlink("f")
@@ -194,7 +194,7 @@ async def test_heal_keeps_file_added_out_of_band_to_suspect_replica(tmp_path: Pa
         (disk / "photo").write_bytes(b"by hand")
         if lookup_first:
             with pytest.raises(FileNotFoundError):
-                await bench.top.lookup(bench.requesting(), await bench.loc("photo"))
+                await bench.top.lookup(bench.call_with_gfid(), await bench.loc("photo"))
             assert await bench.names() == []
 
         assert (await afr_of(bench).heal(full=True)).clean

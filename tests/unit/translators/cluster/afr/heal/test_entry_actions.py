@@ -10,7 +10,7 @@ from itertools import chain, combinations
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, afr_of, mirror
+from tests.support.cluster.bench import Bench, ReplyGate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
 from volgraph.translators.cluster.afr.changelog import Changelog, Counters
 from volgraph.translators.cluster.afr.quorum import Copy, knowing_parent, vote_on_name
@@ -133,16 +133,16 @@ async def half_recorded_rename(bench: Bench, lacking: int, old: str, new: str) -
             fops.append(name)
         return refuse(name, args)
 
-    bench.switches[lacking].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "rename" else None
-    bench.switches[1 - lacking].refuse = renaming
+    bench.links[lacking].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "rename" else None
+    bench.links[1 - lacking].refuse = renaming
     with pytest.raises(OSError):
         await bench.rename(old, new)
     assert fops == ["rename", "xattrop", "xattrop", "xattrop"]
-    for switch in bench.switches:  # disconnecting releases the locks
-        switch.refuse = lambda name, args: None
-        switch.turn(False)
-    for switch in bench.switches:
-        switch.turn(True)
+    for link in bench.links:  # disconnecting releases the locks
+        link.refuse = lambda name, args: None
+        link.go_down()
+    for link in bench.links:
+        link.come_up()
 
 
 async def create_source(bench: Bench, kind: str) -> None:
@@ -170,7 +170,7 @@ async def test_half_recorded_move_is_visible_and_healed_as_complete(kind: str, l
         assert report.clean, report
         assert await locations(bench) == ["to/new"]
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 @pytest.mark.anyio
@@ -183,11 +183,11 @@ async def test_directories_healed_separately_agree_on_moved_file_location(first:
 
         for path in (first, "from", "to", first):
             await afr_of(bench).heal((await bench.find(path)).gfid)
-        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
+        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.pending_counters() for key in keys)
         assert (await afr_of(bench).heal()).clean
         assert await locations(bench) == ["to/new"]
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 @pytest.mark.anyio
@@ -196,17 +196,17 @@ async def test_move_blame_persists_while_directory_heal_fails() -> None:
         await create_source(bench, "file")
         await half_recorded_rename(bench, 0, "from/old", "to/new")
         gfid = (await bench.find("from")).gfid
-        bench.switches[0].refuse = lambda name, args: (
+        bench.links[0].refuse = lambda name, args: (
             fail(errno.EIO) if name in ("unlink", "rename") and args[1].parent == gfid else None
         )
         report = await afr_of(bench).heal()
         assert not report.clean
-        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
+        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.pending_counters() for key in keys)
 
-        bench.switches[0].refuse = lambda name, args: None
+        bench.links[0].refuse = lambda name, args: None
         assert (await afr_of(bench).heal()).clean
         assert await locations(bench) == ["to/new"]
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 @pytest.mark.anyio
@@ -214,13 +214,13 @@ async def test_heal_clears_changelog_of_file_moved_then_unlinked() -> None:
     async with mirror() as bench:
         await create_source(bench, "file")
         await half_recorded_rename(bench, 0, "from/old", "to/new")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.unlink("to/new")
 
         report = await afr_of(bench).heal()
         assert report.clean, report
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 @pytest.mark.anyio
@@ -231,7 +231,7 @@ async def test_applications_cannot_list_or_set_move_blame_xattrs() -> None:
         loc = await bench.loc("to/new")
         loc.gfid = (await bench.find("to/new")).gfid
 
-        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
+        assert any(key.endswith(MOVED_SUFFIX) for keys in bench.pending_counters() for key in keys)
         listed = (await bench.top.getxattr(bench.call, loc, None)).values
         assert not [key for key in listed if key.startswith("trusted.afr.")]
         with pytest.raises(PermissionError):
@@ -242,11 +242,11 @@ async def test_applications_cannot_list_or_set_move_blame_xattrs() -> None:
 async def test_move_blame_is_cleared_once_both_directories_record_move() -> None:
     async with mirror() as bench:
         await create_source(bench, "file")
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await bench.rename("from/old", "to/new")
 
-        assert any(bench.marks())
-        assert not any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
+        assert any(bench.pending_counters())
+        assert not any(key.endswith(MOVED_SUFFIX) for keys in bench.pending_counters() for key in keys)
 
 
 @pytest.mark.anyio
@@ -254,12 +254,12 @@ async def test_moved_directory_is_repaired_despite_concurrent_replica_reconnect(
     async with mirror(3, quorum_type="auto") as bench:
         await create_source(bench, "directory")
         to, moved = (await bench.find("to")).gfid, (await bench.find("from/old")).gfid
-        with bench.without(0):
+        with bench.offline(0):
             await bench.rename("from/old", "to/new")
-        bench.switches[2].turn(False)
-        gate = Gate(bench.switches[0], "entrylk")
+        bench.links[2].go_down()
+        gate = ReplyGate(bench.links[0], "entrylk")
         async with gate.holding(afr_of(bench).repairs.settle_location, to, moved):
-            bench.switches[2].turn(True)
+            bench.links[2].come_up()
             gate.open()
 
         assert bench.images_equal()

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.proofs.mutants.stage import Person, stage
-from tests.support.cluster.bench import Bench, afr_of, healed, mirror
+from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 async def heal_all(bench: Bench) -> None:
     """Bring all children online, heal, and assert that nothing remains."""
-    bench.all_on()
-    await healed(bench)
+    bench.reconnect_all()
+    await heal_and_check(bench)
     assert (await afr_of(bench).heal()).healed == []
 
 
@@ -30,7 +30,7 @@ async def heal_all(bench: Bench) -> None:
 async def test_heal_replaces_contents_of_rewritten_file(offline: int) -> None:
     async with mirror() as bench:
         await bench.write("f", b"a longer old content")
-        bench.switches[offline].turn(False)
+        bench.links[offline].go_down()
         await bench.write("f", b"new")
 
         await heal_all(bench)
@@ -43,14 +43,14 @@ async def test_heal_replays_missed_creates_removals_and_renames() -> None:
         await bench.write("gone/inside", b"x")
         await bench.mkdir("kept")
         await bench.write("kept/old", b"y")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.unlink("gone/inside")
         await bench.rmdir("gone")
         await bench.mkdir("new")
         await bench.mkdir("new/deep")
         await bench.write("new/deep/f", b"z")
         await bench.rename("kept/old", "new/moved")
-        await bench.top.symlink(bench.requesting(), b"deep/f", await bench.loc("new/link"), 0)
+        await bench.top.symlink(bench.call_with_gfid(), b"deep/f", await bench.loc("new/link"), 0)
 
         await heal_all(bench)
 
@@ -60,7 +60,7 @@ async def test_heal_moves_directory_renamed_during_outage() -> None:
         for path in ("a", "b", "a/d"):
             await bench.mkdir(path)
         await bench.write("a/d/f", b"x")
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await bench.rename("a/d", "b/e")
         await bench.write("b/e/f", b"changed")
 
@@ -72,7 +72,7 @@ async def test_heal_applies_missed_mode_owner_and_xattr_changes() -> None:
         await bench.write("f", b"x")
         loc = Loc((await bench.find("f")).gfid)
         await bench.top.setxattr(bench.call, loc, {"user.old": b"1"})
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o4751, uid=7, gid=8))
         await bench.top.setxattr(bench.call, loc, {"user.new": b"2"})
         await bench.top.removexattr(bench.call, loc, "user.old")
@@ -83,7 +83,7 @@ async def test_heal_applies_missed_mode_owner_and_xattr_changes() -> None:
 async def test_heal_replaces_file_with_directory_of_same_name() -> None:
     async with mirror() as bench:
         await bench.write("n", b"x")
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await bench.unlink("n")
         await bench.mkdir("n")
         await bench.write("n/f", b"y")
@@ -94,13 +94,13 @@ async def test_heal_replaces_file_with_directory_of_same_name() -> None:
 async def test_failed_write_on_sink_keeps_blame() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new and longer")
-        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         report = await afr_of(bench).heal()
 
         assert len(report.failed) == 1
-        assert bench.marks()[0]["trusted.afr.b1"][0] > 0
+        assert bench.pending_counters()[0]["trusted.afr.b1"][0] > 0
         assert await bench.read("f") == b"new and longer"
 
 
@@ -108,9 +108,9 @@ async def test_heal_keeps_file_modified_on_one_replica_deleted_on_other() -> Non
     """The unlink removed an earlier version, not the current contents."""
     async with mirror() as bench:
         await bench.write("f", b"x")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.unlink("f")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"precious")
         report = await afr_of(bench).heal()
 
@@ -122,19 +122,19 @@ async def test_heal_keeps_file_modified_on_one_replica_deleted_on_other() -> Non
 async def test_background_heal_starts_when_replica_reconnects() -> None:
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new")
         await afr_of(bench).crawler.rest()
 
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_third_replica_is_healed_from_two_good_ones() -> None:
     async with mirror(3) as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"old")
-        bench.switches[2].turn(False)
+        bench.links[2].go_down()
         await bench.write("d/f", b"new")
         await bench.write("d/g", b"more")
 
@@ -222,17 +222,17 @@ async def test_heal_gives_up_on_read_only_sink_without_reporting_removals() -> N
         for path in ("gone", "moves"):
             await bench.write(path, b"x")
         await bench.mkdir("folder")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.unlink("gone")
             await bench.rename("moves", "folder/moved")
-        bench.switches[1].refuse = lambda fop, args: fail(errno.EROFS) if fop in changes else None
-        before = bench.moment()
+        bench.links[1].refuse = lambda fop, args: fail(errno.EROFS) if fop in changes else None
+        before = bench.fop_counts()
         report = await afr_of(bench).heal()
 
         assert not report.clean
         assert not any(item.removed for item in report.items)
-        assert bench.asked_since(before)[1].count("unlink") < 5
-        bench.switches[1].refuse = lambda fop, args: None
+        assert bench.fops_since(before)[1].count("unlink") < 5
+        bench.links[1].refuse = lambda fop, args: None
         report = await afr_of(bench).heal()
         assert [str(name.path) for item in report.healed for name in item.removed] == ["b'gone'"]
         assert bench.images_equal()

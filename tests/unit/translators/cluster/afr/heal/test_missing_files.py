@@ -12,8 +12,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
-from tests.support.cluster.power_loss import lose_power, pin
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, heal_and_check, kill_heal_at, mirror
+from tests.support.cluster.power_loss import lose_power, sync_on_brick
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes, fail
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr, journal
@@ -28,12 +28,12 @@ NAMES = [f"f{number}" for number in range(5)]
 
 @pytest.fixture(autouse=True)
 def inline_mknod(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Switch, "makes_whole", True)
+    monkeypatch.setattr(FaultyLink, "inline_contents", True)
 
 
 async def write_without_last_replica(bench: Bench) -> None:
     """Write all files while the last replica is offline."""
-    with bench.without(len(bench.switches) - 1):
+    with bench.offline(len(bench.links) - 1):
         for name in NAMES:
             await bench.write(name, name.encode())
     await anyio.wait_all_tasks_blocked()  # lets afr mark the replica as outdated
@@ -54,16 +54,16 @@ def refuse_inline_mknod(code: int, *names: str) -> Any:
 async def test_refused_inline_mknod_falls_back_to_create_and_write(code: int, names: list[str]) -> None:
     async with mirror(3) as bench:
         await write_without_last_replica(bench)
-        bench.switches[2].refuse = refuse_inline_mknod(code, *names)
-        await healed(bench)
+        bench.links[2].refuse = refuse_inline_mknod(code, *names)
+        await heal_and_check(bench)
 
 
 async def test_heal_completes_when_one_of_two_sinks_refuses_inline_mknod() -> None:
     async with mirror(3, quorum_type="none") as bench:
-        with bench.without(0):
+        with bench.offline(0):
             await write_without_last_replica(bench)
-        bench.switches[0].refuse = refuse_inline_mknod(errno.EIO, *NAMES[1:3])
-        await healed(bench)
+        bench.links[0].refuse = refuse_inline_mknod(errno.EIO, *NAMES[1:3])
+        await heal_and_check(bench)
 
 
 @pytest.mark.both_loops
@@ -74,10 +74,10 @@ async def test_file_unlinked_after_killed_heal_is_not_resurrected(monkeypatch: p
         await write_without_last_replica(bench)
         await kill_heal_at(bench, "fsync")
         assert len(bench.bricks[1].image()) > len(NAMES)
-        with bench.without(1):
+        with bench.offline(1):
             for name in NAMES[1:]:
                 await bench.top.unlink(bench.call, Loc(parent=ROOT_GFID, name=name.encode()))
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.names() == NAMES[:1]
 
 
@@ -85,7 +85,7 @@ async def test_file_unlinked_after_killed_heal_is_not_resurrected(monkeypatch: p
 async def test_change_before_healed_copy_is_synced_creates_no_conflict_copy(change: str) -> None:
     async with mirror() as bench:
         await write_without_last_replica(bench)
-        gate = Gate(bench.switches[1], "fsync")
+        gate = ReplyGate(bench.links[1], "fsync")
         async with gate.holding(afr_of(bench).heal):
             gate.closed = False
             loc = Loc((await bench.find("f0")).gfid)
@@ -93,7 +93,7 @@ async def test_change_before_healed_copy_is_synced_creates_no_conflict_copy(chan
                 await bench.top.setattr(bench.call, loc, NewAttributes(mtime_ns=1))
             await bench.write("f0", b"other bytes")
             gate.open()
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.names() == NAMES
 
 
@@ -172,13 +172,13 @@ async def test_uncleared_blame_of_healed_file_creates_no_conflict_copy(
     monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
     async with mirror() as bench:
         await write_without_last_replica(bench)
-        source, sink = bench.switches
-        source.refuse = lambda fop, args: fail(errno.EIO) if "xattrop" in fop and "fsync" in sink.seen else None
+        source, sink = bench.links
+        source.refuse = lambda fop, args: fail(errno.EIO) if "xattrop" in fop and "fsync" in sink.received else None
         assert not (await afr_of(bench).heal()).clean
         source.refuse = lambda fop, args: None
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f0", b"other bytes")
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.names() == NAMES
 
 
@@ -187,19 +187,19 @@ async def test_blame_restored_by_power_loss_creates_no_conflict_copy(monkeypatch
     monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
     async with mirror() as bench:
         await write_without_last_replica(bench)
-        source, gfid = bench.switches[0], (await bench.find("f0")).gfid
-        await pin(bench, 0, gfid)
-        await pin(bench, 0, ROOT_GFID, is_dir=True)
+        source, gfid = bench.links[0], (await bench.find("f0")).gfid
+        await sync_on_brick(bench, 0, gfid)
+        await sync_on_brick(bench, 0, ROOT_GFID, is_dir=True)
         entries = await journal.read_journal(bench.bricks[0], Call(), gfid)
-        source.seen.clear()
-        source.refuse = lambda fop, args: fail(errno.EIO) if "fsync" in source.seen else None
+        source.received.clear()
+        source.refuse = lambda fop, args: fail(errno.EIO) if "fsync" in source.received else None
         assert not (await afr_of(bench).heal()).clean
         source.refuse = lambda fop, args: None
         lose_power(bench, 0)
         # A memory brick does not roll its journal back.
         await Update({"trusted.afr.b1": ZEROS}, entries).store(bench.bricks[0], Call(), Loc(gfid))
         await anyio.wait_all_tasks_blocked()
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f0", b"other bytes")
         await anyio.wait_all_tasks_blocked()
         assert (await afr_of(bench).heal(full=True)).clean

@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.support.cluster.bench import QUIET, Bench, Switch
+from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink
 from volgraph.graph import Call, Fd, Graph, Loc
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.changelog import Kind
@@ -12,7 +12,7 @@ from volgraph.translators.cluster.afr.heal import inode, runner
 from volgraph.translators.cluster.afr.heal.batch import can_batch_heal
 from volgraph.translators.cluster.afr.heal.run import Run
 
-pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.usefixtures("made_whole")]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.usefixtures("inline_contents")]
 
 NAMES = [f"f{number}" for number in range(5)]
 THIRD, PAIR = 2, 3
@@ -22,16 +22,16 @@ THIRD, PAIR = 2, 3
 async def nested(stale, old=b"old"):
     """Yield a bench on which the child `stale` has missed new contents, or without `old` the files themselves."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
-    switches.append(Switch("link", [Afr("pair", switches[:2], quorum_type="none", **QUIET)]))
-    top = Afr("top", [switches[PAIR], switches[THIRD]], quorum_type="none", **QUIET)
+    links = [FaultyLink(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
+    links.append(FaultyLink("link", [Afr("pair", links[:2], quorum_type="none", **NO_BACKGROUND)]))
+    top = Afr("top", [links[PAIR], links[THIRD]], quorum_type="none", **NO_BACKGROUND)
     async with Graph(top) as graph:
         await graph.heard_from_all(30)
-        bench = Bench(graph, top, switches, bricks)
+        bench = Bench(graph, top, links, bricks)
         for name in NAMES if old else ():
             await bench.write(name, old)
         await top.rest()
-        with bench.without(stale):
+        with bench.offline(stale):
             for name in NAMES:
                 await bench.write(name, b"new")
             await top.rest()
@@ -103,7 +103,7 @@ async def test_inner_split_brain_in_a_batch_is_not_a_source(old, versions, heale
 
 async def test_offline_or_suspect_inner_replica_disables_batches():
     async with nested(THIRD) as bench:
-        with bench.without(1):
+        with bench.offline(1):
             assert not can_batch_heal(bench.top, Run())
         await bench.graph.heard_from_all(30)
         assert can_batch_heal(bench.top, Run())
@@ -115,9 +115,9 @@ async def test_inner_replica_that_goes_offline_stops_the_batch():
     async with nested(THIRD) as bench:
 
         def disconnect(fop, args):
-            if fop == "inodelk" and bench.switches[1].on:
-                bench.switches[1].turn(False)
+            if fop == "inodelk" and bench.links[1].reachable:
+                bench.links[1].go_down()
 
-        bench.switches[THIRD].refuse = disconnect
+        bench.links[THIRD].refuse = disconnect
         assert not (await bench.top.heal()).clean
         assert contents(bench.bricks[THIRD]) == [b"old"] * 5

@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left, mirror
+from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check, lock_count, mirror
 from volgraph import HealReport
 from volgraph.graph import Fd
 from volgraph.testing import run
@@ -27,7 +27,7 @@ async def stale_mirror() -> AsyncIterator[Bench]:
     """Yield a mirror whose replica 1 has an old version of a file."""
     async with mirror() as bench:
         await bench.write("f", OLD)
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", NEW)
         yield bench
 
@@ -41,16 +41,16 @@ async def sink_contents(bench: Bench, name: str = "f") -> bytes:
 @pytest.mark.anyio
 async def test_cancelled_heal_finishes_current_file() -> None:
     async with stale_mirror() as bench:
-        gate = Gate(bench.switches[1], "writev")
+        gate = ReplyGate(bench.links[1], "writev")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
             gate.open()
 
         assert await sink_contents(bench) == NEW
-        assert not any(bench.marks())
-        assert not locks_left(bench)
+        assert not any(bench.pending_counters())
+        assert not lock_count(bench)
 
 
 @pytest.mark.both_loops
@@ -58,16 +58,16 @@ async def test_cancelled_heal_finishes_current_file() -> None:
 async def test_cancelled_heal_aborts_file_that_would_take_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data, "EXIT_DELAY_SECONDS", len(NEW) / SLOW_BYTES / 2)
     async with stale_mirror() as bench:
-        gate = Gate(bench.switches[1], "writev")
+        gate = ReplyGate(bench.links[1], "writev")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         gate.open()
 
         assert await sink_contents(bench) not in (OLD, NEW)
-        assert not locks_left(bench)
-        await healed(bench)
+        assert not lock_count(bench)
+        await heal_and_check(bench)
 
 
 def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,7 +79,7 @@ def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pyt
             reports = list[HealReport]()
             afr_of(bench).crawler.listeners.append(lambda gfid, everything, report: reports.append(report))
             afr_of(bench).self_heal_daemon = True
-            relay = bench.switches[1].relay
+            relay = bench.links[1].relay
 
             def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
                 return later(fop, *args) if fop.__name__ == "mkdir" else relay(fop, *args, **kwargs)
@@ -88,9 +88,9 @@ def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pyt
                 await anyio.sleep(data.STAYS_SECONDS)
                 return await relay(fop, *args)
 
-            with bench.without(1):
+            with bench.offline(1):
                 await bench.mkdir("d")
-            bench.switches[1].relay = slow  # type: ignore[method-assign]
+            bench.links[1].relay = slow  # type: ignore[method-assign]
             await anyio.sleep(2 * data.STAYS_SECONDS)
             return len(reports), await sink_contents(bench)
 
@@ -108,7 +108,7 @@ def test_background_heal_defers_large_files_until_client_is_long_lived(
             bench.graph.options.one_shot = one_shot
             await bench.write("short", b"old")
             afr_of(bench).self_heal_daemon = True
-            with bench.without(1):
+            with bench.offline(1):
                 await bench.write("short", b"new")
             found = list[bytes]()
             for _ in range(2):

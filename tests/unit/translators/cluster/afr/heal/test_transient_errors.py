@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.cluster.bench import afr_of, healed, mirror
+from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.cluster.afr.heal import conflict_copies
@@ -18,11 +18,11 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 @contextmanager
 def failing(bench, matches):
-    for switch in bench.switches:
-        switch.refuse = lambda fop, args: fail(errno.EMFILE, fop) if matches(fop, args) else None
+    for link in bench.links:
+        link.refuse = lambda fop, args: fail(errno.EMFILE, fop) if matches(fop, args) else None
     yield
-    for switch in bench.switches:
-        switch.refuse = lambda fop, args: None
+    for link in bench.links:
+        link.refuse = lambda fop, args: None
 
 
 async def test_failed_path_query_does_not_empty_renamed_directory():
@@ -30,17 +30,17 @@ async def test_failed_path_query_does_not_empty_renamed_directory():
         await bench.mkdir("d")
         await bench.write("d/f", b"archived")
         await afr_of(bench).rest()
-        with bench.without(1):
+        with bench.offline(1):
             await bench.top.rename(Call(), Loc(parent=ROOT_GFID, name=b"d"), Loc(parent=ROOT_GFID, name=b"archive"))
             await bench.mkdir("d")
             await afr_of(bench).rest()
         afr_of(bench).outdated.abandon(0)
-        with bench.without(0):
+        with bench.offline(0):
             await bench.top.unlink(Call(), Loc(parent=(await bench.find("d")).gfid, name=b"f"))
             await afr_of(bench).rest()
         with failing(bench, lambda fop, args: fop == "getxattr" and PATH_KEY in args):
             await afr_of(bench).heal()
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.read("archive/f") == b"archived"
 
 

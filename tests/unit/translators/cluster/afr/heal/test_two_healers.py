@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 
 from tests.support.cluster.bench import Bench, clients
-from tests.support.cluster.lock_play import in_virtual_time
+from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.graph import Loc
 from volgraph.translators.cluster.afr.heal.sweep import BUSY_RETRY_SECONDS
 from volgraph.translators.cluster.afr.locks.held import held
@@ -22,11 +22,11 @@ async def hold_heal_lock(other: Bench, path: str, seconds: float) -> None:
 @in_virtual_time
 async def test_heal_waits_for_other_healers_lock() -> None:
     async with clients() as (one, other):
-        with one.without(1):
+        with one.offline(1):
             await one.write("f", b"f")
             await one.write("g", b"g")
         await one.top.heal()
-        with one.without(1):
+        with one.offline(1):
             await one.write("f", b"new")
             await one.write("g", b"new")
         async with anyio.create_task_group() as tasks:
@@ -40,7 +40,7 @@ async def test_heal_waits_for_other_healers_lock() -> None:
 async def test_wait_for_other_healer_times_out_as_pending() -> None:
     async with clients() as (one, other):
         await one.write("f", b"f")
-        with one.without(1):
+        with one.offline(1):
             await one.write("f", b"new")
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(hold_heal_lock, other, "f", 2 * sum(BUSY_RETRY_SECONDS))

@@ -11,20 +11,20 @@ import anyio
 import pytest
 
 from tests.proofs.mutants.stage import Person, stage
-from tests.support.cluster.lock_play import (
+from tests.support.cluster.lock_clients import (
     SET,
     UNLOCK,
     WAIT,
-    WHOLE,
-    both,
-    come,
-    go,
-    held_by,
+    WHOLE_FILE,
+    disconnect,
+    errno_of,
     in_virtual_time,
     is_lost,
     lock,
-    refusal,
-    waiting,
+    locks_held_by,
+    open_on_both,
+    reconnect,
+    start_blocking_lock,
 )
 from volgraph.graph import Fd, Flock, LockType
 from volgraph.testing.runtime.loop import BACKENDS, run
@@ -35,23 +35,23 @@ from volgraph.testing.runtime.loop import BACKENDS, run
 def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, backend: str) -> None:
     async def main() -> None:
         async with stage(3, clients=2) as (one, two):
-            mine, plain = await both(one, two), await one.open(b"f")
+            mine, plain = await open_on_both(one, two), await one.open(b"f")
             fd, theirs = mine
             await lock(one, fd)
             left = {0, 1, 2} - {first_back}
             for child in left:
-                await go(child, one)
-            assert await refusal(one.afr.writev(one.call, fd, b"x", 0)) in (errno.ENOTCONN, errno.EBADFD)
+                await disconnect(child, one)
+            assert await errno_of(one.afr.writev(one.call, fd, b"x", 0)) in (errno.ENOTCONN, errno.EBADFD)
             for child in left:
-                await come(child, one)
+                await reconnect(child, one)
 
             assert await is_lost(one, fd)
             assert not await is_lost(one, plain)
             assert one.locks == 0, "the remaining replica must release the lost lock"
             assert await lock(two, theirs) == 0
-            assert await refusal(one.afr.flush(one.call, fd)) == errno.EBADFD
+            assert await errno_of(one.afr.flush(one.call, fd)) == errno.EBADFD
             one.afr.release(fd)
-            assert held_by(two, theirs) == [1, 1, 1]
+            assert locks_held_by(two, theirs) == [1, 1, 1]
             again = await one.open(b"f")
             assert await lock(one, again) == errno.EAGAIN
             assert not await is_lost(two, theirs)
@@ -62,110 +62,110 @@ def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, bac
 @in_virtual_time
 async def test_lock_survives_on_one_replica_when_quorum_needs_both() -> None:
     async with stage(2, clients=2, quorum_type="fixed", quorum_count=2) as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
-        await go(1, one, two)
-        assert await refusal(one.afr.writev(one.call, mine, b"x", 0)) == errno.ENOTCONN
+        await disconnect(1, one, two)
+        assert await errno_of(one.afr.writev(one.call, mine, b"x", 0)) == errno.ENOTCONN
         assert await lock(one, mine, Flock(LockType.WRITE, 0, 1)) == errno.ENOTCONN
-        await come(1, one, two)
+        await reconnect(1, one, two)
         assert await lock(two, theirs) == errno.EAGAIN
         assert not await is_lost(one, mine)
-        assert held_by(one, mine) == [1, 1]
+        assert locks_held_by(one, mine) == [1, 1]
 
-        await go(0, one)
-        await go(1, one)
-        await come(0, one)
-        await come(1, one)
+        await disconnect(0, one)
+        await disconnect(1, one)
+        await reconnect(0, one)
+        await reconnect(1, one)
         assert await is_lost(one, mine)
 
 
 @in_virtual_time
 async def test_without_quorum_lock_survives_until_last_replica_drops_it() -> None:
     async with stage(2, clients=2, quorum_type="none") as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
         for child in (0, 1, 0):
-            await go(child, one, two)
-            await come(child, one, two)
+            await disconnect(child, one, two)
+            await reconnect(child, one, two)
             assert await lock(two, theirs) == errno.EAGAIN
         assert not await is_lost(one, mine)
-        await go(0, one, two)
-        await go(1, one, two)
-        await come(1, two)
+        await disconnect(0, one, two)
+        await disconnect(1, one, two)
+        await reconnect(1, two)
         assert await lock(two, theirs) == 0
-        await come(1, one)
+        await reconnect(1, one)
 
         assert await is_lost(one, mine)
-        assert held_by(two, theirs) == [0, 1]
+        assert locks_held_by(two, theirs) == [0, 1]
 
 
 @in_virtual_time
 async def test_without_quorum_lock_is_lost_on_meeting_conflicting_holder() -> None:
     """Each client holds the lock on one side of a partition. The one that reaches the other's replica loses it."""
     async with stage(2, clients=2, quorum_type="none") as (one, two):
-        mine, theirs = await both(one, two)
-        await go(1, two)
-        await go(0, one)
+        mine, theirs = await open_on_both(one, two)
+        await disconnect(1, two)
+        await disconnect(0, one)
         assert await lock(two, theirs) == 0
         assert await lock(one, mine) == 0
-        await come(0, one)
+        await reconnect(0, one)
         await anyio.sleep(30)
 
         assert await is_lost(one, mine)
         assert not await is_lost(two, theirs)
-        assert held_by(one, mine) == [0, 0]
+        assert locks_held_by(one, mine) == [0, 0]
 
 
 @in_virtual_time
 async def test_lock_holder_cannot_write_while_deciding_replica_hangs() -> None:
     """The brick may have restarted and granted the lock to another client long before the connection times out."""
     async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
-        mine, theirs = await both(one, two)
-        await go(2, one)
+        mine, theirs = await open_on_both(one, two)
+        await disconnect(2, one)
         assert await lock(one, mine) == 0
         one.connections[1].lose_locks()
-        await go(0, two)
+        await disconnect(0, two)
         assert await lock(two, theirs) == 0
-        await come(2, one)
+        await reconnect(2, one)
         for fop in ("writev", "ftruncate", "finodelk", "fxattrop", "lk", "flush"):
             one.connections[1].before[fop] = 300.0
-        assert await refusal(one.afr.writev(one.call, mine, b"mine", 0)) == errno.ENOTCONN
-        assert await refusal(one.afr.ftruncate(one.call, mine, 0)) == errno.ENOTCONN
-        assert await refusal(two.afr.writev(two.call, theirs, b"text", 0)) == 0
-        await go(1, one)
+        assert await errno_of(one.afr.writev(one.call, mine, b"mine", 0)) == errno.ENOTCONN
+        assert await errno_of(one.afr.ftruncate(one.call, mine, 0)) == errno.ENOTCONN
+        assert await errno_of(two.afr.writev(two.call, theirs, b"text", 0)) == 0
+        await disconnect(1, one)
 
         assert await is_lost(one, mine)
-        assert await refusal(two.afr.writev(two.call, theirs, b"text", 0)) == 0
+        assert await errno_of(two.afr.writev(two.call, theirs, b"text", 0)) == 0
 
 
 @in_virtual_time
 async def test_lock_holder_can_write_while_redundant_replica_hangs() -> None:
     async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         assert await lock(one, mine) == 0
         one.connections[1].before["writev"] = 300.0
 
-        assert await refusal(one.afr.writev(one.call, mine, b"mine", 0)) == 0
+        assert await errno_of(one.afr.writev(one.call, mine, b"mine", 0)) == 0
         assert await lock(two, theirs) == errno.EAGAIN
 
 
 @in_virtual_time
 async def test_failed_trylock_on_reconnected_replica_does_not_evict_holder() -> None:
     async with stage(2, clients=2, quorum_type="none") as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
-        await go(0, one, two)
-        await come(0, two)
+        await disconnect(0, one, two)
+        await reconnect(0, two)
         two.connections[1].before["lk"] = 0.5
         async with anyio.create_task_group() as group:
             group.start_soon(lock, two, theirs)
             await anyio.sleep(0.1)
-            assert held_by(two, theirs) == [1, 0]
-            await come(0, one)
-            assert held_by(one, mine) == [0, 1]
+            assert locks_held_by(two, theirs) == [1, 0]
+            await reconnect(0, one)
+            assert locks_held_by(one, mine) == [0, 1]
         await anyio.sleep(5)
 
-        assert held_by(one, mine) == [1, 1]
+        assert locks_held_by(one, mine) == [1, 1]
         assert not await is_lost(one, mine)
 
 
@@ -176,21 +176,21 @@ def test_lock_waiter_holds_nothing_on_reconnected_replica(copies: int, backend: 
 
     async def main() -> None:
         async with stage(copies, clients=2) as (one, two):
-            mine, theirs = await both(one, two)
+            mine, theirs = await open_on_both(one, two)
             await lock(one, mine)
-            await go(0, one, two)
-            await come(0, two)
-            reply = waiting(two, theirs)
+            await disconnect(0, one, two)
+            await reconnect(0, two)
+            reply = start_blocking_lock(two, theirs)
             await anyio.sleep(1)
-            assert held_by(two, theirs) == [0] * copies
-            await come(0, one)
+            assert locks_held_by(two, theirs) == [0] * copies
+            await reconnect(0, one)
             await anyio.sleep(60)
-            assert held_by(one, mine) == [1] * copies
+            assert locks_held_by(one, mine) == [1] * copies
             assert not await is_lost(one, mine)
             await lock(one, mine, UNLOCK)
 
             assert await reply == 0
-            assert held_by(two, theirs) == [1] * copies
+            assert locks_held_by(two, theirs) == [1] * copies
 
     run(main, 0, backend)
 
@@ -205,7 +205,7 @@ async def test_every_contending_client_eventually_gets_the_lock() -> None:
             for _ in range(10):
                 for connection in client.connections:
                     connection.before["lk"] = 0.01
-                assert await lock(client, fd, WHOLE, WAIT) == 0
+                assert await lock(client, fd, WHOLE_FILE, WAIT) == 0
                 assert all(each.locks.held == 1 for each in client.bricks)
                 await anyio.sleep(1)
                 assert await lock(client, fd, UNLOCK) == 0
@@ -221,17 +221,17 @@ async def test_every_contending_client_eventually_gets_the_lock() -> None:
 @in_virtual_time
 async def test_deadlock_between_two_clients_fails_with_edeadlk() -> None:
     async with stage(3, clients=2) as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         first, second = Flock(LockType.WRITE, 0, 1), Flock(LockType.WRITE, 1, 1)
         await lock(one, mine, first)
         await lock(two, theirs, second)
-        reply = waiting(one, mine, second)
+        reply = start_blocking_lock(one, mine, second)
         await anyio.sleep(1)
         assert await lock(two, theirs, first, WAIT) == errno.EDEADLK
         await lock(two, theirs, UNLOCK)
 
         assert await reply == 0
-        assert held_by(one, mine) == [1] * 3
+        assert locks_held_by(one, mine) == [1] * 3
         assert two.afr.caller_locks.waiters._waiters == {}
 
 
@@ -239,7 +239,7 @@ async def test_deadlock_between_two_clients_fails_with_edeadlk() -> None:
 async def test_failed_lock_upgrade_keeps_original_read_lock() -> None:
     """The replica that granted the upgrade must return to the read lock, not unlock."""
     async with stage(3, clients=2) as (one, two):
-        mine, theirs = await both(one, two)
+        mine, theirs = await open_on_both(one, two)
         assert await lock(one, mine, Flock(LockType.READ, 0, 10)) == 0
         await two.connections[1].lk(two.call, theirs, SET, Flock(LockType.READ, 5, 10, 0, two.call.lk_owner))
         assert await lock(one, mine, Flock(LockType.WRITE, 0, 20)) == errno.EAGAIN

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from tests.support.cluster.bench import Bench, afr_of, clients, healed, mirror, opened
+from tests.support.cluster.bench import Bench, afr_of, clients, create_open_file, heal_and_check, mirror
 from volgraph.graph import Fd, Flock, LockCommand, LockType
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 
@@ -13,10 +13,10 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 async def open_on_the_second_alone(bench: Bench) -> Fd:
     await bench.write("f", b"old")
-    with bench.without(1):
+    with bench.offline(1):
         await bench.write("f", b"first")
-    with bench.without(0):
-        return await opened(bench, b"second")
+    with bench.offline(0):
+        return await create_open_file(bench, b"second")
 
 
 async def is_refused(bench: Bench, fd: Fd) -> bool:
@@ -63,10 +63,10 @@ async def test_losing_fd_fails_after_another_client_resolves_split_brain() -> No
 async def test_mutual_blame_with_equal_contents_keeps_fd_usable() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"same")
-        with bench.without(0):
-            fd = await opened(bench, b"same")
-        await healed(bench)
+        with bench.offline(0):
+            fd = await create_open_file(bench, b"same")
+        await heal_and_check(bench)
 
         assert not await is_refused(bench, fd)

@@ -12,8 +12,16 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import KEY, disks, filled, identity, mirror_of_stores, rejected, used
+from tests.support.cluster.bench import FaultyLink, ReplyGate, afr_of
+from tests.support.cluster.identity_bench import (
+    KEY,
+    accept_and_heal,
+    blank_stores,
+    identity,
+    mirror_of_stores,
+    populated_stores,
+    rejected,
+)
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -43,7 +51,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_first_use_stores_own_and_peer_ids_on_each_replica() -> None:
-    stores = disks(3)
+    stores = blank_stores(3)
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.UP
         assert afr_of(bench).replicas.up == {0, 1, 2}
@@ -53,12 +61,12 @@ async def test_first_use_stores_own_and_peer_ids_on_each_replica() -> None:
             assert each is not None
             assert each.own == each.everyone[number] != NO_ID
             assert each.everyone == tuple(other.own for other in found if other is not None)
-        assert bench.marks() == [{}, {}, {}], "ids must not count as pending counters"
+        assert bench.pending_counters() == [{}, {}, {}], "ids must not count as pending counters"
 
 
 async def test_first_use_waits_for_and_names_offline_child() -> None:
-    stores = disks(2)
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    stores = blank_stores(2)
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         assert bench.top.state is State.DOWN
         assert [problem.code for problem in diagnose(bench.top)] == ["uninitialized"]
         assert "b1" in bench.top.down_reason
@@ -66,7 +74,7 @@ async def test_first_use_waits_for_and_names_offline_child() -> None:
             await bench.write("f", b"x")
         assert caught.value.errno == errno.ENOTCONN
         assert [identity(store) for store in stores] == [None, None]
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
 
         await bench.write("f", b"x")
         assert bench.images_equal()
@@ -74,28 +82,28 @@ async def test_first_use_waits_for_and_names_offline_child() -> None:
 
 async def test_running_client_does_not_initialize_empty_mount_points() -> None:
     """Both disks are unmounted in turn. A new mirror there would hide the files and store new ones elsewhere."""
-    first, empty = (await used(2))[0], disks(2)
+    first, empty = (await populated_stores(2))[0], blank_stores(2)
     async with mirror_of_stores([first, empty[1]]) as bench:
         assert afr_of(bench).replicas.up == {0}
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         assert rejected(afr_of(bench)) == {"b1": Reject.BLANK}
         bench.bricks[0].store = empty[0]
-        bench.switches[0].turn(True)
+        bench.links[0].come_up()
         assert (bench.top.state, [identity(store) for store in empty]) == (State.DOWN, [None, None])
 
 
 @pytest.mark.parametrize("written", range(4))
 async def test_next_client_completes_interrupted_first_use(written: int) -> None:
     """The client is killed after any number of the writes of a first use."""
-    stores = disks(3)
+    stores = blank_stores(3)
     left = itertools.count(1)
 
     def fail_from_step(name: str, args: tuple[Any, ...]) -> OSError | None:
         return fail(errno.ENOTCONN) if name == "setxattr" and next(left) > written else None
 
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    switches = [Switch(f"b{number}", (brick,), refuse=fail_from_step) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", switches)) as graph:
+    links = [FaultyLink(f"b{number}", (brick,), refuse=fail_from_step) for number, brick in enumerate(bricks)]
+    async with Graph(Afr("mirror", links)) as graph:
         assert (graph.top.state is State.UP) == (written == 3), "two of three know each other by then"
     assert sum(identity(store) is not None for store in stores) == min(written, 3)
 
@@ -109,10 +117,10 @@ async def test_next_client_completes_interrupted_first_use(written: int) -> None
 @pytest.mark.parametrize("fop", ["lookup", "setxattr"])
 async def test_concurrent_first_use_assigns_one_set_of_ids(child: int, fop: str) -> None:
     """One fop of the first client is delayed, so its reply is stale once the second client has finished."""
-    stores = disks(2)
-    switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
-    gate = Gate(switches[child], fop)
-    first = Afr("mirror", switches, self_heal_daemon=False)
+    stores = blank_stores(2)
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
+    gate = ReplyGate(links[child], fop)
+    first = Afr("mirror", links, self_heal_daemon=False)
     async with Graph(first) as graph, mirror_of_stores(stores) as second:
         assert gate.busy
         assert not first.settled
@@ -130,11 +138,11 @@ async def test_concurrent_first_use_assigns_one_set_of_ids(child: int, fop: str)
 
 
 async def test_initialized_mirror_starts_with_one_replica_offline() -> None:
-    stores = await used(2)
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    stores = await populated_stores(2)
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         assert bench.top.state is State.UP
         await bench.write("d/f", b"precious")
-        bench.switches[0].turn(True)
+        bench.links[0].come_up()
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
 
@@ -142,11 +150,11 @@ async def test_initialized_mirror_starts_with_one_replica_offline() -> None:
 @pytest.mark.parametrize("empty", [0, 1])
 @pytest.mark.parametrize("other_first", [False, True])
 async def test_empty_mount_point_is_quarantined_and_deletes_nothing(empty: int, other_first: bool) -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     kept = stores[empty]
     stores[empty] = MemoryStore()
-    async with mirror_of_stores(stores, off=[empty] if other_first else [], self_heal_daemon=True) as bench:
-        bench.switches[empty].turn(True)
+    async with mirror_of_stores(stores, offline=[empty] if other_first else [], self_heal_daemon=True) as bench:
+        bench.links[empty].come_up()
         afr = afr_of(bench)
         assert bench.top.state is State.UP
         assert afr.replicas.up == {1 - empty}
@@ -168,15 +176,15 @@ async def test_empty_mount_point_is_quarantined_and_deletes_nothing(empty: int, 
 
 
 async def test_empty_mount_point_does_not_count_towards_quorum() -> None:
-    stores = await used(3)
-    stores[0], stores[2] = disks(2)
+    stores = await populated_stores(3)
+    stores[0], stores[2] = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
         assert rejected(afr_of(bench)) == {"b0": Reject.BLANK, "b2": Reject.BLANK}
 
 
 async def test_swapped_bricks_are_rejected_as_misplaced() -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     stores[1], stores[2] = stores[2], stores[1]
     async with mirror_of_stores(stores, quorum_type="none") as bench:
         assert afr_of(bench).replicas.up == {0}
@@ -191,7 +199,7 @@ async def test_swapped_bricks_are_rejected_as_misplaced() -> None:
 
 
 async def test_mirror_with_both_bricks_swapped_stays_down_and_refuses_accept() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(reversed(stores)) as bench:
         assert bench.top.state is State.DOWN
         for name in ("b0", "b1"):
@@ -202,7 +210,7 @@ async def test_mirror_with_both_bricks_swapped_stays_down_and_refuses_accept() -
 
 @pytest.mark.parametrize("slot", [0, 1, 2])
 async def test_foreign_brick_is_quarantined_and_left_unmodified(slot: int) -> None:
-    stores, others = await used(3), await used(3)
+    stores, others = await populated_stores(3), await populated_stores(3)
     stores[slot] = others[slot]
     before = others[slot].image()
     async with mirror_of_stores(stores) as bench:
@@ -215,15 +223,15 @@ async def test_foreign_brick_is_quarantined_and_left_unmodified(slot: int) -> No
 
 async def test_foreign_brick_is_not_reported_as_misplaced() -> None:
     """Swapping the directories would not help."""
-    stores, others = await used(2), await used(2)
+    stores, others = await populated_stores(2), await populated_stores(2)
     async with mirror_of_stores([stores[0], others[0]]) as bench:
         assert rejected(afr_of(bench))["b1"] is Reject.FOREIGN
 
 
 async def test_foreign_brick_does_not_displace_serving_replica() -> None:
-    stores, others = await used(2), await used(2)
-    async with mirror_of_stores([others[0], stores[1]], off=[0]) as bench:
-        bench.switches[0].turn(True)
+    stores, others = await populated_stores(2), await populated_stores(2)
+    async with mirror_of_stores([others[0], stores[1]], offline=[0]) as bench:
+        bench.links[0].come_up()
         assert bench.top.state is State.UP
         assert afr_of(bench).replicas.up == {1}
 
@@ -236,10 +244,10 @@ async def test_foreign_brick_does_not_displace_serving_replica() -> None:
 async def test_identity_checks_are_disabled_if_child_refuses_id_xattr(
     code: int, child: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stores = disks(2)
-    switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
-    switches[child].refuse = lambda name, args: fail(code) if name == "setxattr" else None
-    top = Afr("mirror", switches)
+    stores = blank_stores(2)
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
+    links[child].refuse = lambda name, args: fail(code) if name == "setxattr" else None
+    top = Afr("mirror", links)
     with caplog.at_level(logging.WARNING, "volgraph.afr"):
         async with Graph(top):
             assert top.replicas.up == {0, 1}
@@ -248,8 +256,8 @@ async def test_identity_checks_are_disabled_if_child_refuses_id_xattr(
 
 @pytest.mark.parametrize("child", [0, 1])
 async def test_identity_checks_are_disabled_if_child_silently_drops_id(child: int) -> None:
-    switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
-    node = switches[child]
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
+    node = links[child]
 
     def dropping(fop: Any, *args: Any, **kwargs: Any) -> Any:
         if fop.__name__ == "setxattr":
@@ -257,25 +265,25 @@ async def test_identity_checks_are_disabled_if_child_silently_drops_id(child: in
         return Translator.relay(node, fop, *args, **kwargs)
 
     node.relay = dropping  # type: ignore[method-assign]
-    top = Afr("mirror", switches)
+    top = Afr("mirror", links)
     async with Graph(top):
         assert top.replicas.up == {0, 1}
         assert not top.monitor.checking
 
 
 async def test_reprobed_replica_stays_admitted() -> None:
-    async with mirror_of_stores(disks(2)) as bench:
-        for switch in bench.switches:
-            switch.rise(ChildChanged(switch))
+    async with mirror_of_stores(blank_stores(2)) as bench:
+        for connection in bench.links:
+            connection.rise(ChildChanged(connection))
         assert afr_of(bench).monitor.checking
         assert afr_of(bench).replicas.up == {0, 1}
 
 
 async def test_known_children_off_admits_all_and_writes_no_ids() -> None:
-    stores = disks(2)
-    async with mirror_of_stores(stores, off=[1], known_children=False) as bench:
+    stores = blank_stores(2)
+    async with mirror_of_stores(stores, offline=[1], known_children=False) as bench:
         assert bench.top.state is State.UP
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert afr_of(bench).replicas.up == {0, 1}
     assert [identity(store) for store in stores] == [None, None]
 
@@ -301,14 +309,14 @@ end-volume
 @pytest.mark.both_loops
 async def test_failed_root_lookup_is_retried_until_replica_is_admitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.01)
-    stores = await used(2)
-    switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
-    switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "lookup" else None
-    top = Afr("mirror", switches)
+    stores = await populated_stores(2)
+    links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
+    links[1].refuse = lambda name, args: fail(errno.EIO) if name == "lookup" else None
+    top = Afr("mirror", links)
     async with Graph(top) as graph:
         assert top.replicas.up == {0}
         assert rejected(top) == {"b1": Reject.UNREADABLE}
-        switches[1].refuse = lambda name, args: None
+        links[1].refuse = lambda name, args: None
         with anyio.fail_after(5):
             while top.replicas.up != {0, 1}:
                 await graph.next_change()
@@ -316,16 +324,16 @@ async def test_failed_root_lookup_is_retried_until_replica_is_admitted(monkeypat
 
 async def test_offline_replica_is_not_quarantined_after_other_clients_write() -> None:
     """No hint may suggest accepting a replica that is merely offline."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     async with mirror_of_stores(stores) as bench:
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         async with mirror_of_stores(stores) as other:
             await other.write("d/f", b"newer")
-        bench.switches[2].turn(False)
+        bench.links[2].go_down()
         assert bench.top.down_reason == "no quorum: b0 and b2 are offline"
-        bench.switches[2].turn(True)
+        bench.links[2].come_up()
         assert afr_of(bench).kept_out == {}
-        bench.switches[0].turn(True)
+        bench.links[0].come_up()
         assert afr_of(bench).replicas.up == {0, 1, 2}
 
 
@@ -337,7 +345,7 @@ def pair(name: str, stores: list[MemoryStore]) -> Afr:
 
 
 async def test_nested_mirrors_store_separate_ids_per_level() -> None:
-    stores = disks(4)
+    stores = blank_stores(4)
     top = Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])
     async with Graph(top) as graph:
         assert await graph.up(5)
@@ -352,7 +360,7 @@ async def test_nested_mirrors_store_separate_ids_per_level() -> None:
 
 
 async def test_spec_may_reorder_replicas_but_not_swap_their_names() -> None:
-    stores = disks(3)
+    stores = blank_stores(3)
     listed = [(name, store) for name, store in zip("abc", stores, strict=True)]
 
     def mirrored(*copies: tuple[str, MemoryStore]) -> Afr:
@@ -377,7 +385,7 @@ async def test_spec_may_reorder_replicas_but_not_swap_their_names() -> None:
 
 
 async def test_nested_mirrors_detect_wrong_disks_at_the_right_level() -> None:
-    stores = disks(4)
+    stores = blank_stores(4)
     async with Graph(Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])) as graph:
         assert await graph.up(5)
     top = Afr("top", [pair("left", stores[2:]), pair("right", stores[:2])])
@@ -397,7 +405,7 @@ async def test_nested_mirrors_detect_wrong_disks_at_the_right_level() -> None:
 
 
 async def test_mirror_of_unifies_rejects_swapped_children() -> None:
-    stores = disks(6)
+    stores = blank_stores(6)
 
     def pool(name: str, stores: list[MemoryStore]) -> Translator:
         bricks = [Memory(f"{name}{number}", store=store) for number, store in enumerate(stores)]
@@ -423,7 +431,7 @@ async def test_applications_cannot_read_or_set_replica_ids() -> None:
         assert await volume.listxattr("/") == []
         with pytest.raises(PermissionError):
             await volume.setxattr("/", KEY, b"x")
-    async with mirror_of_stores(await used(2)) as bench:
+    async with mirror_of_stores(await populated_stores(2)) as bench:
         with pytest.raises(PermissionError):
             await bench.top.setxattr(bench.call, ROOT_LOC, {KEY: b"x"})
         assert KEY not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
@@ -432,11 +440,11 @@ async def test_applications_cannot_read_or_set_replica_ids() -> None:
 
 
 async def test_metadata_heal_preserves_replica_ids() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     before = [identity(store) for store in stores]
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         await bench.top.setattr(bench.call, ROOT_LOC, NewAttributes(mode=0o700))
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         report = await afr_of(bench).heal()
         assert report.healed
         assert report.clean
@@ -448,9 +456,9 @@ async def test_metadata_heal_preserves_replica_ids() -> None:
 
 @pytest.mark.parametrize("forgotten", ["b0", "b1"])
 async def test_forgotten_replica_is_rejected_although_still_in_spec(forgotten: str) -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     slot = int(forgotten[1])
-    async with mirror_of_stores(stores, off=[slot]) as bench:
+    async with mirror_of_stores(stores, offline=[slot]) as bench:
         await bench.write("f", b"newer")
         await afr_of(bench).take_out(forgotten)
 
@@ -461,10 +469,10 @@ async def test_forgotten_replica_is_rejected_although_still_in_spec(forgotten: s
 
 
 async def test_disks_of_different_mirrors_are_rejected_until_joined() -> None:
-    stores = [(await used(2))[0], (await used(2))[1]]
+    stores = [(await populated_stores(2))[0], (await populated_stores(2))[1]]
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", switches, self_heal_daemon=False)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    top = Afr("mirror", links, self_heal_daemon=False)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.state is State.DOWN
@@ -479,10 +487,10 @@ async def test_disks_of_different_mirrors_are_rejected_until_joined() -> None:
 
 async def disks_after_replacement() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
     """Return the first replica's disk, the second replica's retired disk, and its successor."""
-    first, old = await used(2)
+    first, old = await populated_stores(2)
     new = MemoryStore()
     async with mirror_of_stores([first, new]) as bench:
-        await filled(bench, "b1")
+        await accept_and_heal(bench, "b1")
         await bench.write("d/f", b"new")
     return first, old, new
 
@@ -508,10 +516,10 @@ async def test_retired_disk_is_rejected_even_if_successor_is_misplaced() -> None
 
 
 async def test_third_replica_identifies_the_successor_disk() -> None:
-    first, old, third = await used(3)
+    first, old, third = await populated_stores(3)
     new = MemoryStore()
     async with mirror_of_stores([first, new, third]) as bench:
-        await filled(bench, "b1")
+        await accept_and_heal(bench, "b1")
     async with mirror_of_stores([old, new, third]) as bench:
         assert afr_of(bench).replicas.up == {1, 2}
 
@@ -524,13 +532,13 @@ async def test_client_unaware_of_replacement_still_quarantines_retired_disk(
 
     The replicas in `late`, which know the successor, reply late.
     """
-    first, old, third = await used(3)
+    first, old, third = await populated_stores(3)
     async with mirror_of_stores([first, old, third]) as bench:
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         async with mirror_of_stores([first, MemoryStore(), third]) as other:
-            await filled(other, "b1")
-        gates = [Gate(bench.switches[number], "lookup") for number in late]
-        bench.switches[1].turn(True)
+            await accept_and_heal(other, "b1")
+        gates = [ReplyGate(bench.links[number], "lookup") for number in late]
+        bench.links[1].come_up()
         assert [gate.busy for gate in gates] == [True] * len(late)
         assert afr_of(bench).replicas.up == {0, 2}
         for gate in gates:
@@ -541,12 +549,12 @@ async def test_client_unaware_of_replacement_still_quarantines_retired_disk(
 
 
 async def test_foreign_disk_does_not_serve_after_last_replica_disconnects() -> None:
-    ours, theirs = await used(2), await used(2)
+    ours, theirs = await populated_stores(2), await populated_stores(2)
     async with mirror_of_stores(ours) as bench:
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         bench.bricks[1].store = theirs[1]
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert rejected(afr_of(bench)) == {"b1": Reject.FOREIGN}
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         assert rejected(afr_of(bench)) == {"b1": Reject.OTHER_MIRROR}
         assert bench.top.state is State.DOWN

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import mirror_of_stores, rejected, used
+from tests.support.cluster.identity_bench import mirror_of_stores, populated_stores, rejected
 from volgraph.graph import fail
 from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.membership.clients import require_known_to_none
@@ -28,13 +28,13 @@ def fail_if(link, predicate):
     ids=["tombstones", "same-brick"],
 )
 async def test_accept_leaves_disk_quarantined_if_a_check_fails(child, predicate):
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores([stores[0], MemoryStore()]) as bench:
-        fail_if(bench.switches[child], predicate)
+        fail_if(bench.links[child], predicate)
         with pytest.raises(OSError):
             await afr_of(bench).accept("b1")
         assert "b1" in rejected(afr_of(bench))
-        fail_if(bench.switches[child], lambda fop, xdata: False)
+        fail_if(bench.links[child], lambda fop, xdata: False)
         await afr_of(bench).accept("b1")
         assert not rejected(afr_of(bench))
 
@@ -43,9 +43,9 @@ async def test_accept_leaves_disk_quarantined_if_a_check_fails(child, predicate)
     "check", [lambda afr: require_known_to_none(afr, [0], 1), lambda afr: last_use(afr, 0)], ids=["clients", "last-use"]
 )
 async def test_io_error_is_not_taken_for_an_absent_record(check):
-    async with mirror_of_stores(await used(2)) as bench:
+    async with mirror_of_stores(await populated_stores(2)) as bench:
         await check(afr_of(bench))
-        fail_if(bench.switches[0], lambda fop, xdata: fop in ("lookup", "getxattr"))
+        fail_if(bench.links[0], lambda fop, xdata: fop in ("lookup", "getxattr"))
         with pytest.raises(OSError) as caught:
             await check(afr_of(bench))
         assert caught.value.errno == errno.EIO

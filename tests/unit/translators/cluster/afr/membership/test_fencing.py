@@ -11,8 +11,16 @@ import anyio.lowlevel
 import pytest
 
 from tests.proofs.mutants.stage import stage
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, locks_left, mirror, opened
-from tests.support.cluster.laggard_bench import BUSY, FULL, GONE, LONG, SOON, healed_in_time, hung
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, create_open_file, lock_count, mirror
+from tests.support.cluster.stragglers import (
+    BUSY,
+    FULL,
+    GONE,
+    LONG_TIMEOUT,
+    SHORT_TIMEOUT,
+    heal_within_timeout,
+    hold_replies,
+)
 from volgraph.graph import (
     ROOT_GFID,
     Fd,
@@ -95,50 +103,50 @@ MISSED = ("finodelk", "writev", "fsync", "inodelk", "setattr", "entrylk", "creat
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize(("work", "fop"), PHASES)
 async def test_replica_hanging_in_any_phase_is_fenced_then_healed(work: Work, fop: str, copies: int) -> None:
-    async with mirror(copies, laggard_timeout=SOON, read_subvolume="b1") as bench:
+    async with mirror(copies, laggard_timeout=SHORT_TIMEOUT, read_subvolume="b1") as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, fop)
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, fop)
+        with anyio.fail_after(LONG_TIMEOUT):
             await work(bench)
         afr = afr_of(bench)
-        fop_count = len(bench.switches[1].seen)
+        fop_count = len(bench.links[1].received)
 
         assert set(afr.fencing.fenced) == {1}
         assert 1 not in afr.replicas.up
         assert afr.health.startswith("up, replica b1 is fenced")
         if fop in MISSED or (fop.endswith("xattrop") and work is not write):
-            assert all("trusted.afr.b1" in marks for number, marks in enumerate(bench.marks()) if number != 1), (
-                "the straggler must be blamed before the fop returns"
-            )
-        with anyio.fail_after(LONG):
+            assert all(
+                "trusted.afr.b1" in marks for number, marks in enumerate(bench.pending_counters()) if number != 1
+            ), "the straggler must be blamed before the fop returns"
+        with anyio.fail_after(LONG_TIMEOUT):
             assert await bench.find("f" if "f" in await bench.names() else "g")
             assert not (await afr.heal()).healed
-        assert len(bench.switches[1].seen) == fop_count, "a fenced replica must receive no fops"
+        assert len(bench.links[1].received) == fop_count, "a fenced replica must receive no fops"
 
         gate.open()
         assert 1 in afr.replicas.up
         assert afr.health == "up"
-        await healed_in_time(bench)
+        await heal_within_timeout(bench)
         name = "f" if "f" in await bench.names() else "g"
         assert await bench.read(name) == (b"new" if work is write else b"old")
-        assert bench.switches[1].seen[-1] == "readv", "the replica must serve reads again"
+        assert bench.links[1].received[-1] == "readv", "the replica must serve reads again"
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["finodelk", "fxattrop", "writev"])
 async def test_disconnect_lifts_fence_without_the_overdue_reply(fop: str) -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, fop)
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, fop)
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
         assert set(afr_of(bench).fencing.fenced) == {1}
         gate.closed = False
-        with bench.without(1):
+        with bench.offline(1):
             assert not afr_of(bench).fencing.fenced
-        await healed_in_time(bench)
+        await heal_within_timeout(bench)
         assert await bench.read("f") == b"new"
-        gate.let_go()  # the reply is ignored
+        gate.release_held()  # the reply is ignored
         assert afr_of(bench).replicas.up == {0, 1}
 
 
@@ -147,19 +155,19 @@ async def test_disconnect_lifts_fence_without_the_overdue_reply(fop: str) -> Non
 async def test_fenced_inner_mirror_releases_locks_after_losing_quorum(returned: bool) -> None:
     """One of its children is disconnected. The other one hangs, and still holds its locks."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    low = Afr("low", switches[:2], self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
-    top = Afr("top", [switches[2], low], self_heal_daemon=False, quorum_type="none", laggard_timeout=SOON)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    low = Afr("low", links[:2], self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
+    top = Afr("top", [links[2], low], self_heal_daemon=False, quorum_type="none", laggard_timeout=SHORT_TIMEOUT)
     async with Graph(top) as graph:
-        bench = Bench(graph, top, switches, bricks)
-        with anyio.fail_after(LONG):
+        bench = Bench(graph, top, links, bricks)
+        with anyio.fail_after(LONG_TIMEOUT):
             while top.replicas.up != {0, 1}:
                 await anyio.lowlevel.checkpoint()
         await bench.write("f", b"old")
-        gate = hung(bench, "writev", child=0)
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "writev", child=0)
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
-        switches[1].turn(False)
+        links[1].go_down()
         assert set(top.fencing.fenced) == {1}
         assert bricks[0].locks.held
         refused: list[str] = []
@@ -170,44 +178,44 @@ async def test_fenced_inner_mirror_releases_locks_after_losing_quorum(returned: 
             refused.append(name)
             return fail(errno.ENOTCONN)
 
-        switches[0].refuse = refuse
+        links[0].refuse = refuse
         gate.open()
-        with anyio.fail_after(LONG):
+        with anyio.fail_after(LONG_TIMEOUT):
             while bricks[0].locks.held and not refused:  # the unlock must not wait for the inner quorum
                 await anyio.lowlevel.checkpoint()
         assert bool(refused) is returned
-        switches[0].refuse = lambda name, args: None
-        switches[1].turn(True)
-        with anyio.fail_after(LONG):
+        links[0].refuse = lambda name, args: None
+        links[1].come_up()
+        with anyio.fail_after(LONG_TIMEOUT):
             while top.fencing.fenced or top.replicas.up != {0, 1}:
                 await anyio.lowlevel.checkpoint()
 
         assert top.replicas.up == {0, 1}
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
 async def test_background_healer_heals_straggler_after_it_catches_up() -> None:
-    async with mirror(laggard_timeout=SOON, self_heal_daemon=True) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT, self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         await afr_of(bench).crawler.rest()
-        gate = hung(bench, "writev")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "writev")
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
         gate.open()
-        with anyio.fail_after(LONG):
+        with anyio.fail_after(LONG_TIMEOUT):
             await afr_of(bench).crawler.rest()
 
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 @pytest.mark.both_loops
 async def test_status_names_the_fenced_replica() -> None:
-    async with mirror(3, laggard_timeout=SOON) as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, "writev", child=2)
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "writev", child=2)
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
         before = status_of(bench.top, {}, {})
         gate.open()
@@ -218,29 +226,29 @@ async def test_status_names_the_fenced_replica() -> None:
 
 @pytest.mark.both_loops
 async def test_hung_read_fails_over_to_another_replica() -> None:
-    async with mirror(3, laggard_timeout=SOON, read_subvolume="b1") as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT, read_subvolume="b1") as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        gate = hung(bench, "readv")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "readv")
+        with anyio.fail_after(LONG_TIMEOUT):
             assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"old"
 
         assert set(afr_of(bench).fencing.fenced) == {1}
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
         gate.open()
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"old"
-        assert bench.switches[1].seen[-1] == "readv"
+        assert bench.links[1].received[-1] == "readv"
 
 
 @pytest.mark.both_loops
 async def test_read_fails_while_only_good_replica_is_fenced() -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
-        fd = await opened(bench, b"old")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
+        fd = await create_open_file(bench, b"old")
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         await bench.top.writev(bench.call, fd, b"new", 0)
         await bench.top.flush(bench.call, fd)
-        gate = hung(bench, "mkdir", child=0)
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "mkdir", child=0)
+        with anyio.fail_after(LONG_TIMEOUT):
             await bench.mkdir("d")
         assert set(afr_of(bench).fencing.fenced) == {0}
 
@@ -254,33 +262,33 @@ async def test_read_fails_while_only_good_replica_is_fenced() -> None:
 
 @pytest.mark.both_loops
 async def test_listing_that_began_on_a_straggler_continues_elsewhere() -> None:
-    async with mirror(laggard_timeout=SOON, read_subvolume="b1") as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT, read_subvolume="b1") as bench:
         for name in "abc":
             await bench.write(name, b"x")
         fd = Fd(ROOT_GFID, is_dir=True)
         await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
         entries = (await bench.top.readdir(bench.call, fd, 1, 0)).entries
-        gate = hung(bench, "create")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "create")
+        with anyio.fail_after(LONG_TIMEOUT):
             await bench.create("d")
-        fop_count = len(bench.switches[1].seen)
+        fop_count = len(bench.links[1].received)
         entries += (await bench.top.readdir(bench.call, fd, 1 << 16, entries[-1].offset)).entries
 
         assert sorted(entry.name for entry in entries) == [b"a", b"b", b"c", b"d"]
-        assert len(bench.switches[1].seen) == fop_count
+        assert len(bench.links[1].received) == fop_count
         gate.open()
 
 
 @pytest.mark.both_loops
 async def test_listing_that_hangs_continues_elsewhere() -> None:
-    async with mirror(3, laggard_timeout=SOON, read_subvolume="b1") as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT, read_subvolume="b1") as bench:
         for name in "abc":
             await bench.write(name, b"x")
         fd = Fd(ROOT_GFID, is_dir=True)
         await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
         entries = (await bench.top.readdir(bench.call, fd, 1, 0)).entries
-        gate = hung(bench, "readdir")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "readdir")
+        with anyio.fail_after(LONG_TIMEOUT):
             entries += (await bench.top.readdir(bench.call, fd, 1 << 16, entries[-1].offset)).entries
 
         assert set(afr_of(bench).fencing.fenced) == {1}
@@ -290,13 +298,13 @@ async def test_listing_that_hangs_continues_elsewhere() -> None:
 
 async def test_listing_does_not_continue_on_a_stale_replica() -> None:
     async with mirror() as bench:
-        with bench.without(0):
+        with bench.offline(0):
             for name in "abc":
                 await bench.write(name, b"x")
         fd = Fd(ROOT_GFID, is_dir=True)
         await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
         (first,) = (await bench.top.readdir(bench.call, fd, 1, 0)).entries
-        with bench.without(1), pytest.raises(OSError) as caught:
+        with bench.offline(1), pytest.raises(OSError) as caught:
             await bench.top.readdir(bench.call, fd, 1 << 16, first.offset)
 
         assert caught.value.errno == errno.ENOTCONN
@@ -305,43 +313,43 @@ async def test_listing_does_not_continue_on_a_stale_replica() -> None:
 # --- replicas that are not fenced ------------------------------------------------------------------------------------
 
 
-async def assert_waits(bench: Bench, gate: Gate, work: Work) -> None:
+async def assert_waits(bench: Bench, gate: ReplyGate, work: Work) -> None:
     """Assert that `work` outlasts several timeouts without fencing, and completes when the reply arrives."""
     async with gate.holding(work, bench):
-        await anyio.sleep(4 * SOON)
+        await anyio.sleep(4 * SHORT_TIMEOUT)
         assert gate.busy
         assert not afr_of(bench).fencing.fenced
-        with anyio.fail_after(LONG):
+        with anyio.fail_after(LONG_TIMEOUT):
             while gate.busy:
-                gate.let_go()
+                gate.release_held()
                 await anyio.lowlevel.checkpoint()
             gate.open()
-    assert not any(bench.marks())
+    assert not any(bench.pending_counters())
 
 
 async def test_hung_replica_is_not_fenced_without_laggard_timeout() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        await assert_waits(bench, hung(bench, "writev"), write)
+        await assert_waits(bench, hold_replies(bench, "writev"), write)
 
 
 @pytest.mark.parametrize("options", [{"quorum_type": "fixed", "quorum_count": 2}, {"quorum_type": "auto"}])
 async def test_replica_needed_for_quorum_is_not_fenced(options: dict[str, Any]) -> None:
-    async with mirror(laggard_timeout=SOON, **options) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT, **options) as bench:
         await bench.write("f", b"old")
-        await assert_waits(bench, hung(bench, "writev", child=0), write)
+        await assert_waits(bench, hold_replies(bench, "writev", child=0), write)
 
 
 @pytest.mark.both_loops
 async def test_write_waits_for_only_good_replica_without_fencing() -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"newer")
         fd = await bench.open("f")
-        gate = hung(bench, "writev")
+        gate = hold_replies(bench, "writev")
         async with gate.holding(bench.top.writev, bench.call, fd, b"N", 0):
-            await anyio.sleep(4 * SOON)
+            await anyio.sleep(4 * SHORT_TIMEOUT)
             assert not afr_of(bench).fencing.fenced
             gate.open()
         await bench.top.flush(bench.call, fd)

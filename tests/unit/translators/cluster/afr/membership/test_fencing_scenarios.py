@@ -12,8 +12,8 @@ import anyio.lowlevel
 import pytest
 
 from tests.proofs.mutants.stage import Person, stage
-from tests.support.cluster.bench import Bench, afr_of, awaiting, clients, healed, locks_left, mirror
-from tests.support.cluster.laggard_bench import LONG, SOON, healed_in_time, hung
+from tests.support.cluster.bench import Bench, afr_of, awaiting, clients, heal_and_check, lock_count, mirror
+from tests.support.cluster.stragglers import LONG_TIMEOUT, SHORT_TIMEOUT, heal_within_timeout, hold_replies
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -95,33 +95,33 @@ def test_heal_during_late_write_does_not_block_writers(backend: str) -> None:
 
 @pytest.mark.both_loops
 async def test_lock_granted_late_by_straggler_is_released() -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, "finodelk")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "finodelk")
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
         assert [brick.locks.held for brick in bench.bricks] == [0, 1]
         gate.open()
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
         assert afr_of(bench).replicas.up == {0, 1}
 
 
 @pytest.mark.both_loops
 async def test_fence_persists_while_cleanup_unlock_hangs() -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        write_gate = hung(bench, "writev")
-        with anyio.fail_after(LONG):
+        write_gate = hold_replies(bench, "writev")
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
-        unlock_gate = hung(bench, "finodelk")
-        write_gate.let_go()
+        unlock_gate = hold_replies(bench, "finodelk")
+        write_gate.release_held()
 
         assert unlock_gate.busy
         assert set(afr_of(bench).fencing.fenced) == {1}
         unlock_gate.open()
         assert not afr_of(bench).fencing.fenced
-        await healed_in_time(bench)
+        await heal_within_timeout(bench)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -142,60 +142,60 @@ def test_fenced_replica_does_not_delay_writes_to_other_files(backend: str) -> No
 
 @pytest.mark.both_loops
 async def test_write_cancelled_while_awaiting_straggler_still_blames_it() -> None:
-    async with mirror(laggard_timeout=SOON) as bench:
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, "writev")
+        gate = hold_replies(bench, "writev")
         async with gate.holding(write, bench) as group:
             group.cancel_scope.cancel()
-        with anyio.fail_after(LONG):
+        with anyio.fail_after(LONG_TIMEOUT):
             while not afr_of(bench).fencing.fenced:  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
             await bench.top.flush(bench.call, await bench.open("f"))
 
-        assert "trusted.afr.b1" in bench.marks()[0]
+        assert "trusted.afr.b1" in bench.pending_counters()[0]
         gate.open()
-        await healed_in_time(bench)
+        await heal_within_timeout(bench)
 
 
 @pytest.mark.both_loops
 async def test_error_from_all_responsive_replicas_is_raised_and_leaves_changelog() -> None:
-    async with mirror(3, laggard_timeout=SOON) as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT) as bench:
         await bench.write("f", b"old")
-        gate = hung(bench, "writev")
+        gate = hold_replies(bench, "writev")
         for number in (0, 2):
-            bench.switches[number].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
-        with anyio.fail_after(LONG), pytest.raises(OSError) as caught:
+            bench.links[number].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        with anyio.fail_after(LONG_TIMEOUT), pytest.raises(OSError) as caught:
             await write(bench)
 
         assert caught.value.errno == errno.ENOSPC
-        assert any(bench.marks())
+        assert any(bench.pending_counters())
         gate.open()
         for number in (0, 2):
-            bench.switches[number].refuse = lambda name, args: None
-        await healed_in_time(bench)
+            bench.links[number].refuse = lambda name, args: None
+        await heal_within_timeout(bench)
 
 
 @pytest.mark.both_loops
 async def test_application_lock_skips_straggler_and_is_released_everywhere() -> None:
-    async with mirror(3, laggard_timeout=SOON) as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT) as bench:
         gfid = await bench.mkdir("d")
-        gate = hung(bench, "inodelk")
-        with anyio.fail_after(LONG):
+        gate = hold_replies(bench, "inodelk")
+        with anyio.fail_after(LONG_TIMEOUT):
             await bench.top.inodelk(bench.call, "app", Loc(gfid), LockCommand.SET, Flock())
             await bench.top.inodelk(bench.call, "app", Loc(gfid), LockCommand.SET, Flock(LockType.UNLOCK))
         assert [brick.locks.held for brick in bench.bricks] == [0, 1, 0]
         gate.open()
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
 async def test_transaction_lock_queued_on_straggler_does_not_prolong_fence() -> None:
     """Two changes of one entry: the first hangs on the straggler, where the second waits for its lock."""
-    async with mirror(laggard_timeout=SOON) as bench:
-        gate = hung(bench, "mkdir", child=0)
+    async with mirror(laggard_timeout=SHORT_TIMEOUT) as bench:
+        gate = hold_replies(bench, "mkdir", child=0)
         async with anyio.create_task_group() as group:
-            with anyio.fail_after(LONG):
+            with anyio.fail_after(LONG_TIMEOUT):
                 group.start_soon(bench.mkdir, "d")
                 while not gate.busy:
                     await anyio.lowlevel.checkpoint()
@@ -205,23 +205,23 @@ async def test_transaction_lock_queued_on_straggler_does_not_prolong_fence() -> 
         gate.open()
 
         assert not afr_of(bench).fencing.fenced
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
 async def test_application_lock_queued_on_straggler_does_not_prolong_fence() -> None:
-    async with mirror(3, laggard_timeout=SOON) as bench:
+    async with mirror(3, laggard_timeout=SHORT_TIMEOUT) as bench:
         gfid = await bench.mkdir("d")
         first, second = Call(client="a", lk_owner=b"a"), Call(client="b", lk_owner=b"b")
         lock, unlock = Flock(), Flock(LockType.UNLOCK)
         await bench.top.inodelk(first, "app", Loc(gfid), LockCommand.SET, lock)
         async with anyio.create_task_group() as group:
-            with anyio.fail_after(LONG):
-                await bench.switches[0].inodelk(first, "app", Loc(gfid), LockCommand.SET, unlock)
+            with anyio.fail_after(LONG_TIMEOUT):
+                await bench.links[0].inodelk(first, "app", Loc(gfid), LockCommand.SET, unlock)
                 group.start_soon(awaiting, bench.top.inodelk, second, "app", Loc(gfid), LockCommand.WAIT, lock)
                 while not bench.bricks[1].locks.waiting:
                     await anyio.lowlevel.checkpoint()
-                gate = hung(bench, "mkdir")
+                gate = hold_replies(bench, "mkdir")
                 await bench.mkdir("e")
                 assert set(afr_of(bench).fencing.fenced) == {1}
                 await bench.top.inodelk(first, "app", Loc(gfid), LockCommand.SET, unlock)
@@ -229,21 +229,21 @@ async def test_application_lock_queued_on_straggler_does_not_prolong_fence() -> 
         assert not afr_of(bench).fencing.fenced
         await bench.top.inodelk(second, "app", Loc(gfid), LockCommand.SET, unlock)
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
 async def test_lock_granted_just_before_cancellation_does_not_count_as_held() -> None:
     """The grant is still in flight when the lock is released."""
-    async with clients(copies=2, laggard_timeout=SOON) as (one, two):
+    async with clients(copies=2, laggard_timeout=SHORT_TIMEOUT) as (one, two):
         await one.write("f", b"base")
         fd, other = await one.open("f"), await two.open("f")
         holder, whole = Call(client="somebody", lk_owner=b"somebody"), METADATA_RANGE_START
-        brick, switch = one.bricks[0], one.switches[0]
+        brick, link = one.bricks[0], one.links[0]
         await brick.inodelk(holder, "mirror", Loc(fd.gfid), LockCommand.SET, Flock(length=whole))
         grant: ReplyFuture[Any] = ReplyFuture()
         waits: list[ReplyFuture[Any]] = []
-        relay = switch.relay
+        relay = link.relay
 
         def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
             reply = relay(fop, *args, **kwargs)
@@ -252,11 +252,11 @@ async def test_lock_granted_just_before_cancellation_does_not_count_as_held() ->
                 return grant
             return reply
 
-        switch.relay = slow  # type: ignore[method-assign]
-        switch.seen.clear()
+        link.relay = slow  # type: ignore[method-assign]
+        link.received.clear()
         async with anyio.create_task_group() as group:
             group.start_soon(awaiting, one.top.writev, one.call, fd, b"AAAA", 0)
-            with anyio.fail_after(LONG):
+            with anyio.fail_after(LONG_TIMEOUT):
                 while not waits:
                     await anyio.lowlevel.checkpoint()
                 await brick.inodelk(
@@ -267,32 +267,32 @@ async def test_lock_granted_just_before_cancellation_does_not_count_as_held() ->
                     await anyio.lowlevel.checkpoint()
             grant.resolve(waits[0].result())
 
-        assert "writev" not in switch.seen
+        assert "writev" not in link.received
         await one.top.flush(one.call, fd)
         await two.top.writev(two.call, other, b"CC", 0)
         await two.top.flush(two.call, other)
-        await healed(one)
+        await heal_and_check(one)
         assert await two.read("f") == b"CCAA"
 
 
 @pytest.mark.both_loops
 async def test_two_clients_fencing_same_replica_both_make_progress() -> None:
-    async with clients(copies=3, laggard_timeout=SOON, post_op_delay=0) as (one, two):
+    async with clients(copies=3, laggard_timeout=SHORT_TIMEOUT, post_op_delay=0) as (one, two):
         await one.write("f", b"old")
         await two.open("f")
-        gates = [hung(bench, "writev") for bench in (one, two)]
-        with anyio.fail_after(LONG):
+        gates = [hold_replies(bench, "writev") for bench in (one, two)]
+        with anyio.fail_after(LONG_TIMEOUT):
             await write(one)
             await two.write("f", b"two")
             await one.write("f", b"one")
         for gate in gates:
             gate.open()
 
-        with anyio.fail_after(LONG):
+        with anyio.fail_after(LONG_TIMEOUT):
             while not (await afr_of(one).heal()).clean:
                 await anyio.lowlevel.checkpoint()
         assert one.images_equal()
-        assert locks_left(one) == 0
+        assert lock_count(one) == 0
         assert await two.read("f") == b"one"
 
 

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import filled, mirror_of_stores, rejected, used
+from tests.support.cluster.identity_bench import accept_and_heal, mirror_of_stores, populated_stores, rejected
 from volgraph.graph import State, fail
 from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
@@ -20,18 +20,18 @@ NEWER = b"newer, and acknowledged"
 
 async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
     """Return three disks: b0 is forgotten, b1 has missed changes that b0 has, and b2 is a blank replacement."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     async with mirror_of_stores(stores) as bench:
         for name in ("d/same", "d/gone", "d/again"):
             await bench.write(name, b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("d/f", NEWER)
             await bench.write("d/new", NEWER)
             await bench.unlink("d/gone")
             await bench.unlink("d/again")
             await bench.write("d/again", NEWER)
     stores[2] = MemoryStore()
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         await afr_of(bench).take_out("b0")
     return stores
 
@@ -83,18 +83,18 @@ async def test_empty_placeholder_on_new_disk_is_not_a_conflict_version() -> None
 
 
 async def test_forgotten_replica_without_newer_files_is_resynced() -> None:
-    stores = await used(2)
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    stores = await populated_stores(2)
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         await bench.write("d/g", b"new")
         await afr_of(bench).take_out("b1")
     async with mirror_of_stores(stores) as bench:
-        await filled(bench, "b1")
+        await accept_and_heal(bench, "b1")
         assert await bench.read("d/g") == b"new"
 
 
 async def test_forgetting_fails_if_a_remaining_replica_goes_offline() -> None:
-    async with mirror_of_stores(await used(3), off=[2]) as bench:
-        bench.switches[0].refuse = lambda fop, args: bench.switches[1].turn(False) if fop == "setxattr" else None
+    async with mirror_of_stores(await populated_stores(3), offline=[2]) as bench:
+        bench.links[0].refuse = lambda fop, args: bench.links[1].go_down() if fop == "setxattr" else None
         with pytest.raises(OSError) as caught:
             await afr_of(bench).take_out("b2")
         assert caught.value.errno == errno.ENOTCONN
@@ -103,14 +103,14 @@ async def test_forgetting_fails_if_a_remaining_replica_goes_offline() -> None:
 async def test_removed_replica_keeps_blame_if_probe_fails_during_accept() -> None:
     """Without its superblock it would pass for a new disk, whose counters are cleared."""
     async with mirror_of_stores(await with_a_newer_copy_forgotten()) as bench:
-        removed, source = bench.switches[:2]
-        before, usual = bench.marks()[0], removed.refuse
+        removed, source = bench.links[:2]
+        before, usual = bench.pending_counters()[0], removed.refuse
 
         def reconnect(fop: str, args: object) -> None:
             if fop == "readdirp":
                 source.refuse, removed.refuse = usual, lambda fop, args: fail(errno.EIO)
-                removed.turn(False)
-                removed.turn(True)
+                removed.go_down()
+                removed.come_up()
                 removed.refuse = usual
 
         source.refuse = reconnect
@@ -118,4 +118,4 @@ async def test_removed_replica_keeps_blame_if_probe_fails_during_accept() -> Non
             await afr_of(bench).accept("b0")
         assert caught.value.errno == errno.ENOTCONN
         assert before
-        assert bench.marks()[0] == before
+        assert bench.pending_counters()[0] == before

@@ -12,9 +12,9 @@ from copy import deepcopy
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import disks, rejected
-from tests.support.cluster.lock_play import in_virtual_time
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of
+from tests.support.cluster.identity_bench import blank_stores, rejected
+from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.graph import Graph, State
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -30,19 +30,19 @@ async def open_client(
 ) -> AsyncIterator[Bench]:
     """Open another client, whose spec names only these replicas."""
     bricks = [Memory(f"m{copy}", store=stores[copy]) for copy in copies]
-    switches = [Switch(f"b{copy}", (brick,)) for copy, brick in zip(copies, bricks, strict=True)]
-    top = Afr("mirror", switches, self_heal_daemon=heals)
+    links = [FaultyLink(f"b{copy}", (brick,)) for copy, brick in zip(copies, bricks, strict=True)]
+    top = Afr("mirror", links, self_heal_daemon=heals)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
 async def used() -> list[MemoryStore]:
     """Return disks with different generation numbers. Each client advances those of its online replicas."""
-    stores = disks(COUNT)
+    stores = blank_stores(COUNT)
     for number, offline in enumerate((None, 0, 1, 2, 3, 2, 3, 3)):
         async with open_client(stores, range(COUNT)) as bench:
             if offline is not None:
-                bench.switches[offline].turn(False)
+                bench.links[offline].go_down()
             await bench.write(f"{number}", b"x")
     async with open_client(stores, range(COUNT)) as bench:
         assert (await afr_of(bench).heal()).clean
@@ -57,11 +57,11 @@ async def test_client_tolerates_outage_after_another_client_forgets_a_replica(fo
         await bench.write("f", b"before")
         async with open_client(stores, remaining) as command:
             await afr_of(command).take_out(f"b{forgotten}")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.write("f", b"after")
         assert afr_of(bench).replicas.up == {0, 2}
         assert not rejected(afr_of(bench))
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert afr_of(bench).replicas.up == {0, 1, 2}
         assert not afr_of(bench).left_out, "no hint may suggest forgetting it again"
         await bench.write("new", b"new")
@@ -92,14 +92,14 @@ async def test_forgotten_and_reaccepted_replica_is_admitted_with_all_others(forg
     stores = await used()
     remaining = [copy for copy in range(COUNT) if copy != forgotten]
     async with open_client(stores, range(COUNT)) as bench:
-        bench.switches[forgotten].turn(False)
+        bench.links[forgotten].go_down()
         await bench.write("f", b"today")
         async with open_client(stores, remaining) as command:
             await afr_of(command).take_out(f"b{forgotten}")
         async with open_client(stores, range(COUNT)) as command:
             await afr_of(command).accept(f"b{forgotten}")
             assert (await afr_of(command).heal(full=True)).clean
-        bench.switches[forgotten].turn(True)
+        bench.links[forgotten].come_up()
         await bench.write("g", b"g")
     async with open_client(stores, range(COUNT)) as bench:
         assert afr_of(bench).replicas.up == set(range(COUNT)), rejected(afr_of(bench))
@@ -110,13 +110,13 @@ async def test_forgotten_and_reaccepted_replica_is_admitted_with_all_others(forg
 @in_virtual_time
 async def test_client_resumes_once_awaited_replica_is_forgotten_elsewhere() -> None:
     """The client knows that b1 lacks changes that b0 had."""
-    stores = disks(2)
+    stores = blank_stores(2)
     async with open_client(stores, [0, 1], heals=True) as bench:
         await bench.write("f", b"old")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.write("f", b"new")
-        bench.switches[0].turn(False)
-        bench.switches[1].turn(True)
+        bench.links[0].go_down()
+        bench.links[1].come_up()
         await anyio.sleep(10)
         assert bench.top.state is State.DOWN
         async with open_client(stores, [1]) as command:

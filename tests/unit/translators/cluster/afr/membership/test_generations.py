@@ -11,9 +11,15 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, rejected, used
-from tests.support.cluster.lock_play import in_virtual_time
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of
+from tests.support.cluster.identity_bench import (
+    accept_and_heal,
+    blank_stores,
+    mirror_of_stores,
+    populated_stores,
+    rejected,
+)
+from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.admin import admin_of
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import (
@@ -65,7 +71,7 @@ async def write_and_exit(stores: Sequence[MemoryStore], data: bytes, off: Sequen
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("slot", [0, 1])
 async def test_restored_replica_is_quarantined_until_accepted(count: int, slot: int) -> None:
-    stores = await used(count)
+    stores = await populated_stores(count)
     backup = deepcopy(stores[slot])
     await write_and_exit(stores, b"today")
     stores[slot] = backup
@@ -78,13 +84,13 @@ async def test_restored_replica_is_quarantined_until_accepted(count: int, slot: 
         await bench.write("d/f", b"precious")
         await afr.heal(full=True)
         assert backup.image() == before
-        await filled(bench, f"b{slot}")
+        await accept_and_heal(bench, f"b{slot}")
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).replicas.up == set(range(count))
 
 
 async def test_two_restored_replicas_do_not_outvote_current_one() -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     backups = deepcopy(stores[1:])
     await write_and_exit(stores, b"precious")
     stores[1:] = backups
@@ -94,22 +100,22 @@ async def test_two_restored_replicas_do_not_outvote_current_one() -> None:
         await afr_of(bench).accept("b1")
         assert afr_of(bench).replicas.up == {0, 1}
         assert await bench.read("d/f") == b"precious"
-        await filled(bench, "b2")
+        await accept_and_heal(bench, "b2")
 
 
 async def test_accept_refuses_restored_replica_as_resync_source() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
         with pytest.raises(OSError, match="b0 cannot be filled") as caught:
             await afr_of(bench).accept("b0")
         assert caught.value.errno == errno.EINVAL
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
 
 
 async def test_replicas_all_restored_from_one_backup_are_admitted() -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     backups = deepcopy(stores)
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(backups) as bench:
@@ -118,15 +124,15 @@ async def test_replicas_all_restored_from_one_backup_are_admitted() -> None:
 
 
 async def test_running_client_detects_restored_replica_on_reconnect() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
-        with bench.without(1):
+        with bench.offline(1):
             bench.bricks[1].store = backup
         assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         assert await bench.read("d/f") == b"today"
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         assert bench.top.state is State.DOWN, "the evidence must outlast the witness's connection"
 
 
@@ -134,13 +140,13 @@ async def test_running_client_detects_restored_replica_on_reconnect() -> None:
 @in_virtual_time
 async def test_rollback_soon_after_reconnect_is_detected() -> None:
     """An operator who upgrades a server takes a snapshot while it is down, and may restore it minutes later."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     async with mirror_of_stores(stores) as bench:
-        with bench.without(1):
+        with bench.offline(1):
             snapshot = deepcopy(stores[1])
         await anyio.sleep(2 * BACK_SECONDS)
         await bench.write("d/f", b"today")
-        with bench.without(1):
+        with bench.offline(1):
             bench.bricks[1].store = snapshot
         assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         assert await bench.read("d/f") == b"today"
@@ -149,12 +155,12 @@ async def test_rollback_soon_after_reconnect_is_detected() -> None:
 @pytest.mark.both_loops
 @in_virtual_time
 async def test_repeated_solo_reconnects_do_not_hide_rollback() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
-    async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
+    async with mirror_of_stores([stores[0], backup], offline=[0]) as bench:
         for _ in range(3):
-            with bench.without(1):
+            with bench.offline(1):
                 pass
             await anyio.sleep(2 * BACK_SECONDS)
     async with mirror_of_stores([stores[0], backup]) as bench:
@@ -162,11 +168,11 @@ async def test_repeated_solo_reconnects_do_not_hide_rollback() -> None:
 
 
 async def test_solo_writes_on_restored_replica_do_not_hide_rollback() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     for name in "xyz":
-        async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
+        async with mirror_of_stores([stores[0], backup], offline=[0]) as bench:
             await bench.write(name, b"alone")
     async with mirror_of_stores([stores[0], backup]) as bench:
         assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
@@ -179,16 +185,16 @@ async def test_solo_writes_on_restored_replica_do_not_hide_rollback() -> None:
 @pytest.mark.parametrize("generation_numbers", [1, 2, 3, 5])
 @pytest.mark.parametrize("first_back", ["with both", "with the third"])
 async def test_writes_with_stale_third_replica_do_not_hide_rollback(generation_numbers: int, first_back: str) -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     backup = deepcopy(stores[0])
     for data in (b"yesterday", b"today"):
         await write_and_exit(stores, data, off=[2])
     stores[0] = backup
     for number in range(generation_numbers):
-        async with mirror_of_stores(stores, off=[1]) as bench:
+        async with mirror_of_stores(stores, offline=[1]) as bench:
             await bench.write("other", b"%d" % number)
     if first_back == "with the third":
-        async with mirror_of_stores(stores, off=[0]) as bench:
+        async with mirror_of_stores(stores, offline=[0]) as bench:
             await afr_of(bench).heal()
     async with mirror_of_stores(stores) as bench:
         assert rejected(afr_of(bench)) == {"b0": ROLLED_BACK}
@@ -202,7 +208,7 @@ async def test_writes_with_stale_third_replica_do_not_hide_rollback(generation_n
 
 
 async def test_alternating_outages_are_not_mistaken_for_rollback() -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
         for off in pair:
             async with mirror_of_stores(stores, off) as bench:
@@ -213,7 +219,7 @@ async def test_alternating_outages_are_not_mistaken_for_rollback() -> None:
 
 async def test_accepting_replica_does_not_make_peers_look_rolled_back() -> None:
     """The peers advanced their last generations without it."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     backup = deepcopy(stores[0])
     await write_and_exit(stores, b"yesterday")
     stores[0] = backup
@@ -227,35 +233,35 @@ async def test_accepting_replica_does_not_make_peers_look_rolled_back() -> None:
 
 @pytest.mark.parametrize("recovery", ["accept", "forget", "replace"])
 async def test_detected_restored_replica_does_not_serve_alone(recovery: str) -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     stores[1] = backup
     async with mirror_of_stores(stores):
         pass
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         assert bench.top.state is State.DOWN
         assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
         if recovery == "forget":
             await afr_of(bench).take_out("b0")
     if recovery != "forget":
-        stores[0] = stores[0] if recovery == "accept" else disks(1)[0]
+        stores[0] = stores[0] if recovery == "accept" else blank_stores(1)[0]
         async with mirror_of_stores(stores) as bench:
             await afr_of(bench).accept("b1" if recovery == "accept" else "b0")
             assert (await afr_of(bench).heal(full=True)).clean
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         assert await bench.read("d/f") == (b"today" if recovery == "accept" else b"precious")
 
 
 async def replace_first(stores: list[MemoryStore]) -> None:
-    stores[0] = disks(1)[0]
+    stores[0] = blank_stores(1)[0]
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
 
 
 async def test_backup_predating_peer_replacement_is_quarantined() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await replace_first(stores)
     await write_and_exit(stores, b"today")
@@ -270,13 +276,13 @@ async def test_backup_predating_peer_replacement_is_quarantined() -> None:
 @pytest.mark.parametrize("restored", [False, True])
 @pytest.mark.parametrize("fate", ["forgotten", "replaced", "forgotten and replaced"])
 async def test_reaccepted_disk_keeps_data_that_restored_replica_never_had(fate: str, restored: bool) -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     for _ in range(5):
         await write_and_exit(stores, b"only on the first")
     found, stores[1] = stores[0], backup if restored else stores[1]
     if "forgotten" in fate:
-        async with mirror_of_stores(stores, off=[0]) as bench:
+        async with mirror_of_stores(stores, offline=[0]) as bench:
             await afr_of(bench).take_out("b0")
     if "replaced" in fate:
         await replace_first(stores)
@@ -291,12 +297,12 @@ async def test_reaccepted_disk_keeps_data_that_restored_replica_never_had(fate: 
 
 
 async def test_forgotten_disk_keeps_files_if_peers_backup_predates_it() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"only on the first")
     await replace_first(stores)
     stores[1] = backup
-    async with mirror_of_stores(stores, off=[0]) as bench:
+    async with mirror_of_stores(stores, offline=[0]) as bench:
         await afr_of(bench).take_out("b0")
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
@@ -305,8 +311,8 @@ async def test_forgotten_disk_keeps_files_if_peers_backup_predates_it() -> None:
 
 
 async def test_disk_keeps_solo_writes_after_forgotten_peer_resyncs_its_successor() -> None:
-    stores = await used(2)
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    stores = await populated_stores(2)
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         await afr_of(bench).take_out("b1")
     await write_and_exit(stores[:1], b"only on the first")
     found = stores[0]
@@ -318,43 +324,43 @@ async def test_disk_keeps_solo_writes_after_forgotten_peer_resyncs_its_successor
 
 
 async def test_forgotten_disk_does_not_quarantine_later_replicas() -> None:
-    stores = await used(3)
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    stores = await populated_stores(3)
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         await afr_of(bench).take_out("b1")
     await replace_first(stores)
-    stores[2] = disks(1)[0]
+    stores[2] = blank_stores(1)[0]
     async with mirror_of_stores(stores) as bench:
         assert rejected(afr_of(bench)).keys() == {"b1", "b2"}
         await afr_of(bench).accept("b2")
-        await filled(bench, "b1")
+        await accept_and_heal(bench, "b1")
 
 
 async def test_client_marks_restored_replica_even_with_newer_peer_offline() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
-        bench.switches[0].turn(False)
-        with bench.without(1):
+        bench.links[0].go_down()
+        with bench.offline(1):
             bench.bricks[1].store = backup
-    async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
+    async with mirror_of_stores([stores[0], backup], offline=[0]) as bench:
         assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
 
 
 async def test_restored_replica_can_be_accepted_after_forgetting_dead_peer() -> None:
-    stores = await used(3)
+    stores = await populated_stores(3)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     stores[1] = backup
-    async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
+    async with mirror_of_stores(stores, offline=[0], quorum_type="none") as bench:
         await afr_of(bench).take_out("b0")
-    async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
+    async with mirror_of_stores(stores, offline=[0], quorum_type="none") as bench:
         await afr_of(bench).accept("b1")
         assert afr_of(bench).replicas.up == {1, 2}
 
 
 async def test_client_shutdown_does_not_hide_in_place_restore() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
@@ -367,7 +373,7 @@ async def test_client_shutdown_does_not_hide_in_place_restore() -> None:
 @pytest.mark.both_loops
 @in_virtual_time
 async def test_keeper_detects_disk_restored_in_place() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
@@ -380,19 +386,19 @@ async def test_keeper_detects_disk_restored_in_place() -> None:
 @pytest.mark.parametrize("recovery", ["the disk is back", "it is given up"])
 @pytest.mark.parametrize("substitute", ["an empty disk", "a disk of another mirror"])
 async def test_rollback_evidence_persists_while_witness_disk_is_swapped_out(substitute: str, recovery: str) -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[1])
     await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
-        bench.switches[1].turn(False)
-        with bench.without(0):
-            bench.bricks[0].store = (disks(2) if substitute == "an empty disk" else await used(2))[0]
+        bench.links[1].go_down()
+        with bench.offline(0):
+            bench.bricks[0].store = (blank_stores(2) if substitute == "an empty disk" else await populated_stores(2))[0]
         bench.bricks[1].store = backup
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert 1 not in afr.replicas.up
         if recovery == "the disk is back":
-            with bench.without(0):
+            with bench.offline(0):
                 bench.bricks[0].store = stores[0]
             assert await bench.read("d/f") == b"today"
         elif substitute == "an empty disk":
@@ -404,10 +410,10 @@ async def test_rollback_evidence_persists_while_witness_disk_is_swapped_out(subs
 
 
 async def test_running_client_rejects_disks_of_another_mirror() -> None:
-    own, others = await used(2), await used(2)
+    own, others = await populated_stores(2), await populated_stores(2)
     async with mirror_of_stores(own) as bench:
         for stores, state in ((others, State.DOWN), (own, State.UP)):
-            with bench.without(0), bench.without(1):
+            with bench.offline(0), bench.offline(1):
                 for brick, store in zip(bench.bricks, stores, strict=True):
                     brick.store = store
             assert bench.top.state is state
@@ -419,7 +425,7 @@ def test_snapshot_from_idle_period_is_detected_after_next_write() -> None:
 
 
 async def restored_after_a_quiet_time() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"last week")
         await anyio.sleep(3 * PAUSE_SECONDS)
@@ -427,14 +433,14 @@ async def restored_after_a_quiet_time() -> None:
         await anyio.sleep(3 * PAUSE_SECONDS)
         await bench.write("d/f", b"today")
         await anyio.sleep(5)
-        with bench.without(1):
+        with bench.offline(1):
             bench.bricks[1].store = snapshot
         assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
 @pytest.mark.both_loops
 async def test_running_client_detects_restored_remote_replica() -> None:
-    near, far = disks(2)
+    near, far = blank_stores(2)
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
 
     def served(store: MemoryStore) -> Graph:
@@ -458,18 +464,18 @@ async def test_running_client_detects_restored_remote_replica() -> None:
 
 async def test_restore_of_backup_predating_heal_is_detected() -> None:
     """Only the healer changes anything, and it leaves a clean changelog."""
-    stores = await used(2)
+    stores = await populated_stores(2)
     await write_and_exit(stores, b"today", off=[1])
     backup = deepcopy(stores[1])
     async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
     async with mirror_of_stores([stores[0], backup]) as bench:
         assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
 async def test_restore_of_backup_without_generation_numbers_is_detected() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     for store in stores:
         remove_generations(store)
     backup = deepcopy(stores[1])
@@ -494,7 +500,7 @@ def test_long_running_client_advances_generation_periodically_after_changes(back
 
 
 async def hours_of_changes() -> None:
-    stores = disks(2)
+    stores = blank_stores(2)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
         assert generations_on(stores[0]) == [0, 0], "no caller waits for it"
@@ -515,7 +521,7 @@ async def hours_of_changes() -> None:
 @pytest.mark.both_loops
 @in_virtual_time
 async def test_in_place_restore_is_detected_at_next_generation_advance() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     for _ in range(3):
         await write_and_exit(stores, b"today")
@@ -527,7 +533,7 @@ async def test_in_place_restore_is_detected_at_next_generation_advance() -> None
 
 
 async def test_read_only_client_does_not_advance_generation() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     before = [generations_on(store) for store in stores]
     async with mirror_of_stores(stores) as bench:
         assert await bench.read("d/f") == b"precious"
@@ -535,7 +541,7 @@ async def test_read_only_client_does_not_advance_generation() -> None:
 
 
 async def test_replica_that_was_merely_offline_is_not_quarantined() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     for _ in range(3):
         await write_and_exit(stores, b"today", off=[1])
     assert [generations_on(store) for store in stores] == [[1, 1], [1, 1]]
@@ -552,7 +558,7 @@ async def test_replica_that_was_merely_offline_is_not_quarantined() -> None:
 @pytest.mark.parametrize("done", range(12))
 async def test_client_killed_during_generation_advance_quarantines_no_replica(done: int, power: bool) -> None:
     """The client is killed after any number of steps. One brick may lose power at the same moment."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     steps = itertools.count()
 
     def fail_from_step(name: str, args: tuple[Any, ...]) -> OSError | None:
@@ -561,8 +567,8 @@ async def test_client_killed_during_generation_advance_quarantines_no_replica(do
 
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"precious")
-        for switch in bench.switches:
-            switch.refuse = fail_from_step
+        for link in bench.links:
+            link.refuse = fail_from_step
     assert next(steps) > done, "it was killed"
     if power:
         bench.bricks[1].crash("synced")
@@ -572,20 +578,20 @@ async def test_client_killed_during_generation_advance_quarantines_no_replica(do
 
 
 async def test_peers_record_generation_only_after_owner_has_synced_it() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"x")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "fsyncdir" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "fsyncdir" else None
     assert [generations_on(store) for store in stores] == [[2, 1], [2, 2]]
 
 
 async def test_replica_is_reprobed_if_peer_reports_newer_generation() -> None:
     """Another client has advanced the generations. The first replica reports the second one's new number first."""
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as bench:
         await write_and_exit(stores, b"precious")
-        gate = Gate(bench.switches[1], "lookup")
-        bench.switches[0].rise(ChildChanged(bench.switches[0]))
+        gate = ReplyGate(bench.links[1], "lookup")
+        bench.links[0].rise(ChildChanged(bench.links[0]))
         assert gate.busy
         assert afr_of(bench).replicas.up == {0, 1}
         gate.open()
@@ -596,16 +602,16 @@ async def test_replica_is_reprobed_if_peer_reports_newer_generation() -> None:
 @pytest.mark.parametrize("late", [0, 1])
 async def test_stale_probe_reply_quarantines_no_replica(late: int) -> None:
     """Another client advances the generations between the two probe replies of a starting client."""
-    stores = await used(2)
+    stores = await populated_stores(2)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    early, other = Gate(switches[late], "lookup"), switches[1 - late]
-    other.on = False
-    top = Afr("mirror", switches, self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    early, other = ReplyGate(links[late], "lookup"), links[1 - late]
+    other.reachable = False
+    top = Afr("mirror", links, self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
     async with Graph(top):
         assert early.busy
         await write_and_exit(stores, b"precious")
-        other.turn(True)
+        other.come_up()
         assert top.state is State.UNKNOWN, "it has not heard from all"
         early.open()
         assert top.replicas.up == {0, 1}
@@ -613,11 +619,11 @@ async def test_stale_probe_reply_quarantines_no_replica(late: int) -> None:
 
 async def test_concurrent_generation_advances_keep_higher_number() -> None:
     """The first client is delayed before it can record the new numbers."""
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as slow:
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
-        gate = Gate(slow.switches[0], "fsyncdir")
+        gate = ReplyGate(slow.links[0], "fsyncdir")
         async with gate.holding(afr.monitor.generations._advance_once):
             await write_and_exit(stores, b"precious")
             assert generations_on(stores[1]) == [3, 3]
@@ -627,9 +633,9 @@ async def test_concurrent_generation_advances_keep_higher_number() -> None:
 
 
 async def test_replica_refusing_generation_xattrs_is_admitted() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     async with mirror_of_stores(stores) as bench:
-        bench.switches[1].refuse = lambda name, args: (
+        bench.links[1].refuse = lambda name, args: (
             fail(errno.EOPNOTSUPP) if name == "xattrop" and args[2] != XattropKind.ADD_ARRAY else None
         )
         await bench.write("d/f", b"precious")
@@ -638,7 +644,7 @@ async def test_replica_refusing_generation_xattrs_is_admitted() -> None:
 
 
 async def test_generations_recorded_by_foreign_brick_are_ignored() -> None:
-    stores, others = await used(3), await used(3)
+    stores, others = await populated_stores(3), await populated_stores(3)
     for _ in range(3):
         await write_and_exit(others, b"theirs")
     async with mirror_of_stores([others[0], *stores[1:]]) as bench:
@@ -647,15 +653,15 @@ async def test_generations_recorded_by_foreign_brick_are_ignored() -> None:
 
 
 async def test_metadata_heal_and_applications_cannot_change_generations() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     await write_and_exit(stores, b"today", off=[1])
-    async with mirror_of_stores(stores, off=[1]) as bench:
+    async with mirror_of_stores(stores, offline=[1]) as bench:
         await bench.top.setattr(bench.call, ROOT_LOC, NewAttributes(mode=0o700))
         with pytest.raises(PermissionError):
             await bench.top.setxattr(bench.call, ROOT_LOC, {key(0): b"x"})
         assert key(0) not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
         before = generations_on(stores[1])
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert (await afr_of(bench).heal()).clean
         assert generations_on(stores[1]) == before
 
@@ -676,7 +682,7 @@ async def write_file(top: Translator, seams: Seams | None = None) -> None:
 
 
 async def test_innermost_mirror_with_newer_replica_detects_rollback() -> None:
-    stores = disks(4)
+    stores = blank_stores(4)
     await write_file(tree(stores))
     backups = deepcopy(stores)
     await write_file(tree(stores))
@@ -698,7 +704,7 @@ async def test_restored_unify_is_quarantined_by_parent_mirror() -> None:
         ]
         return Afr("mirror", pools, self_heal_daemon=False)
 
-    stores = disks(4)
+    stores = blank_stores(4)
     await write_file(top(stores))
     backups = deepcopy(stores[2:])
     await write_file(top(stores))
@@ -709,15 +715,15 @@ async def test_restored_unify_is_quarantined_by_parent_mirror() -> None:
 
 
 async def test_witness_disconnecting_during_peer_reprobe_stays_offline() -> None:
-    stores = await used(2)
+    stores = await populated_stores(2)
     backup = deepcopy(stores[0])
     await write_and_exit(stores, b"today")
-    async with mirror_of_stores([backup, stores[1]], off=[1]) as bench:
-        restored, witness = bench.switches
+    async with mirror_of_stores([backup, stores[1]], offline=[1]) as bench:
+        restored, witness = bench.links
         probes = itertools.count()  # the first one only confirms the returning replica
-        restored.refuse = lambda fop, args: witness.turn(False) if fop == "lookup" and next(probes) == 1 else None
-        witness.turn(True)
+        restored.refuse = lambda fop, args: witness.go_down() if fop == "lookup" and next(probes) == 1 else None
+        witness.come_up()
 
-        assert not witness.on
+        assert not witness.reachable
         assert not afr_of(bench).replicas.members[1].connected
         assert rejected(afr_of(bench)) == {"b0": ROLLED_BACK}

@@ -7,7 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import disks, mirror_of_stores
+from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
@@ -83,9 +83,9 @@ async def test_unresolved_conflict_does_not_keep_replica_outdated(root: Path) ->
 
 @pytest.mark.both_loops
 async def test_heal_racing_with_marker_write_leaves_no_marker() -> None:
-    async with mirror_of_stores(disks(2), self_heal_daemon=False) as bench:
+    async with mirror_of_stores(blank_stores(2), self_heal_daemon=False) as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new")
         afr, held = afr_of(bench), anyio.Event()
 
@@ -98,7 +98,7 @@ async def test_heal_racing_with_marker_write_leaves_no_marker() -> None:
             group.start_soon(afr.heal)
             await anyio.wait_all_tasks_blocked()
             held.set()
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         assert await bench.read("f") == b"new"
 
 

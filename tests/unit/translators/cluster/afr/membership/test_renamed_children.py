@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import mirror_of_stores, used
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of
+from tests.support.cluster.identity_bench import mirror_of_stores, populated_stores
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Memory
 
@@ -11,20 +11,20 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def test_stale_replica_is_not_read_after_rename_in_spec() -> None:
-    stores = await used(3)
-    async with mirror_of_stores(stores, off=[2]) as bench:
+    stores = await populated_stores(3)
+    async with mirror_of_stores(stores, offline=[2]) as bench:
         await bench.write("d/f", b"newer!!!")
-    switches = [
-        Switch(name, (Memory(f"m{number}", store=stores[number]),))
+    links = [
+        FaultyLink(name, (Memory(f"m{number}", store=stores[number]),))
         for number, name in enumerate(("b0", "b1", "usb-disk"))
     ]
-    top = Afr("mirror", switches, self_heal_daemon=False, read_subvolume="usb-disk")
+    top = Afr("mirror", links, self_heal_daemon=False, read_subvolume="usb-disk")
     async with Graph(top) as graph:
-        bench = Bench(graph, top, switches, [])
+        bench = Bench(graph, top, links, [])
         assert await bench.read("d/f") == b"newer!!!"
         report = await afr_of(bench).heal()
 
         assert report.clean
         assert [item.blamed for item in report.healed] == [("usb-disk",)]
-        switches[0].turn(False)
+        links[0].go_down()
         assert await bench.read("d/f") == b"newer!!!"

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import QUIET, Bench, Switch, afr_of
-from tests.support.cluster.power_loss import LostPower
+from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink, afr_of
+from tests.support.cluster.power_loss import SuspectBrick
 from volgraph.graph import (
     ROOT_LOC,
     Call,
@@ -30,21 +30,21 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-def brick(name: str, store: MemoryStore, suspect: bool) -> tuple[Switch, LostPower, Memory]:
+def brick(name: str, store: MemoryStore, suspect: bool) -> tuple[FaultyLink, SuspectBrick, Memory]:
     memory = Memory(f"{name}-disk", store=store)
-    power = LostPower(f"{name}-power", (memory,), suspect=suspect)
-    return Switch(name, (power,)), power, memory
+    power = SuspectBrick(f"{name}-power", (memory,), suspect=suspect)
+    return FaultyLink(name, (power,)), power, memory
 
 
 @asynccontextmanager
 async def mirror_with_suspects(
     stores: Collection[MemoryStore], suspect: Collection[int], **options: Any
-) -> AsyncIterator[tuple[Bench, list[LostPower]]]:
-    options = QUIET | options
+) -> AsyncIterator[tuple[Bench, list[SuspectBrick]]]:
+    options = NO_BACKGROUND | options
     made = [brick(f"b{number}", store, number in suspect) for number, store in enumerate(stores)]
-    top = Afr("mirror", [switch for switch, _, _ in made], **options)
+    top = Afr("mirror", [link for link, _, _ in made], **options)
     async with Graph(top) as graph:
-        bench = Bench(graph, top, [switch for switch, _, _ in made], [memory for _, _, memory in made])
+        bench = Bench(graph, top, [link for link, _, _ in made], [memory for _, _, memory in made])
         yield bench, [power for _, power, _ in made]
 
 
@@ -70,7 +70,7 @@ async def test_suspect_replica_is_not_read_while_trusted_one_is_online(loser: in
             assert await bench.read("f") == b"what was written"
             assert await bench.read("d/lost") == b"a whole file"
             assert await bench.names("d") == ["lost"]
-        bench.switches[1 - loser].refuse = lambda name, args: fail(errno.EIO) if name == "readv" else None
+        bench.links[1 - loser].refuse = lambda name, args: fail(errno.EIO) if name == "readv" else None
         with pytest.raises(OSError) as caught:
             await bench.read("f")
         assert caught.value.errno == errno.EIO
@@ -79,7 +79,7 @@ async def test_suspect_replica_is_not_read_while_trusted_one_is_online(loser: in
 async def test_lone_suspect_replica_serves_reads() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, _):
-        with bench.without(0):
+        with bench.offline(0):
             assert await bench.read("f") == b"what"
         assert await bench.read("f") == b"what was written"
 
@@ -89,7 +89,7 @@ async def test_write_reaches_suspect_but_must_succeed_on_trusted_replica() -> No
     async with mirror_with_suspects(stores, [1]) as (bench, _):
         await bench.write("g", b"new")
         assert bench.bricks[1].image()["/g"].content == b"new"
-        bench.switches[0].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         with pytest.raises(OSError) as caught:
             await bench.write("g", b"lost with the next heal")
         assert caught.value.errno == errno.ENOSPC
@@ -105,7 +105,7 @@ async def test_full_heal_repairs_suspect_replica_and_clears_flag(loser: int) -> 
         assert report.clean, report
         assert not powers[loser].suspect
         assert bench.images_equal()
-        assert not any(bench.marks())
+        assert not any(bench.pending_counters())
         assert bench.bricks[loser].image()["/d/lost"].content == b"a whole file"
         epoch = afr_of(bench).replicas.epoch
         assert not (await afr_of(bench).heal(full=True)).healed
@@ -123,11 +123,11 @@ async def test_background_healer_repairs_suspect_replica() -> None:
 async def test_incomplete_heal_keeps_suspect_flag() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, powers):
-        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         assert not (await afr_of(bench).heal(full=True)).clean
         assert powers[1].suspect
         assert await bench.read("f") == b"what was written"
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         assert (await afr_of(bench).heal(full=True)).clean
         assert not powers[1].suspect
         assert bench.images_equal()
@@ -137,7 +137,7 @@ async def test_suspect_replica_is_source_for_write_its_peer_missed() -> None:
     """A suspect replica may be stale, but a blamed one certainly is."""
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, ()) as (bench, _):
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await bench.write("f", b"only here")
     async with mirror_with_suspects(stores, [1]) as (bench, powers):
         assert await bench.read("f") == b"only here"
@@ -152,7 +152,7 @@ async def test_suspect_blaming_its_peer_serves_io_before_heal(quorum: str) -> No
     """The peer is trusted but blamed, so the suspect is the only good replica of this object."""
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0]) as (bench, _):
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.write("f", b"only here")
         await bench.write("g", b"and this")
         await bench.top.setxattr(bench.call, await bench.loc("f"), {"user.a": b"1"})
@@ -176,10 +176,10 @@ async def test_solo_write_on_suspect_after_failed_heal_causes_no_conflict() -> N
     """The heal records no blame against the suspect, whose own flag already requests the repair."""
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0]) as (bench, powers):
-        bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
         assert not (await afr_of(bench).heal(full=True)).clean
-        bench.switches[0].refuse = lambda name, args: None
-        with bench.without(1):
+        bench.links[0].refuse = lambda name, args: None
+        with bench.offline(1):
             await bench.write("f", b"taken alone")
             await bench.write("g", b"taken alone")
 
@@ -229,7 +229,7 @@ async def test_changelog_picks_source_when_all_replicas_are_suspect() -> None:
     stores = [MemoryStore(), MemoryStore()]
     async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.write("f", b"old")
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await bench.write("f", b"newer")
     async with mirror_with_suspects(stores, [0, 1]) as (bench, powers):
         assert await bench.read("f") == b"newer"
@@ -255,16 +255,16 @@ async def test_suspect_healed_by_another_client_is_not_healed_again() -> None:
 @asynccontextmanager
 async def tree(
     suspect: Collection[int], **options: Any
-) -> AsyncIterator[tuple[Graph, list[Switch], list[LostPower], list[Afr]]]:
+) -> AsyncIterator[tuple[Graph, list[FaultyLink], list[SuspectBrick], list[Afr]]]:
     made = [brick(f"b{number}", MemoryStore(), number in suspect) for number in range(4)]
-    switches = [switch for switch, _, _ in made]
-    left = Afr("left", switches[:2], self_heal_daemon=False, **options)
-    right = Afr("right", switches[2:], self_heal_daemon=False, **options)
+    links = [link for link, _, _ in made]
+    left = Afr("left", links[:2], self_heal_daemon=False, **options)
+    right = Afr("right", links[2:], self_heal_daemon=False, **options)
     top = Afr("top", [left, right], self_heal_daemon=False)
     async with Graph(top) as graph:
         assert await graph.up(5)
         await graph.heard_from_all(5)
-        yield graph, switches, [power for _, power, _ in made], [left, right, top]
+        yield graph, links, [power for _, power, _ in made], [left, right, top]
 
 
 @pytest.mark.parametrize(
@@ -286,16 +286,16 @@ async def test_inner_mirror_is_suspect_if_suspect_alone_meets_quorum(
 
 async def test_inner_mirror_is_suspect_while_too_few_trusted_replicas_online() -> None:
     made = [brick(f"b{number}", MemoryStore(), number == 0) for number in range(4)]
-    switches = [switch for switch, _, _ in made]
-    three = Afr("three", switches[:3], self_heal_daemon=False)
-    top = Afr("top", [three, switches[3]], self_heal_daemon=False)
+    links = [link for link, _, _ in made]
+    three = Afr("three", links[:3], self_heal_daemon=False)
+    top = Afr("top", [three, links[3]], self_heal_daemon=False)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.suspects.children == set()
-        switches[1].turn(False)
+        links[1].go_down()
         await graph.heard_from_all(5)
         assert top.suspects.children == {0}
-        switches[1].turn(True)
+        links[1].come_up()
         await graph.heard_from_all(5)
         assert top.suspects.children == set()
 

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ReadyReply, Xattrs
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Memory
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @attrs.define(eq=False)
-class NamesOnly(Switch):
+class NamesOnly(FaultyLink):
     """A brick that reports only the entry names in its journal."""
 
     def relay(self, fop: Any, call: Any, *args: Any, **more: Any) -> Any:
@@ -35,20 +35,20 @@ async def test_three_replicas_heal_from_journals_with_names_only(anyio_backend: 
             await volume.write_bytes(f"/{name}", name.encode())
         for name in ("/folder", "/other", "/into"):
             await volume.makedirs(f"{name}/in {name[1:]}")
-        b.turn(False)
+        b.go_down()
         await volume.rename("/folder", "/renamed")
         await volume.rename("/other", "/into/other")
         await volume.rename("/moved", "/there")
         await volume.unlink("/removed")
         await volume.write_bytes("/new", b"new")
         await volume.mkdir("/directory")
-        b.turn(True)
+        b.come_up()
 
         report = await volume.heal()
 
         assert (report.pending, report.split_brain, report.failed) == ([], [], [])
-        a.turn(False)
-        c.turn(False)
+        a.go_down()
+        c.go_down()
     async with volgraph.open(Afr("alone", [Memory("brick", store=b.child.store)])) as volume:
         assert sorted(await volume.listdir("/")) == ["directory", "into", "kept", "new", "renamed", "there"]
         assert (await volume.listdir("/renamed"), await volume.listdir("/into/other")) == (["in folder"], ["in other"])

@@ -3,7 +3,7 @@
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Translator
 from volgraph.translators import Afr, Memory
 
@@ -22,8 +22,8 @@ async def listed(top: Translator, size: int = 1 << 20) -> list[Entry]:
         offset = reply.entries[-1].offset
 
 
-def reopened(*bricks: Memory) -> list[Switch]:
-    return [Switch(brick.name, [Memory(f"{brick.name}-brick", store=brick.store)]) for brick in bricks]
+def reopened(*bricks: Memory) -> list[FaultyLink]:
+    return [FaultyLink(brick.name, [Memory(f"{brick.name}-brick", store=brick.store)]) for brick in bricks]
 
 
 @pytest.mark.parametrize("size", [1 << 20, 2000])
@@ -34,15 +34,15 @@ async def test_readdirp_returns_attributes_without_per_entry_lookups(anyio_backe
             await volume.write_bytes(f"/{number}", b"x" * number)
     one, two = reopened(a, b)
     async with volgraph.open(Afr("mirror", [one, two], self_heal_daemon=False)) as volume:
-        for switch in (one, two):
-            switch.seen.clear()
+        for link in (one, two):
+            link.received.clear()
         found = await listed(volume.graph.top, size)
         assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
         assert all(not each.xdata for each in found)
-        assert [switch.seen.count("lookup") for switch in (one, two)] == [1, 1]  # of the directory
+        assert [link.received.count("lookup") for link in (one, two)] == [1, 1]  # of the directory
         if size == 1 << 20:
-            assert [switch.seen.count("readdirp") for switch in (one, two)] == [1, 1]
-            assert "readdir" not in one.seen + two.seen
+            assert [link.received.count("readdirp") for link in (one, two)] == [1, 1]
+            assert "readdir" not in one.received + two.received
 
 
 async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: str) -> None:
@@ -50,8 +50,8 @@ async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: st
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         for name in ("good", "missed", "edited"):
             await volume.write_bytes(f"/{name}", b"text")
-    async with volgraph.open(Afr("mirror", (switches := reopened(a, b)), self_heal_daemon=False)) as volume:
-        switches[1].turn(False)
+    async with volgraph.open(Afr("mirror", (links := reopened(a, b)), self_heal_daemon=False)) as volume:
+        links[1].go_down()
         await volume.write_bytes("/missed", b"TEXT")
         await volume.write_bytes("/new", b"text")
     async with volgraph.open(Memory("b", store=b.store)) as volume:
@@ -78,12 +78,12 @@ async def test_readdirp_never_returns_attributes_from_stale_replica(anyio_backen
     """One replica lists the directory. Its attributes are used only if it is the good one."""
     sizes = []
     for stale in (0, 1):
-        switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "ab"]
-        async with volgraph.open(Afr("mirror", switches, self_heal_daemon=False)) as volume:
+        links = [FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab"]
+        async with volgraph.open(Afr("mirror", links, self_heal_daemon=False)) as volume:
             await volume.write_bytes("/f", b"text")
-            switches[stale].turn(False)
+            links[stale].go_down()
             await volume.write_bytes("/f", b"longer text")
-            switches[stale].turn(True)
+            links[stale].come_up()
             await volume.stat("/f")
             (entry,) = await listed(volume.graph.top)
             sizes.append(entry.iatt and entry.iatt.size)
@@ -97,28 +97,28 @@ async def test_readdirp_on_glusterfs_volume_queries_one_replica_unless_blamed(an
         async with volgraph.open(Afr("mirror", [a, b])) as volume:
             for number in range(50):
                 await volume.write_bytes(f"/{number}", b"x" * number)
-        switches = reopened(a, b)
-        gluster_mirror = Afr("mirror", switches, known_children=False, self_heal_daemon=False)
+        links = reopened(a, b)
+        gluster_mirror = Afr("mirror", links, known_children=False, self_heal_daemon=False)
         async with volgraph.open(gluster_mirror) as volume:
             found = await listed(volume.graph.top, 2000)
             assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
-            assert sorted("readdirp" in switch.seen for switch in switches) == [False, True]
+            assert sorted("readdirp" in link.received for link in links) == [False, True]
 
-            switches[stale].turn(False)
+            links[stale].go_down()
             await volume.write_bytes("/7", b"longer text")
-            switches[stale].turn(True)
+            links[stale].come_up()
             (seventh,) = [each for each in await listed(volume.graph.top, 2000) if each.name == b"7"]
             assert seventh.iatt is None or seventh.iatt.size == 11
 
 
 async def test_readdirp_is_never_sent_to_arbiter(anyio_backend: str) -> None:
     """An arbiter has no sizes, so every file would need a lookup."""
-    switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "abc"]
-    async with volgraph.open(Afr("mirror", switches, arbiter_count=1, known_children=False)) as volume:
+    links = [FaultyLink(name, [Memory(f"{name}-brick")]) for name in "abc"]
+    async with volgraph.open(Afr("mirror", links, arbiter_count=1, known_children=False)) as volume:
         for number in range(10):
             await volume.mkdir(f"/{number}")
             await volume.write_bytes(f"/{number}/f", b"text")
-            for switch in switches:
-                switch.seen.clear()
+            for link in links:
+                link.received.clear()
             assert [entry.stat().st_size async for entry in volume.scandir(f"/{number}")] == [4]
-            assert "readdirp" not in switches[2].seen
+            assert "readdirp" not in links[2].received

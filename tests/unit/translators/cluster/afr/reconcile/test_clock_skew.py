@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import attrs
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of
 from volgraph.graph import Graph, Seams, Translator
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
@@ -59,11 +59,11 @@ async def mirrored(make_child: ChildFactory, served: bool, skewed: int) -> Async
             children[number] = Client(
                 f"c{number}", remote_host=f"host{number}", remote_port=24007, remote_subvolume=child.name
             )
-        switches = [Switch(f"b{number}", (child,)) for number, child in enumerate(children)]
-        top = Afr("top", switches, self_heal_daemon=False, quorum_type="none")
+        links = [FaultyLink(f"b{number}", (child,)) for number, child in enumerate(children)]
+        top = Afr("top", links, self_heal_daemon=False, quorum_type="none")
         async with Graph(top, Seams(network=network.at("client"))) as graph:
             await graph.heard_from_all(5)
-            yield Bench(graph, top, switches, [])
+            yield Bench(graph, top, links, [])
 
 
 @pytest.mark.parametrize("skewed", [0, 1])
@@ -75,7 +75,7 @@ async def test_missed_changes_heal_without_conflict_despite_clock_skew(
     async with mirrored(make_child, served, skewed) as bench:
         await bench.write("removed", b"old")
         await bench.write("written", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.unlink("removed")
             await bench.write("written", b"new")
         for afr in bench.graph.find(Afr):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.cluster.bench import afr_of, healed, mirror
+from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -21,12 +21,12 @@ async def write(bench, data):
 async def test_favorite_child_policy_resolves_conflict_and_saves_loser():
     async with mirror(quorum_type="none", favorite_child_policy="largest") as bench:
         await write(bench, b"first")
-        with bench.without(0):
+        with bench.offline(0):
             await write(bench, OLD)
-            bench.switches[1].turn(False)
+            bench.links[1].go_down()
         await write(bench, NEW)
-        bench.all_on()
-        await healed(bench)
+        bench.reconnect_all()
+        await heal_and_check(bench)
 
         assert bench.bricks[0].image()["/f"].content == OLD
         assert files(bench, 0) == sorted([NEW, OLD])
@@ -36,18 +36,18 @@ async def test_favorite_child_policy_resolves_conflict_and_saves_loser():
 async def test_favorite_child_policy_waits_for_offline_good_replica(policy):
     async with mirror(3, favorite_child_policy=policy) as bench:
         await write(bench, b"first")
-        with bench.without(0):
+        with bench.offline(0):
             await write(bench, OLD)
-            bench.switches[1].turn(False)
+            bench.links[1].go_down()
         await afr_of(bench).heal()
         await write(bench, NEW)
-        bench.switches[2].turn(False)
-        bench.switches[1].turn(True)
+        bench.links[2].go_down()
+        bench.links[1].come_up()
 
         report = await afr_of(bench).heal()
 
         assert files(bench, 0) == [NEW]
         assert "may be on b2, which is offline" in report.split_brain[0].reason
-        bench.all_on()
-        await healed(bench)
+        bench.reconnect_all()
+        await heal_and_check(bench)
         assert files(bench, 1) == [NEW]

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from tests.support.cluster.bench import Bench, Switch, afr_of
-from tests.support.models.files import Model, heal, look, three
+from tests.support.cluster.bench import Bench, FaultyLink, afr_of
+from tests.support.models.files import Model, assert_matches_model, heal, three
 from volgraph.graph import Graph
 from volgraph.translators.storage.memory import Memory
 
@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @asynccontextmanager
-async def offline(replica: Switch) -> AsyncIterator[None]:
-    replica.turn(False)
+async def offline(replica: FaultyLink) -> AsyncIterator[None]:
+    replica.go_down()
     yield
-    replica.turn(True)
+    replica.come_up()
     await anyio.sleep(1)
 
 
@@ -28,9 +28,9 @@ async def offline(replica: Switch) -> AsyncIterator[None]:
 @pytest.mark.parametrize("then", ["read", "heal", "replace"])
 async def test_file_renamed_again_after_heal_keeps_its_new_name(draft: str, then: str) -> None:
     bricks = [Memory(f"m{number}") for number in range(3)]
-    a, b, c = switches = [Switch(name, (brick,)) for name, brick in zip("abc", bricks, strict=True)]
-    async with Graph(three(switches)) as graph:
-        bench = Bench(graph, graph.top, switches, bricks)
+    a, b, c = links = [FaultyLink(name, (brick,)) for name, brick in zip("abc", bricks, strict=True)]
+    async with Graph(three(links)) as graph:
+        bench = Bench(graph, graph.top, links, bricks)
         await bench.mkdir("d")
         await bench.write("temporary", b"second")
         async with offline(b):
@@ -48,5 +48,5 @@ async def test_file_renamed_again_after_heal_keeps_its_new_name(draft: str, then
                 await bench.write("next", b"third")
                 await bench.rename("next", "final")
                 model["final"] = b"third"
-            await look(bench, model)
+            await assert_matches_model(bench, model)
         await heal(bench, model)

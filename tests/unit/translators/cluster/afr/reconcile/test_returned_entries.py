@@ -7,7 +7,7 @@ import copy
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import mirror_of_stores, used
+from tests.support.cluster.identity_bench import mirror_of_stores, populated_stores
 from volgraph.graph.healing import NameChange
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 @pytest.mark.parametrize("is_read_first", [False, True])
 async def test_resurrected_entry_is_reported_once(is_read_first: bool) -> None:
     """Two replicas receive the entry. A read before the heal creates it on them immediately."""
-    stores = await used(3)
+    stores = await populated_stores(3)
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/g", b"removed later")
     backup = copy.deepcopy(stores[2])

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.served_tree import empty_tree, put
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import contents, edit_out_of_band, overwrite, remove, replace
@@ -45,7 +45,7 @@ def test_stamp_rules_out_edit_only_for_unchanged_journaled_file(facts, expected)
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 @pytest.mark.parametrize("depth", [1, 2])
 def test_briefly_slow_server_resurrects_nothing(depth, change):
-    scenarios.a_server_that_was_slow_once_brings_nothing_back(depth, change)
+    scenarios.slow_server_does_not_resurrect_old_data(depth, change)
 
 
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
@@ -68,21 +68,21 @@ def test_frozen_servers_late_write_is_not_treated_as_edit(depths, change):
 
 @pytest.mark.parametrize("leaf", ["n00", "n01"])
 def test_inner_mirror_counts_as_unedited_only_if_all_replicas_do(leaf):
-    scenarios.an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf)
+    scenarios.inner_mirror_reports_unchanged_only_if_all_replicas_do(leaf)
 
 
 def test_edit_on_offline_replica_survives_removal():
-    scenarios.an_edit_on_an_offline_replica_survives_the_removal()
+    scenarios.edit_on_offline_replica_survives_unlink()
 
 
 @pytest.mark.parametrize("verify", [False, True])
 @pytest.mark.parametrize("through", ["its server", "another instance"])
 def test_write_bypassing_outer_mirror_counts_as_edit(through, verify):
-    scenarios.a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, verify)
+    scenarios.write_bypassing_outer_mirror_counts_as_edit(through, verify)
 
 
 def test_stamped_write_newer_than_blaming_replica_is_kept():
-    scenarios.a_stamped_write_that_is_newer_than_its_accuser_is_kept()
+    scenarios.stamped_write_newer_than_its_blame_is_kept()
 
 
 class Header(Translator):
@@ -112,12 +112,12 @@ class Header(Translator):
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 def test_replica_with_different_stored_sizes_resurrects_nothing(change):
     async def main():
-        plain = Switch("plain", [Memory("a")])
+        plain = FaultyLink("plain", [Memory("a")])
         async with volgraph.open(Afr("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)) as vol:
             await put(vol, "/log", "w", b"old text")
-            plain.turn(False)
+            plain.go_down()
             wanted = await change(vol)
-            plain.turn(True)
+            plain.come_up()
             assert (await vol.heal()).clean
             assert await contents(vol) == wanted
 

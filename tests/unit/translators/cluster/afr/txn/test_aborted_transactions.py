@@ -17,7 +17,7 @@ import anyio.lowlevel
 import pytest
 
 from tests.support.cluster import bench as benches
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, awaiting, locks_left
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, awaiting, lock_count
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail
 from volgraph.graph.runtime import tasks
 from volgraph.translators.cluster.afr import Afr
@@ -43,12 +43,12 @@ def eager_mirror(count: int = 2, **options: Any) -> Any:
 async def mirror_of_a_mirror() -> AsyncIterator[Bench]:
     """Yield top = afr(b2, pair), where pair = afr(b0, b1) needs only one replica."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
-    pair = Afr("pair", switches[:2], quorum_type="none", **options)
-    top = Afr("top", [switches[2], pair], quorum_type="none", **options)
+    pair = Afr("pair", links[:2], quorum_type="none", **options)
+    top = Afr("top", [links[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
 @pytest.mark.both_loops
@@ -58,32 +58,32 @@ async def test_child_bug_while_opening_entry_transaction_leaks_no_lock(fop: str)
 
         def bug(name: str, args: tuple[Any, ...]) -> OSError | None:
             if name == fop:
-                bench.switches[1].refuse = lambda name, args: None
+                bench.links[1].refuse = lambda name, args: None
                 raise ValueError("a bug")
             return None
 
-        bench.switches[1].refuse = bug
+        bench.links[1].refuse = bug
         with pytest.raises(ValueError, match="a bug"):
             await bench.mkdir("a")
         with anyio.fail_after(5):
             await bench.mkdir("b")
         await afr_of(bench).rest()
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.parametrize("eager", ["on", "off"])
 async def test_listing_before_blame_is_recorded_does_not_trust_stale_replica(eager: str) -> None:
     async with eager_mirror(optimistic_change_log=True, eager_entry_lock=eager) as bench:
         await bench.mkdir("a")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
-        loc, gate = await bench.loc("b"), Gate(bench.switches[0], "xattrop")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0):
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        loc, gate = await bench.loc("b"), ReplyGate(bench.links[0], "xattrop")
+        async with gate.holding(bench.top.mkdir, bench.call_with_gfid(), loc, 0o755, 0):
             await bench.names()
             gate.open()
 
         assert afr_of(bench).replicas.known_readable(ROOT_GFID) <= {0}
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
         for _ in range(4):
             assert await bench.names() == ["a", "b"]
@@ -91,12 +91,12 @@ async def test_listing_before_blame_is_recorded_does_not_trust_stale_replica(eag
 
 async def test_replica_that_failed_entry_pre_op_is_not_cached_readable() -> None:
     async with eager_mirror() as bench:
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
-        loc, gate = await bench.loc("b"), Gate(bench.switches[0], "mkdir")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0):
-            second = Gate(bench.switches[0], "xattrop")
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
+        loc, gate = await bench.loc("b"), ReplyGate(bench.links[0], "mkdir")
+        async with gate.holding(bench.top.mkdir, bench.call_with_gfid(), loc, 0o755, 0):
+            second = ReplyGate(bench.links[0], "xattrop")
             gate.open()
-            await second.arrival()
+            await second.wait_for_reply()
             await bench.names()
             second.open()
 
@@ -106,16 +106,16 @@ async def test_replica_that_failed_entry_pre_op_is_not_cached_readable() -> None
 @pytest.mark.both_loops
 async def test_directory_lock_of_cancelled_caller_is_released_on_quiesce() -> None:
     async with eager_mirror() as bench:
-        gate = Gate(bench.switches[1], "entrylk")
+        gate = ReplyGate(bench.links[1], "entrylk")
         async with anyio.create_task_group() as group:
             group.start_soon(bench.mkdir, "a")
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         left: list[int] = []
 
         async def rest() -> None:
             await afr_of(bench).rest()
-            left.append(locks_left(bench))
+            left.append(lock_count(bench))
 
         async with anyio.create_task_group() as group:
             group.start_soon(rest)
@@ -124,15 +124,15 @@ async def test_directory_lock_of_cancelled_caller_is_released_on_quiesce() -> No
             gate.open()
 
         assert left == [0]
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
 async def test_reconnected_inner_replica_is_locked_again() -> None:
     async with mirror_of_a_mirror() as bench:
         await bench.mkdir("a")
-        bench.switches[0].turn(False)
-        bench.switches[0].turn(True)
+        bench.links[0].go_down()
+        bench.links[0].come_up()
         await anyio.lowlevel.checkpoint()
         await bench.mkdir("b")
 
@@ -143,11 +143,11 @@ async def test_reconnected_inner_replica_is_locked_again() -> None:
 async def test_replica_that_failed_to_record_blame_stays_dirty() -> None:
     async with eager_mirror(3, quorum_type="fixed", quorum_count=1) as bench:
         await bench.mkdir("a")
-        bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "unlink" else None
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
+        bench.links[2].refuse = lambda name, args: fail(errno.EIO) if name == "unlink" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
         await bench.create("f")
         await bench.unlink("f")
-        bench.switches[1].refuse = bench.switches[2].refuse = lambda name, args: None
+        bench.links[1].refuse = bench.links[2].refuse = lambda name, args: None
         await afr_of(bench).rest()
         counters = bench.bricks[1].marks()[ROOT_GFID]
 
@@ -157,17 +157,17 @@ async def test_replica_that_failed_to_record_blame_stays_dirty() -> None:
 async def test_change_fails_without_blame_quorum_despite_earlier_blame() -> None:
     async with eager_mirror(3) as bench:
         await bench.mkdir("before")
-        bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await bench.mkdir("a")
-        bench.switches[1].refuse = lambda name, args: (
+        bench.links[1].refuse = lambda name, args: (
             fail(errno.EIO) if name == "xattrop" and args[1].gfid == ROOT_GFID else None
         )
         with pytest.raises(OSError, match="Input/output error"):
             await bench.mkdir("b")
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 async def test_changes_after_parent_down_keep_no_eager_lock() -> None:
@@ -177,8 +177,8 @@ async def test_changes_after_parent_down_keep_no_eager_lock() -> None:
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"text", 0)
 
-        assert locks_left(bench) == 0
-        assert bench.marks() == [{}, {}]
+        assert lock_count(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
@@ -190,7 +190,7 @@ async def test_queued_fops_fail_with_enotconn_at_graph_shutdown(waiting: str, mo
     with anyio.fail_after(5):
         async with anyio.create_task_group() as group, eager_mirror() as bench:
             fd = await bench.create("f")
-            gate = Gate(bench.switches[1], "writev")
+            gate = ReplyGate(bench.links[1], "writev")
             async with gate.holding(bench.top.writev, bench.call, fd, b"text", 0) as cancelled:
                 cancelled.cancel_scope.cancel()
             call = bench.call
@@ -226,10 +226,10 @@ async def test_internal_bug_releases_locks_and_keeps_dirty_flag(
         fops: dict[str, Any] = {
             "write": lambda: bench.top.writev(call, fd, b"TEXT", 0),
             "append": lambda: bench.top.writev(call, appending, b"more", 0),
-            "mkdir": lambda: bench.top.mkdir(bench.requesting(), directory, 0o755, 0),
+            "mkdir": lambda: bench.top.mkdir(bench.call_with_gfid(), directory, 0o755, 0),
             "setattr": lambda: bench.top.setattr(call, Loc(fd.gfid), NewAttributes(mode=0o600)),
         }
-        gate = Gate(bench.switches[1], "writev", "mkdir", "setattr")
+        gate = ReplyGate(bench.links[1], "writev", "mkdir", "setattr")
 
         async def make() -> None:
             with pytest.raises(ZeroDivisionError, match="the bug"):
@@ -243,12 +243,12 @@ async def test_internal_bug_releases_locks_and_keeps_dirty_flag(
             async with anyio.create_task_group() as group:
                 group.start_soon(make)
                 if late:
-                    await gate.arrival()
+                    await gate.wait_for_reply()
                     gate.open()
             await afr_of(bench).rest()
 
-        assert locks_left(bench) == 0
-        assert any(bench.marks())
+        assert lock_count(bench) == 0
+        assert any(bench.pending_counters())
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
 
@@ -269,8 +269,8 @@ async def test_internal_bug_in_pre_op_leaks_no_lock(change: str, monkeypatch: py
             patch.setattr(Transaction, "_pre_op", buggy)
             await (bench.mkdir("a") if change == "mkdir" else bench.top.writev(bench.call, fd, b"text", 0))
 
-        assert locks_left(bench) == 0
-        assert any(bench.marks())
+        assert lock_count(bench) == 0
+        assert any(bench.pending_counters())
         with anyio.fail_after(5):
             await (bench.mkdir("a") if change == "mkdir" else bench.top.writev(bench.call, fd, b"text", 0))
         assert (await afr_of(bench).heal()).clean
@@ -294,7 +294,7 @@ async def test_cross_directory_rename_does_not_wait_for_own_eager_locks() -> Non
         await bench.create("a/f")
         directory, old, new = (await bench.find("a")).gfid, await bench.loc("a/f"), await bench.loc("b/f")
         first, second = await bench.loc("a/1"), await bench.loc("a/2")
-        gate = Gate(bench.switches[1], "mkdir")
+        gate = ReplyGate(bench.links[1], "mkdir")
 
         async def enqueue(group: anyio.abc.TaskGroup, fop: Any, *args: Any) -> None:
             group.start_soon(awaiting, fop, *args)
@@ -303,9 +303,9 @@ async def test_cross_directory_rename_does_not_wait_for_own_eager_locks() -> Non
 
         with anyio.fail_after(5):
             async with anyio.create_task_group() as group:
-                await enqueue(group, bench.top.mkdir, bench.requesting(), first, 0o755, 0)
+                await enqueue(group, bench.top.mkdir, bench.call_with_gfid(), first, 0o755, 0)
                 await enqueue(group, afr_of(bench).transactions.close, directory)
-                await enqueue(group, bench.top.mkdir, bench.requesting(), second, 0o755, 0)
+                await enqueue(group, bench.top.mkdir, bench.call_with_gfid(), second, 0o755, 0)
                 await enqueue(group, bench.top.rename, bench.call, old, new)
                 gate.open()
 
@@ -323,7 +323,7 @@ async def test_background_heal_takes_over_own_eager_lock() -> None:
             assert (await afr_of(bench).crawler.heal(ROOT_GFID, False)).clean
 
         assert afr_of(bench).transactions.may_keep(ROOT_GFID)
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
@@ -332,6 +332,6 @@ async def test_gfid_assignment_is_not_blocked_by_eager_directory_lock() -> None:
         disable_contention_notices(bench)
         await bench.mkdir("a")
         replies = iter([fail(errno.ENODATA)])
-        bench.switches[0].refuse = lambda name, args: next(replies, None) if name == "lookup" else None
+        bench.links[0].refuse = lambda name, args: next(replies, None) if name == "lookup" else None
         with anyio.fail_after(5):
-            assert (await bench.top.lookup(bench.requesting(), await bench.loc("a"))).iatt.is_dir
+            assert (await bench.top.lookup(bench.call_with_gfid(), await bench.loc("a"))).iatt.is_dir

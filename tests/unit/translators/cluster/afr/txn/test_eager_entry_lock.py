@@ -14,7 +14,7 @@ import anyio.lowlevel
 import pytest
 
 from tests.support.cluster import bench as benches
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, awaiting, locks_left
+from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, awaiting, lock_count
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Graph, Loc, fail
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -41,17 +41,17 @@ def clients(**options: Any) -> Any:
 async def pair_beside_a_brick() -> AsyncIterator[Bench]:
     """Yield top = afr(b2, pair), where pair = afr(b0, b1) needs both replicas."""
     bricks = [Memory(f"m{number}") for number in range(3)]
-    switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
+    links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
-    pair = Afr("pair", switches[:2], quorum_type="fixed", quorum_count=2, **options)
-    top = Afr("top", [switches[2], pair], quorum_type="none", **options)
+    pair = Afr("pair", links[:2], quorum_type="fixed", quorum_count=2, **options)
+    top = Afr("top", [links[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
-        yield Bench(graph, top, switches, bricks)
+        yield Bench(graph, top, links, bricks)
 
 
 async def wait_until_unlocked(bench: Bench) -> None:
     with anyio.fail_after(5):
-        while locks_left(bench):
+        while lock_count(bench):
             await anyio.lowlevel.checkpoint()
 
 
@@ -69,16 +69,16 @@ async def test_later_entry_operations_cost_one_round_trip_each() -> None:
     async with eager_mirror() as bench:
         await bench.create("a")
         known = Loc((await bench.find("a")).gfid, ROOT_GFID, b"a")
-        began = bench.moment()
+        began = bench.fop_counts()
         await bench.mkdir("b")
         await bench.create("c")
         await bench.top.unlink(bench.call, known)
 
-        assert bench.asked_since(began) == [["mkdir", "create", "unlink"]] * 2
-        assert bench.marks() == [DIRTY, DIRTY]
+        assert bench.fops_since(began) == [["mkdir", "create", "unlink"]] * 2
+        assert bench.pending_counters() == [DIRTY, DIRTY]
 
 
-class RemoteSwitch(Switch):
+class RemoteSwitch(FaultyLink):
     """A child in another process."""
 
     remote = True
@@ -87,22 +87,22 @@ class RemoteSwitch(Switch):
 @pytest.mark.parametrize(("option", "kept"), [("auto", False), ("on", True), ("off", False)])
 async def test_eager_entry_lock_on_remote_bricks_is_opt_in(option: str, kept: bool) -> None:
     bricks = [Memory("m0"), Memory("m1")]
-    switches = [Switch("b0", (bricks[0],)), RemoteSwitch("b1", (bricks[1],))]
-    top = Afr("top", switches, eager_entry_lock=option, post_op_delay=FOREVER, quorum_type="none")
+    links = [FaultyLink("b0", (bricks[0],)), RemoteSwitch("b1", (bricks[1],))]
+    top = Afr("top", links, eager_entry_lock=option, post_op_delay=FOREVER, quorum_type="none")
     async with Graph(top) as graph:
-        bench = Bench(graph, top, switches, bricks)
+        bench = Bench(graph, top, links, bricks)
         await bench.mkdir("a")
 
-        assert bench.marks() == ([DIRTY, DIRTY] if kept else [{}, {}])
-        assert locks_left(bench) == (2 if kept else 0)
+        assert bench.pending_counters() == ([DIRTY, DIRTY] if kept else [{}, {}])
+        assert lock_count(bench) == (2 if kept else 0)
 
 
 async def test_eager_entry_lock_is_automatic_on_local_bricks() -> None:
     async with eager_mirror(eager_entry_lock="auto") as bench:
         await bench.mkdir("a")
 
-        assert bench.marks() == [DIRTY, DIRTY]
-        assert locks_left(bench) == 2
+        assert bench.pending_counters() == [DIRTY, DIRTY]
+        assert lock_count(bench) == 2
 
 
 async def test_two_directories_hold_eager_locks_independently() -> None:
@@ -111,23 +111,23 @@ async def test_two_directories_hold_eager_locks_independently() -> None:
         await bench.mkdir("b")
         await bench.create("a/1")
         await bench.create("b/1")
-        began = bench.moment()
-        await bench.top.mkdir(bench.requesting(), await bench.loc("a/2"), 0o755, 0)
-        await bench.top.mkdir(bench.requesting(), await bench.loc("b/2"), 0o755, 0)
+        began = bench.fop_counts()
+        await bench.top.mkdir(bench.call_with_gfid(), await bench.loc("a/2"), 0o755, 0)
+        await bench.top.mkdir(bench.call_with_gfid(), await bench.loc("b/2"), 0o755, 0)
 
-        assert [[fop for fop in fops if fop != "lookup"] for fops in bench.asked_since(began)] == [["mkdir"] * 2] * 2
+        assert [[fop for fop in fops if fop != "lookup"] for fops in bench.fops_since(began)] == [["mkdir"] * 2] * 2
 
 
 @pytest.mark.both_loops
 async def test_idle_directory_lock_is_released_after_post_op_delay() -> None:
     async with eager_mirror(post_op_delay=0.02) as bench:
         await bench.mkdir("a")
-        assert locks_left(bench) == 2
+        assert lock_count(bench) == 2
         with anyio.fail_after(5):
-            while locks_left(bench):  # noqa: ASYNC110 (no event to wait for)
+            while lock_count(bench):  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_fsyncdir_releases_eager_lock_and_clears_dirty_flag() -> None:
@@ -135,15 +135,15 @@ async def test_fsyncdir_releases_eager_lock_and_clears_dirty_flag() -> None:
         await bench.mkdir("a")
         await fsyncdir(bench)
 
-        assert locks_left(bench) == 0
-        assert bench.marks() == [{}, {}]
+        assert lock_count(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_optimistic_changelog_skips_dirty_flag_but_records_blame() -> None:
     async with eager_mirror(optimistic_change_log=True) as bench:
         await bench.mkdir("a")
-        assert bench.marks() == [{}, {}]
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        assert bench.pending_counters() == [{}, {}]
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await bench.mkdir("b")
 
         assert bench.bricks[0].marks()[ROOT_GFID] == {"trusted.afr.b1": (1, 0, 1)}
@@ -169,7 +169,7 @@ async def test_eager_directory_lock_yields_to_another_client() -> None:
 async def test_contending_clients_fall_back_to_per_entry_locks() -> None:
     async with clients() as both:
         locked: list[object] = []
-        both[0].switches[0].refuse = lambda name, args: locked.append(args[3]) if name == "entrylk" else None
+        both[0].links[0].refuse = lambda name, args: locked.append(args[3]) if name == "entrylk" else None
 
         async def make(bench: Bench, letter: str) -> None:
             for number in range(20):
@@ -186,7 +186,7 @@ async def test_contending_clients_fall_back_to_per_entry_locks() -> None:
         assert locked.count(None) <= 4
         for bench in both:
             await afr_of(bench).rest()
-        assert both[0].marks() == [{}, {}]
+        assert both[0].pending_counters() == [{}, {}]
 
 
 async def test_eager_directory_lock_resumes_after_contention_ends() -> None:
@@ -196,10 +196,10 @@ async def test_eager_directory_lock_resumes_after_contention_ends() -> None:
         assert not afr_of(one).transactions.may_keep(ROOT_GFID)
         afr_of(one).transactions._contended_at[ROOT_GFID] -= 60
         await one.mkdir("c")
-        began = one.moment()
+        began = one.fop_counts()
         await one.mkdir("d")
 
-        assert one.asked_since(began) == [["mkdir"]] * 2
+        assert one.fops_since(began) == [["mkdir"]] * 2
 
 
 @pytest.mark.both_loops
@@ -213,19 +213,19 @@ async def test_eager_directory_lock_yields_to_strict_reader() -> None:
 @pytest.mark.both_loops
 async def test_eager_directory_lock_yields_to_healer() -> None:
     async with clients() as (one, two):
-        one.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        one.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await one.mkdir("a")
-        one.switches[1].refuse = lambda name, args: None
+        one.links[1].refuse = lambda name, args: None
         with anyio.fail_after(5):
             assert (await afr_of(two).heal()).clean
 
         assert one.images_equal()
-        assert one.marks() == [{}, {}]
+        assert one.pending_counters() == [{}, {}]
 
 
 async def test_own_heal_does_not_count_as_lock_contention() -> None:
     async with eager_mirror() as bench:
-        with bench.without(1):
+        with bench.offline(1):
             await bench.mkdir("a")
         await bench.mkdir("b")
         assert (await afr_of(bench).heal(ROOT_GFID)).clean
@@ -244,8 +244,8 @@ async def test_rmdir_succeeds_right_after_unlinking_last_entry() -> None:
 
         assert await bench.names() == []
         await afr_of(bench).rest()
-        assert bench.marks() == [{}, {}]
-        assert locks_left(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
+        assert lock_count(bench) == 0
 
 
 async def emptied_directory(bench: Bench) -> Loc:
@@ -257,28 +257,28 @@ async def emptied_directory(bench: Bench) -> Loc:
 
 async def test_rmdir_reuses_eager_locks_and_keeps_parent_locked() -> None:
     async with eager_mirror() as bench:
-        loc, began = await emptied_directory(bench), bench.moment()
+        loc, began = await emptied_directory(bench), bench.fop_counts()
         await bench.top.rmdir(bench.call, loc)
 
-        sent = [[fop for fop in fops if fop != "lookup"] for fops in bench.asked_since(began)]
+        sent = [[fop for fop in fops if fop != "lookup"] for fops in bench.fops_since(began)]
         assert sent == [["rmdir", "entrylk"]] * 2  # the entrylk unlocks the removed directory
-        assert bench.marks() == [DIRTY, DIRTY]
-        assert locks_left(bench) == 2
+        assert bench.pending_counters() == [DIRTY, DIRTY]
+        assert lock_count(bench) == 2
 
 
 @pytest.mark.both_loops
 async def test_directory_stays_locked_until_rmdir_completes_on_all_replicas() -> None:
     """This holds even if the caller is cancelled."""
     async with eager_mirror() as bench:
-        loc, gate = await emptied_directory(bench), Gate(bench.switches[1], "rmdir")
+        loc, gate = await emptied_directory(bench), ReplyGate(bench.links[1], "rmdir")
         async with anyio.create_task_group() as group:
             group.start_soon(bench.top.rmdir, bench.call, loc)
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
-        assert locks_left(bench) == 4
+        assert lock_count(bench) == 4
         gate.open()
         with anyio.fail_after(5):
-            while locks_left(bench) > 2:
+            while lock_count(bench) > 2:
                 await anyio.lowlevel.checkpoint()
 
         assert await bench.names() == []
@@ -295,8 +295,8 @@ async def test_directory_stays_usable_after_rmdir_fails_with_enotempty() -> None
         await afr_of(bench).rest()
 
         assert await bench.names("d") == ["g", "h"]
-        assert bench.marks() == [{}, {}]
-        assert locks_left(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
@@ -317,15 +317,15 @@ async def test_rmdir_that_fails_to_start_releases_directory_lock(monkeypatch: py
         await afr_of(bench).rest()
 
         assert await bench.names("d") == ["g"]
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 async def test_replica_that_misses_rmdir_is_blamed_and_healed() -> None:
     async with eager_mirror() as bench:
         loc = await emptied_directory(bench)
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "rmdir" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "rmdir" else None
         await bench.top.rmdir(bench.call, loc)
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
 
         assert bench.bricks[0].marks()[ROOT_GFID] == {"trusted.afr.b1": (1, 0, 1)}
@@ -355,8 +355,8 @@ async def test_clients_racing_mkdir_and_rmdir_converge_without_deadlock() -> Non
             await afr_of(bench).rest()
 
         assert both[0].images_equal()
-        assert both[0].marks() == [{}, {}]
-        assert locks_left(both[0]) == 0
+        assert both[0].pending_counters() == [{}, {}]
+        assert lock_count(both[0]) == 0
 
 
 @pytest.mark.both_loops
@@ -380,11 +380,11 @@ async def test_rename_succeeds_between_two_eagerly_locked_directories() -> None:
 async def test_each_missed_entry_is_blamed_before_fop_returns() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         for number in (1, 2, 3):
             await bench.mkdir(f"d{number}")
             assert bench.bricks[0].marks()[ROOT_GFID]["trusted.afr.b1"] == (number, 0, number)
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
 
         assert bench.bricks[0].marks()[ROOT_GFID] == {"trusted.afr.b1": (3, 0, 3)}
@@ -395,7 +395,7 @@ async def test_each_missed_entry_is_blamed_before_fop_returns() -> None:
 async def test_replica_that_missed_an_entry_is_not_listed() -> None:
     async with eager_mirror(read_subvolume="b1") as bench:
         await bench.mkdir("a")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await bench.mkdir("b")
 
         assert await bench.names() == ["a", "b"]
@@ -406,8 +406,8 @@ async def test_reconnect_during_mkdir_invalidates_cached_readable_replicas() -> 
     """A replica that reconnected while another one was being blamed may have lost the new directory."""
     async with eager_mirror(3, quorum_type="none") as bench:
         await bench.mkdir("before")
-        bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
-        gate = Gate(bench.switches[0], "xattrop")
+        bench.links[2].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        gate = ReplyGate(bench.links[0], "xattrop")
         made: list[Gfid] = []
 
         async def make() -> None:
@@ -415,9 +415,9 @@ async def test_reconnect_during_mkdir_invalidates_cached_readable_replicas() -> 
 
         async with anyio.create_task_group() as group:
             group.start_soon(make)
-            await gate.arrival()
-            bench.switches[1].turn(False)
-            bench.switches[1].turn(True)
+            await gate.wait_for_reply()
+            bench.links[1].go_down()
+            bench.links[1].come_up()
             gate.open()
 
         assert afr_of(bench).replicas.known_readable(made[0]) == frozenset()
@@ -426,14 +426,14 @@ async def test_reconnect_during_mkdir_invalidates_cached_readable_replicas() -> 
 async def test_replica_disconnected_under_eager_lock_is_blamed_for_next_entry() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("a")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.mkdir("b")
         await afr_of(bench).rest()
 
         assert bench.bricks[0].marks()[ROOT_GFID] == {"trusted.afr.b1": (1, 0, 1)}
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_entry_operation_failing_everywhere_leaves_clean_changelog() -> None:
@@ -445,19 +445,19 @@ async def test_entry_operation_failing_everywhere_leaves_clean_changelog() -> No
             await bench.top.unlink(bench.call, Loc(parent=ROOT_GFID, name=b"none"))
         await afr_of(bench).rest()
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_entry_operation_with_unknown_outcome_keeps_dirty_flags() -> None:
     async with eager_mirror(quorum_type="fixed", quorum_count=2) as bench:
         await bench.mkdir("a")
-        bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         with pytest.raises(OSError, match="Input/output error"):
             await bench.mkdir("b")
-        bench.switches[1].refuse = lambda name, args: None
+        bench.links[1].refuse = lambda name, args: None
         await wait_until_unlocked(bench)
 
-        assert bench.marks() == [DIRTY, DIRTY]
+        assert bench.pending_counters() == [DIRTY, DIRTY]
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
 
@@ -466,12 +466,12 @@ async def test_entry_operation_with_unknown_outcome_keeps_dirty_flags() -> None:
 async def test_operations_on_one_entry_are_ordered_on_all_replicas() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
-        gate = Gate(bench.switches[1], "mkdir")
+        gate = ReplyGate(bench.links[1], "mkdir")
         loc = await bench.loc("d")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0) as group:
+        async with gate.holding(bench.top.mkdir, bench.call_with_gfid(), loc, 0o755, 0) as group:
             group.start_soon(awaiting, bench.top.rename, bench.call, loc, await bench.loc("e"))
             await anyio.lowlevel.checkpoint()
-            assert "rename" not in bench.switches[0].seen
+            assert "rename" not in bench.links[0].received
             gate.open()
 
         assert await bench.names() == ["before", "e"]
@@ -482,10 +482,10 @@ async def test_operations_on_one_entry_are_ordered_on_all_replicas() -> None:
 async def test_cancelled_create_completes_everywhere_and_leaks_nothing() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
-        gate = Gate(bench.switches[1], "create")
+        gate = ReplyGate(bench.links[1], "create")
         async with anyio.create_task_group() as group:
             group.start_soon(bench.create, "f")
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         gate.open()
         await afr_of(bench).rest()
@@ -493,9 +493,9 @@ async def test_cancelled_create_completes_everywhere_and_leaks_nothing() -> None
             while any(inode.open_fds for brick in bench.bricks for inode in brick.store.inodes.values()):
                 await anyio.lowlevel.checkpoint()
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_heal_clears_entry_dirty_flag_on_regular_file() -> None:
@@ -503,12 +503,12 @@ async def test_heal_clears_entry_dirty_flag_on_regular_file() -> None:
         fd = await bench.create("f")
         await afr_of(bench).rest()
         with pytest.raises(NotADirectoryError):
-            await bench.top.mkdir(bench.requesting(), Loc(parent=fd.gfid, name=b"d"), 0o755, 0)
-        bench.switches[1].turn(False)
-        bench.switches[1].turn(True)
+            await bench.top.mkdir(bench.call_with_gfid(), Loc(parent=fd.gfid, name=b"d"), 0o755, 0)
+        bench.links[1].go_down()
+        bench.links[1].come_up()
         assert (await afr_of(bench).heal()).clean
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
         assert (await afr_of(bench).pending()).clean
 
 
@@ -520,7 +520,7 @@ async def test_locks_are_released_below_inner_mirror_that_lost_quorum() -> None:
         await bench.write("f", b"text")
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"T", 0)
-        bench.switches[0].turn(False)
+        bench.links[0].go_down()
         await afr_of(bench).rest()
 
         assert bench.bricks[1].locks.held == 0

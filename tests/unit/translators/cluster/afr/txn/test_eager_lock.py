@@ -11,7 +11,17 @@ import anyio
 import pytest
 
 from tests.proofs.mutants.stage import Person, stage
-from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, awaiting, clients, locks_left, mirror, opened
+from tests.support.cluster.bench import (
+    Bench,
+    FaultyLink,
+    ReplyGate,
+    afr_of,
+    awaiting,
+    clients,
+    create_open_file,
+    lock_count,
+    mirror,
+)
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import OK
@@ -23,14 +33,14 @@ FOREVER = 3600
 
 async def fops_sent_by(bench: Bench, fop: Awaitable[object]) -> list[list[str]]:
     """Await `fop`, and return the fops that each child received for it."""
-    began = bench.moment()
+    began = bench.fop_counts()
     await fop
-    return bench.asked_since(began)
+    return bench.fops_since(began)
 
 
 async def test_second_write_costs_one_round_trip() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
         assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [["writev"], ["writev"]]
@@ -38,44 +48,44 @@ async def test_second_write_costs_one_round_trip() -> None:
 
 async def test_read_under_eager_lock_costs_one_fop_on_one_replica() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         await bench.top.readv(bench.call, fd, 10, 0)
-        began = bench.moment()
+        began = bench.fop_counts()
 
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"A123456789"
-        assert sorted(bench.asked_since(began)) == [[], ["readv"]]
+        assert sorted(bench.fops_since(began)) == [[], ["readv"]]
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("how", ["flush", "fsync", "release"])
 async def test_closing_file_releases_eager_lock_and_clears_dirty_flag(how: str) -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
-        assert locks_left(bench) == 2
+        assert lock_count(bench) == 2
         if how == "release":
             bench.top.release(fd)
-            while locks_left(bench):
+            while lock_count(bench):
                 await anyio.lowlevel.checkpoint()
         else:
             await getattr(bench.top, how)(bench.call, fd)
 
-        assert locks_left(bench) == 0
-        assert bench.marks() == [{}, {}]
+        assert lock_count(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
 async def test_idle_file_lock_is_released_after_post_op_delay() -> None:
     async with mirror(post_op_delay=0.02) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
-        assert bench.marks() == [{"trusted.afr.dirty": (1, 0, 0)}] * 2
+        assert bench.pending_counters() == [{"trusted.afr.dirty": (1, 0, 0)}] * 2
         with anyio.fail_after(5):
-            while locks_left(bench):  # noqa: ASYNC110 (no event to wait for)
+            while lock_count(bench):  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 def record_fops(client: Person) -> list[str]:
@@ -127,17 +137,17 @@ def test_with_zero_delay_last_concurrent_write_releases_lock(backend: str) -> No
 
 async def test_without_eager_lock_write_unlocks_before_returning() -> None:
     async with mirror(eager_lock=False, post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
-        assert locks_left(bench) == 0
-        assert bench.marks() == [{}, {}]
+        assert lock_count(bench) == 0
+        assert bench.pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
 async def test_eager_lock_yields_to_another_client() -> None:
     async with clients(post_op_delay=FOREVER) as (one, two):
-        fd = await opened(one)
+        fd = await create_open_file(one)
         await one.top.writev(one.call, fd, b"A", 0)
         other = await two.open("f")
         with anyio.fail_after(5):
@@ -151,7 +161,7 @@ async def test_eager_lock_yields_to_another_client() -> None:
 @pytest.mark.both_loops
 async def test_two_continuous_writers_both_make_progress() -> None:
     async with clients(post_op_delay=FOREVER) as benches:
-        await opened(benches[0])
+        await create_open_file(benches[0])
 
         async def write(bench: Bench, offset: int) -> None:
             fd = await bench.open("f")
@@ -167,14 +177,14 @@ async def test_two_continuous_writers_both_make_progress() -> None:
 
         assert await benches[0].read("f") == b"9923456789"
         assert benches[0].images_equal()
-        assert benches[0].marks() == [{}, {}]
+        assert benches[0].pending_counters() == [{}, {}]
 
 
 @pytest.mark.both_loops
 async def test_eager_lock_yields_to_healer() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
-        with bench.without(1):
+        fd = await create_open_file(bench)
+        with bench.offline(1):
             await bench.top.writev(bench.call, fd, b"A", 0)
         await bench.top.writev(bench.call, fd, b"B", 1)
         with anyio.fail_after(5):
@@ -187,7 +197,7 @@ async def test_eager_lock_yields_to_healer() -> None:
 @pytest.mark.both_loops
 async def test_setattr_does_not_release_eager_lock() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         with anyio.fail_after(5):
             await bench.top.setattr(bench.call, Loc(fd.gfid), NewAttributes(mode=0o600))
@@ -200,11 +210,11 @@ async def test_setattr_does_not_release_eager_lock() -> None:
 
 async def test_failed_replica_is_blamed_before_ack_and_then_skipped() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
-        bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         await bench.top.writev(bench.call, fd, b"B", 1)
-        assert bench.marks()[1]["trusted.afr.b0"] == (1, 0, 0)
+        assert bench.pending_counters()[1]["trusted.afr.b0"] == (1, 0, 0)
 
         assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"C", 2)) == [[], ["writev"]]
         assert await bench.read("f") == b"ABC3456789"
@@ -212,8 +222,8 @@ async def test_failed_replica_is_blamed_before_ack_and_then_skipped() -> None:
 
 async def test_degraded_write_also_costs_one_round_trip() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
-        bench.switches[0].turn(False)
+        fd = await create_open_file(bench)
+        bench.links[0].go_down()
         await bench.top.writev(bench.call, fd, b"A", 0)
 
         assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [[], ["writev"]]
@@ -221,39 +231,39 @@ async def test_degraded_write_also_costs_one_round_trip() -> None:
 
 async def test_reconnected_replica_receives_writes_but_stays_blamed() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
-        with bench.without(0):
+        fd = await create_open_file(bench)
+        with bench.offline(0):
             await bench.top.writev(bench.call, fd, b"A", 0)
         await bench.top.writev(bench.call, fd, b"B", 1)
         await bench.top.flush(bench.call, fd)
 
         assert bench.bricks[0].image()["/f"].content == b"0B23456789"
-        assert bench.marks()[1] == {"trusted.afr.b0": (1, 0, 0)}
+        assert bench.pending_counters()[1] == {"trusted.afr.b0": (1, 0, 0)}
         assert await bench.read("f") == b"AB23456789"
 
 
 async def test_replica_reconnecting_mid_transaction_gets_no_post_op() -> None:
     async with mirror(3, post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
-        gate = Gate(bench.switches[1], "writev")
+        fd = await create_open_file(bench)
+        gate = ReplyGate(bench.links[1], "writev")
         async with gate.holding(bench.top.writev, bench.call, fd, b"A", 0):
-            bench.switches[2].turn(False)
-            bench.switches[2].turn(True)
-            began = bench.moment()
+            bench.links[2].go_down()
+            bench.links[2].come_up()
+            began = bench.fop_counts()
             gate.open()
         await bench.top.flush(bench.call, fd)
 
-        assert "fxattrop" not in bench.asked_since(began)[2]
-        assert bench.marks()[2] == {"trusted.afr.dirty": (1, 0, 0)}
+        assert "fxattrop" not in bench.fops_since(began)[2]
+        assert bench.pending_counters()[2] == {"trusted.afr.dirty": (1, 0, 0)}
 
 
 @pytest.mark.both_loops
 async def test_concurrent_writes_missing_different_replicas_are_not_both_acked() -> None:
     """The second write would exist only on replicas that missed the first."""
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
-        gates = [Gate(switch, "writev") for switch in bench.switches]
+        gates = [ReplyGate(link, "writev") for link in bench.links]
         errors: list[OSError] = []
 
         async def write(data: bytes, offset: int) -> None:
@@ -282,15 +292,15 @@ async def test_concurrent_writes_missing_different_replicas_are_not_both_acked()
 @pytest.mark.both_loops
 async def test_overlapping_writes_are_serialized_and_disjoint_ones_concurrent() -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
-        gate = Gate(bench.switches[1], "writev")
-        began = bench.moment()
+        gate = ReplyGate(bench.links[1], "writev")
+        began = bench.fop_counts()
         async with anyio.create_task_group() as group:
             for data, offset in ((b"BB", 1), (b"CC", 2), (b"D", 5)):
                 group.start_soon(awaiting, bench.top.writev, bench.call, fd, data, offset)
                 await anyio.wait_all_tasks_blocked()
-            assert bench.asked_since(began)[0] == ["writev"] * 2
+            assert bench.fops_since(began)[0] == ["writev"] * 2
             gate.open()
 
         assert bench.images_equal()
@@ -304,9 +314,9 @@ async def test_appends_land_at_same_offset_on_all_replicas(stale: bool) -> None:
     async with clients(post_op_delay=FOREVER) as benches:
         await benches[0].write("f", b"one ")
         if stale:
-            benches[0].switches[1].turn(False)
+            benches[0].links[1].go_down()
             await benches[0].write("f", b"one, longer ")
-            benches[0].switches[1].turn(True)
+            benches[0].links[1].come_up()
         start = await benches[0].read("f")
 
         async def append(bench: Bench) -> None:
@@ -329,7 +339,7 @@ async def test_appends_land_at_same_offset_on_all_replicas(stale: bool) -> None:
 @pytest.mark.parametrize("failures", [1, 2])
 async def test_append_size_query_fails_over_to_next_replica(failures: int) -> None:
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench, flags=os.O_RDWR | os.O_APPEND)
+        fd = await create_open_file(bench, flags=os.O_RDWR | os.O_APPEND)
         failed: list[OSError] = []
 
         def refuse(name: str, _: object) -> OSError | None:
@@ -338,8 +348,8 @@ async def test_append_size_query_fails_over_to_next_replica(failures: int) -> No
             failed.append(fail(errno.EIO, "fstat"))
             return failed[-1]
 
-        for switch in bench.switches:
-            switch.refuse = refuse
+        for link in bench.links:
+            link.refuse = refuse
         if failures == 1:
             await bench.top.writev(bench.call, fd, b"A", 0)
         else:
@@ -350,7 +360,7 @@ async def test_append_size_query_fails_over_to_next_replica(failures: int) -> No
         assert len(failed) == failures
         assert await bench.read("f") == b"0123456789" + b"A" * (failures == 1)
         assert bench.images_equal()
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @pytest.mark.both_loops
@@ -358,22 +368,22 @@ async def test_append_size_query_fails_over_to_next_replica(failures: int) -> No
 async def test_cancelled_write_blocks_later_fops_until_it_completes(later: str) -> None:
     """It may reach a replica at any time, so it must precede both later writes and the post-op."""
     async with mirror(post_op_delay=FOREVER) as bench:
-        fd = await opened(bench)
+        fd = await create_open_file(bench)
         appending = await bench.open("f", os.O_RDWR | os.O_APPEND)
         await bench.top.writev(bench.call, fd, b"first", 0)
-        switch, arrives = bench.switches[1], anyio.Event()
+        link, arrives = bench.links[1], anyio.Event()
 
         def late(fop: Any, *args: Any, **kwargs: Any) -> Any:
             async def act() -> Any:
                 await arrives.wait()
-                return await Switch.relay(switch, fop, *args, **kwargs)
+                return await FaultyLink.relay(link, fop, *args, **kwargs)
 
-            return act() if fop.__name__ == "writev" else Switch.relay(switch, fop, *args, **kwargs)
+            return act() if fop.__name__ == "writev" else FaultyLink.relay(link, fop, *args, **kwargs)
 
-        switch.relay = late  # type: ignore[method-assign]
+        link.relay = late  # type: ignore[method-assign]
         with anyio.move_on_after(0.01):
             await bench.top.writev(bench.call, fd, b"AAAAA", 0)
-        del switch.__dict__["relay"]
+        del link.__dict__["relay"]
         finished: list[str] = []
 
         async def after() -> None:
@@ -389,20 +399,20 @@ async def test_cancelled_write_blocks_later_fops_until_it_completes(later: str) 
             group.start_soon(after)
             await anyio.wait_all_tasks_blocked()
             assert finished == []
-            assert any(bench.marks())
+            assert any(bench.pending_counters())
             arrives.set()
         await bench.top.flush(bench.call, fd)
 
         wanted = {"flush": b"AAAAA56789", "write over it": b"BBBAA56789", "append": b"AAAAA56789BBB"}
         assert await bench.read("f") == wanted[later]
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_append_is_sent_to_replicas_with_explicit_offset() -> None:
     async with mirror() as bench:
         await bench.write("f", b"text")
         fd, writes = await bench.open("f"), []
-        bench.switches[0].refuse = lambda name, args: writes.append(args[3:]) if name == "writev" else None
+        bench.links[0].refuse = lambda name, args: writes.append(args[3:]) if name == "writev" else None
         await bench.top.writev(bench.call, fd, b"!", 0, os.O_APPEND)
         assert writes == [(4, 0)]

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, XattropKind, fail
 from volgraph.translators import Afr, Memory
 
@@ -20,8 +20,8 @@ BLAME = "trusted.afr.b"
 @attrs.define
 class Mirror:
     volume: volgraph.Volume
-    a: Switch
-    b: Switch
+    a: FaultyLink
+    b: FaultyLink
 
     async def gfid(self, path: str) -> Gfid:
         gfid = ROOT_GFID
@@ -37,14 +37,14 @@ class Mirror:
 
 @pytest.fixture
 async def mirror(anyio_backend: str) -> AsyncIterator[Mirror]:
-    a, b = (Switch(name, [Memory(f"{name}-brick")]) for name in "ab")
+    a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         yield Mirror(volume, a, b)
 
 
 async def test_missed_entry_operation_also_increments_data_counter(mirror: Mirror) -> None:
     await mirror.volume.mkdir("/d")
-    mirror.b.turn(False)
+    mirror.b.go_down()
     await mirror.volume.write_bytes("/d/f", b"x")
     await mirror.volume.mkdir("/d/e")
 
@@ -53,16 +53,16 @@ async def test_missed_entry_operation_also_increments_data_counter(mirror: Mirro
 
 
 async def test_new_symlink_gets_no_pending_counters(mirror: Mirror) -> None:
-    mirror.b.turn(False)
+    mirror.b.go_down()
     await mirror.volume.symlink("target", "/link")
 
     assert not any(await mirror.blame("/link") or ())
 
 
 async def test_heal_creates_missing_symlink_without_pending_counters(mirror: Mirror) -> None:
-    mirror.b.turn(False)
+    mirror.b.go_down()
     await mirror.volume.symlink("target", "/link")
-    mirror.b.turn(True)
+    mirror.b.come_up()
 
     report = await mirror.volume.heal()
 
@@ -86,12 +86,12 @@ async def test_heal_clears_every_counter_combination_on_directory(mirror: Mirror
 
 async def test_explicit_heal_waits_for_background_heal() -> None:
     """Concurrent healers would meet each other's locks, and the second would report everything as pending."""
-    a, b = (Switch(name, [Memory(f"{name}-brick")]) for name in "ab")
+    a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
     async with volgraph.open(Afr("mirror", [a, b])) as volume:
-        b.turn(False)
+        b.go_down()
         for number in range(30):
             await volume.write_bytes(f"/{number}", b"x" * 1000)
-        b.turn(True)
+        b.come_up()
         report = await volume.heal()
 
         assert (report.pending, report.split_brain, report.failed) == ([], [], [])

@@ -10,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cluster.bench import afr_of, healed, mirror
+from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.heal import inode, runner, service
@@ -42,7 +42,7 @@ def faulty(monkeypatch: pytest.MonkeyPatch) -> BuggyDataHeal:
 
 @pytest.mark.both_loops
 async def test_background_healer_continues_after_internal_error_and_retries(
-    faulty: BuggyDataHeal, faults: list[logging.LogRecord]
+    faulty: BuggyDataHeal, internal_errors: list[logging.LogRecord]
 ) -> None:
     async with mirror(self_heal_daemon=True) as bench:
         afr = afr_of(bench)
@@ -50,7 +50,7 @@ async def test_background_healer_continues_after_internal_error_and_retries(
         for name in "fg":
             await bench.write(name, b"old" * 30_000)
         faulty.gfid = (await bench.find("f")).gfid
-        with bench.without(1):
+        with bench.offline(1):
             for name in "fg":
                 await bench.write(name, b"new" * 30_000)
         with anyio.fail_after(10):
@@ -64,28 +64,28 @@ async def test_background_healer_continues_after_internal_error_and_retries(
         with anyio.fail_after(10):
             while afr.crawler.trouble:
                 await bench.graph.next_change()
-        await healed(bench)
-    assert sum(record.exc_info is not None for record in faults) == 1  # the traceback is logged once
-    faults.clear()
+        await heal_and_check(bench)
+    assert sum(record.exc_info is not None for record in internal_errors) == 1  # the traceback is logged once
+    internal_errors.clear()
 
 
 async def test_explicit_heal_reports_object_with_internal_error_as_failed(
-    faulty: BuggyDataHeal, faults: list[logging.LogRecord]
+    faulty: BuggyDataHeal, internal_errors: list[logging.LogRecord]
 ) -> None:
     async with mirror() as bench:
         await bench.write("f", b"old" * 30_000)
         faulty.gfid = (await bench.find("f")).gfid
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new" * 30_000)
         report = await afr_of(bench).heal()
         assert [(item.gfid, item.reason.startswith(LINE)) for item in report.failed] == [(faulty.gfid, True)]
         faulty.gfid = None
-        await healed(bench)
-    faults.clear()
+        await heal_and_check(bench)
+    internal_errors.clear()
 
 
 async def test_batch_with_internal_error_falls_back_to_individual_heals(
-    monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
+    monkeypatch: pytest.MonkeyPatch, internal_errors: list[logging.LogRecord]
 ) -> None:
     async def fails(afr: object, run: object, waiting: dict[Gfid, None]) -> None:
         waiting.clear()
@@ -93,16 +93,16 @@ async def test_batch_with_internal_error_falls_back_to_individual_heals(
 
     monkeypatch.setattr(runner, "heal_batch", fails)
     async with mirror() as bench:
-        with bench.without(1):
+        with bench.offline(1):
             for name in "fgh":
                 await bench.write(name, b"new")
-        await healed(bench)
-    assert faults
-    faults.clear()
+        await heal_and_check(bench)
+    assert internal_errors
+    internal_errors.clear()
 
 
 async def test_internal_error_outside_any_object_fails_heal_with_eio(
-    monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
+    monkeypatch: pytest.MonkeyPatch, internal_errors: list[logging.LogRecord]
 ) -> None:
     async def fails(*args: Any) -> None:
         raise KeyError(0)
@@ -114,6 +114,6 @@ async def test_internal_error_outside_any_object_fails_heal_with_eio(
                 await afr_of(bench).heal()
             assert caught.value.errno == errno.EIO
             assert LINE in afr_of(bench).health
-        await healed(bench)
+        await heal_and_check(bench)
         assert LINE not in afr_of(bench).health
-    faults.clear()
+    internal_errors.clear()

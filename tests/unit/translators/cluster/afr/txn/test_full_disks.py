@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.cluster.bench import Bench, healed, mirror
+from tests.support.cluster.bench import Bench, heal_and_check, mirror
 from volgraph.graph import Loc, fail
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -19,9 +19,9 @@ BOTH_LOCK_MODES = pytest.mark.parametrize("eager", ["on", "off"])
 
 @contextmanager
 def full(bench: Bench, child: int, *fops: str) -> Iterator[None]:
-    bench.switches[child].refuse = lambda name, _: fail(errno.ENOSPC) if name in fops else None
+    bench.links[child].refuse = lambda name, _: fail(errno.ENOSPC) if name in fops else None
     yield
-    bench.switches[child].refuse = lambda *_: None
+    bench.links[child].refuse = lambda *_: None
 
 
 async def make_both_replicas_stale(bench: Bench) -> None:
@@ -40,7 +40,7 @@ async def test_unlinked_file_is_not_resurrected_by_replica_with_newest_data(eage
         await bench.unlink("file")
 
         assert await bench.names() == ["other"]
-        await healed(bench)
+        await heal_and_check(bench)
         assert await bench.names() == ["other"]
 
 
@@ -52,7 +52,7 @@ async def test_replaced_file_is_not_resurrected_by_replica_with_newest_data(eage
 
         await bench.rename("new", "file")
 
-        await healed(bench)
+        await heal_and_check(bench)
         assert (await bench.names(), await bench.read("file")) == (["file", "other"], b"new")
 
 
@@ -62,11 +62,11 @@ async def test_unlink_still_reaches_replica_that_just_returned_enospc(eager):
         await bench.write("large", b"large")
         with full(bench, 1, *CREATING_FOPS):
             await bench.write("other", b"other")
-            moment = bench.moment()
+            moment = bench.fop_counts()
 
             await bench.unlink("large")
 
-        assert "unlink" in bench.asked_since(moment)[1]
+        assert "unlink" in bench.fops_since(moment)[1]
 
 
 @BOTH_LOCK_MODES
@@ -93,7 +93,7 @@ async def test_rename_succeeds_between_directories_stale_on_different_replicas(e
             await bench.rename("two/moved", "one/moved")
 
         assert (await bench.names("two"), await bench.read("one/moved")) == ([], b"moved")
-        await healed(bench)
+        await heal_and_check(bench)
         assert (await bench.names("one"), await bench.names("two")) == (["kept", "moved"], [])
         assert (await bench.read("one/kept"), await bench.read("one/moved")) == (b"kept", b"moved")
 
@@ -110,14 +110,14 @@ async def test_link_then_unlink_keeps_data_on_replica_that_refused_link(eager, n
         await bench.write("photo", b"whole")
         with full(bench, 1, "link", *CREATING_FOPS):
             await bench.mkdir("sorted")
-            moment = bench.moment()
+            moment = bench.fop_counts()
 
             await link_then_unlink(bench, "photo", new)
 
             assert "photo" not in await bench.names()
             assert await bench.read(new) == b"whole"
-        await healed(bench)
-        assert {"writev", "mknod"}.isdisjoint(bench.asked_since(moment)[1])
+        await heal_and_check(bench)
+        assert {"writev", "mknod"}.isdisjoint(bench.fops_since(moment)[1])
         assert ("photo" in await bench.names(), await bench.read(new)) == (False, b"whole")
 
 
@@ -129,6 +129,6 @@ async def test_unlinking_both_names_removes_file_from_full_replica(eager):
             await link_then_unlink(bench, "photo", "moved")
             await bench.unlink("moved")
 
-            await healed(bench)
+            await heal_and_check(bench)
 
         assert await bench.names() == []

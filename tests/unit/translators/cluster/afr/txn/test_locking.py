@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.support.clock import virtual_asyncio
-from tests.support.cluster.bench import Bench, Gate, afr_of, awaiting, locks_left, mirror
+from tests.support.cluster.bench import Bench, ReplyGate, afr_of, awaiting, lock_count, mirror
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -76,7 +76,7 @@ async def test_withdrawn_lock_request_does_not_proceed_to_next_replica(leave: st
                 bench.top.disconnect("me")
 
         assert errors == [errno.ECANCELED]
-        assert locks_left(bench) == 1  # the other client's
+        assert lock_count(bench) == 1  # the other client's
 
 
 async def test_blocking_lock_is_granted_on_all_replicas_after_holder_leaves() -> None:
@@ -131,7 +131,7 @@ async def test_cancelled_lock_waiter_releases_partial_grants() -> None:
             group.cancel_scope.cancel()
         await settled(bench)
 
-        assert locks_left(bench) == 1
+        assert lock_count(bench) == 1
 
 
 @pytest.mark.parametrize("fop", LOCK_FOPS)
@@ -139,15 +139,15 @@ async def test_cancelled_lock_waiter_releases_partial_grants() -> None:
 async def test_lock_granted_after_cancellation_is_released(fop: str, wait: bool) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
-        gate = Gate(bench.switches[1], fop)
+        gate = ReplyGate(bench.links[1], fop)
         async with anyio.create_task_group() as group:
             group.start_soon(lock_everywhere, bench, fop, ME, fd, wait)
-            await gate.arrival()
+            await gate.wait_for_reply()
             group.cancel_scope.cancel()
         gate.open()
         await settled(bench)
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 @virtual_asyncio
@@ -155,9 +155,9 @@ async def test_cancellation_racing_with_last_grant_leaks_no_lock(anyio_backend: 
     async with mirror() as bench:
         fd = await bench.create("f")
         for rounds in range(12):
-            gate = Gate(bench.switches[1], "lk")
+            gate = ReplyGate(bench.links[1], "lk")
             task = asyncio.ensure_future(lock_everywhere(bench, "lk", ME, fd))
-            await gate.arrival()
+            await gate.wait_for_reply()
             gate.open()
             for _ in range(rounds):
                 await asyncio.sleep(0)
@@ -166,7 +166,7 @@ async def test_cancellation_racing_with_last_grant_leaks_no_lock(anyio_backend: 
                 await task
             except asyncio.CancelledError:
                 await settled(bench)
-                assert locks_left(bench) == 0, rounds
+                assert lock_count(bench) == 0, rounds
             else:
                 break
         assert 0 < rounds < 11, "cancelled at each step until it had ended"
@@ -178,14 +178,14 @@ async def test_cancellation_racing_with_last_grant_leaks_no_lock(anyio_backend: 
 async def test_transaction_keeps_locks_after_its_client_disconnects() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
-        gate = Gate(bench.switches[1], "writev")
+        gate = ReplyGate(bench.links[1], "writev")
         async with gate.holding(bench.top.writev, bench.call, fd, b"x", 0):
             bench.top.disconnect(bench.call.client)
             assert [brick.locks.held for brick in bench.bricks] == [1, 1]
             gate.open()
         await bench.top.flush(bench.call, fd)
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0
 
 
 async def test_cancelled_write_leaves_lock_queue_immediately() -> None:
@@ -198,8 +198,8 @@ async def test_cancelled_write_leaves_lock_queue_immediately() -> None:
             group.cancel_scope.cancel()
         await settled(bench)
 
-        assert locks_left(bench) == 1
-        assert bench.marks() == [{}, {}]
+        assert lock_count(bench) == 1
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_child_bug_propagates_releases_locks_and_blames_child() -> None:
@@ -210,13 +210,13 @@ async def test_child_bug_propagates_releases_locks_and_blames_child() -> None:
             if name == "writev":
                 raise ZeroDivisionError
 
-        bench.switches[1].refuse = broken
+        bench.links[1].refuse = broken
         with pytest.raises(ZeroDivisionError):
             await bench.top.writev(bench.call, fd, b"x", 0)
         await bench.top.flush(bench.call, fd)
 
-        assert locks_left(bench) == 0
-        assert bench.marks()[0] == {"trusted.afr.b1": (1, 0, 0)}
+        assert lock_count(bench) == 0
+        assert bench.pending_counters()[0] == {"trusted.afr.b1": (1, 0, 0)}
 
 
 async def test_entry_lock_holder_bypasses_waiter_for_whole_directory() -> None:
@@ -245,7 +245,7 @@ async def test_entry_lock_holder_bypasses_waiter_for_whole_directory() -> None:
 async def test_heal_cancelled_while_waiting_leaks_no_lock(how: str, anyio_backend: str) -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new")
         await lock_first_brick(bench, "mirror", (await bench.find("f")).gfid)
         if how == "task":
@@ -263,7 +263,7 @@ async def test_heal_cancelled_while_waiting_leaks_no_lock(how: str, anyio_backen
                 await afr_of(bench).heal()
         await settled(bench)
 
-        assert locks_left(bench) == 1
+        assert lock_count(bench) == 1
         bench.bricks[0].disconnect("other")
         assert (await afr_of(bench).heal()).clean
 
@@ -286,4 +286,4 @@ async def test_application_cannot_lock_in_afrs_own_domains() -> None:
             assert caught.value.errno == errno.EINVAL
             assert "another name" in caught.value.__notes__[0]
 
-        assert locks_left(bench) == 0
+        assert lock_count(bench) == 0

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Bench, afr_of, healed, mirror
+from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND
 
@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 async def heal_all(bench: Bench) -> None:
-    for switch in bench.switches:
-        switch.refuse = lambda name, args: None
-    bench.all_on()
-    await healed(bench)
+    for link in bench.links:
+        link.refuse = lambda name, args: None
+    bench.reconnect_all()
+    await heal_and_check(bench)
 
 
 async def only_the_last_copy_has(bench: Bench, path: str, content: bytes) -> None:
@@ -27,7 +27,7 @@ async def only_the_last_copy_has(bench: Bench, path: str, content: bytes) -> Non
     await bench.write(path, b"first")
     fd = await bench.open(path)
     for missing, data in ((1, b"A"), (0, b"B")):
-        with bench.without(missing):
+        with bench.offline(missing):
             await bench.top.writev(bench.call, fd, data, missing)
 
     assert bench.bricks[2].image()["/" + path].content == content
@@ -39,7 +39,7 @@ async def test_heal_of_missed_rename_preserves_only_good_copy(target: str) -> No
         await bench.mkdir("d")
         await bench.write(target, b"replaced")
         await only_the_last_copy_has(bench, "f", b"BArst")
-        bench.switches[2].turn(False)
+        bench.links[2].go_down()
         await bench.rename("f", target)
 
         await heal_all(bench)
@@ -51,7 +51,7 @@ async def test_heal_of_directory_move_preserves_only_good_copy_inside() -> None:
         for path in ("a", "b", "a/d"):
             await bench.mkdir(path)
         await only_the_last_copy_has(bench, "a/d/f", b"BArst")
-        bench.switches[2].turn(False)
+        bench.links[2].go_down()
         await bench.rename("a/d", "b/moved")
 
         await heal_all(bench)
@@ -62,7 +62,7 @@ async def test_file_moved_out_of_removed_directory_keeps_only_good_copy() -> Non
     async with mirror(3) as bench:
         await bench.mkdir("doomed")
         await only_the_last_copy_has(bench, "doomed/f", b"BArst")
-        bench.switches[2].turn(False)
+        bench.links[2].go_down()
         await bench.rename("doomed/f", "saved")
         await bench.rmdir("doomed")
 
@@ -75,7 +75,7 @@ async def test_heal_swaps_exchanged_entries_without_recreating_inodes() -> None:
         await bench.write("a", b"1")
         await bench.mkdir("b")
         await bench.write("b/inside", b"2")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         for old, new in (("a", "t"), ("b", "a"), ("t", "b")):
             await bench.rename(old, new)
         inodes = {bench.bricks[1].store.inodes[(await bench.find(name)).gfid] for name in ("a", "b", "a/inside")}
@@ -90,7 +90,7 @@ async def test_heal_of_missed_unlink_keeps_other_hard_links() -> None:
     async with mirror() as bench:
         await bench.write("a", b"x")
         await bench.top.link(bench.call, Loc((await bench.find("a")).gfid), await bench.loc("b"))
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.unlink("a")
 
         await heal_all(bench)
@@ -100,9 +100,9 @@ async def test_heal_of_missed_unlink_keeps_other_hard_links() -> None:
 async def test_quorum_unlink_wins_although_stale_replica_blames_a_third() -> None:
     async with mirror(3) as bench:
         await bench.write("f", b"x")
-        with bench.without(2):
+        with bench.offline(2):
             await bench.write("f", b"known to two")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.unlink("f")
 
         await heal_all(bench)
@@ -112,9 +112,9 @@ async def test_quorum_unlink_wins_although_stale_replica_blames_a_third() -> Non
 async def test_gfid_conflict_does_not_block_heal_of_sibling_entries() -> None:
     async with mirror(3) as bench:
         for content, brick in zip((b"one", b"two"), bench.bricks, strict=False):  # out of band
-            made = await brick.mknod(bench.requesting(), Loc(parent=ROOT_GFID, name=b"n3"), 0o100644, 0, 0)
+            made = await brick.mknod(bench.call_with_gfid(), Loc(parent=ROOT_GFID, name=b"n3"), 0o100644, 0, 0)
             await brick.writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid, os.O_RDWR), content, 0)
-        with bench.without(2):
+        with bench.offline(2):
             for number in (1, 2, 4, 5):
                 await bench.write(f"n{number}", b"x")
         report = await afr_of(bench).heal()
@@ -137,8 +137,8 @@ def force_unknown_outcome(bench: Bench, done_on: int, fop: str) -> None:
             return None if number == done_on else fail(errno.ENOTCONN)
         return fail(errno.ENOTCONN) if started and name == "xattrop" else None
 
-    for number, switch in enumerate(bench.switches):
-        switch.refuse = lambda name, args, number=number: lost(number, name)  # type: ignore[misc]
+    for number, link in enumerate(bench.links):
+        link.refuse = lambda name, args, number=number: lost(number, name)  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("copies", [2, 3])
@@ -186,7 +186,7 @@ async def test_temporary_name_reused_while_replica_is_stale_is_not_resurrected()
     """The journal entry for the name describes an earlier file, which this replica never had."""
     async with mirror() as bench:
         await bench.write("kept", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             for _ in range(2):
                 await bench.write("lock", b"earlier")
                 await bench.unlink("lock")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.bench import Gate, Switch, afr_of, awaiting, mirror, opened
+from tests.support.cluster.bench import FaultyLink, ReplyGate, afr_of, awaiting, create_open_file, mirror
 from volgraph.graph import NOW_NS, Fd, Loc, NewAttributes, fail
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -21,30 +21,30 @@ async def test_write_reaches_every_replica_and_leaves_clean_changelog() -> None:
 
         assert await bench.read("d/f") == b"hello"
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_replica_offline_during_write_is_blamed_and_not_read() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"new!")
 
         assert await bench.read("f") == b"new!"
-        assert bench.marks() == [{"trusted.afr.b1": (1, 0, 0)}, {}]
+        assert bench.pending_counters() == [{"trusted.afr.b1": (1, 0, 0)}, {}]
 
 
 async def test_replica_failing_a_write_is_blamed_and_flagged_incomplete() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"new", 0)
-        bench.switches[0].refuse = lambda name, args: None
+        bench.links[0].refuse = lambda name, args: None
         await bench.top.flush(bench.call, fd)
 
         itself = {"trusted.afr.dirty": (1, 0, 0), "trusted.afr.mirror.volgraph-incomplete": (1, 0, 0)}
-        assert bench.marks() == [itself, {"trusted.afr.b0": (1, 0, 0)}]
+        assert bench.pending_counters() == [itself, {"trusted.afr.b0": (1, 0, 0)}]
         assert await bench.read("f") == b"new"
 
 
@@ -54,12 +54,12 @@ async def test_create_failing_everywhere_with_eexist_records_no_blame() -> None:
         with pytest.raises(FileExistsError):
             await bench.create("f")
 
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_missed_create_records_data_and_metadata_blame() -> None:
     async with mirror() as bench:
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         await bench.create("f")
 
         assert bench.bricks[0].marks()[(await bench.find("f")).gfid]["trusted.afr.b1"] == (1, 1, 0)
@@ -69,12 +69,12 @@ async def test_below_quorum_nothing_is_written() -> None:
     async with mirror(quorum_type="fixed", quorum_count=2) as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
-        bench.switches[1].turn(False)
+        bench.links[1].go_down()
         with pytest.raises(OSError) as caught:
             await bench.top.writev(bench.call, fd, b"new", 0)
 
         assert caught.value.errno == errno.ENOTCONN
-        bench.switches[1].turn(True)
+        bench.links[1].come_up()
         assert await bench.read("f") == b"old"
 
 
@@ -82,9 +82,9 @@ async def test_mutual_blame_is_split_brain_and_reads_fail_with_eio() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         gfid = (await bench.find("f")).gfid
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"only on 0")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"and only on 1")
         with pytest.raises(OSError) as caught:
             await bench.read("f")
@@ -111,30 +111,30 @@ async def test_truncating_create_is_ordered_with_concurrent_writes() -> None:
         appending = await bench.open("f", os.O_RDWR | os.O_APPEND)
         await bench.top.writev(bench.call, appending, b"more", 0)
         writing = await bench.open("f")
-        gate = Gate(bench.switches[1], "writev")
+        gate = ReplyGate(bench.links[1], "writev")
         async with gate.holding(bench.top.writev, bench.call, writing, b"WWWW", 0) as group:
             flags, fd = os.O_RDWR | os.O_CREAT | os.O_TRUNC, Fd(flags=os.O_RDWR)
             loc = await bench.loc("f")
-            group.start_soon(awaiting, bench.top.create, bench.requesting(), loc, flags, 0o644, 0, fd)
+            group.start_soon(awaiting, bench.top.create, bench.call_with_gfid(), loc, flags, 0o644, 0, fd)
             gate.open()
         await bench.top.writev(bench.call, appending, b"abc", 0)
         await bench.top.flush(bench.call, appending)
 
         assert await bench.read("f") == b"abc"
         assert bench.images_equal()
-        assert bench.marks() == [{}, {}]
+        assert bench.pending_counters() == [{}, {}]
 
 
 async def test_create_of_existing_file_records_no_data_blame() -> None:
     """A replica that fails a create lacks the data only if the file is new. Here it is the only good replica."""
     async with mirror() as bench:
         await bench.write("f", b"old")
-        with bench.without(0):
+        with bench.offline(0):
             await bench.write("f", b"new")
-        bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "create" else None
+        bench.links[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "create" else None
         flags, fd = os.O_RDWR | os.O_CREAT, Fd(flags=os.O_RDWR)
-        await bench.top.create(bench.requesting(), await bench.loc("f"), flags, 0o644, 0, fd)
-        bench.switches[1].refuse = lambda name, args: None
+        await bench.top.create(bench.call_with_gfid(), await bench.loc("f"), flags, 0o644, 0, fd)
+        bench.links[1].refuse = lambda name, args: None
 
         assert await bench.read("f") == b"new"
         assert (await afr_of(bench).heal()).clean
@@ -142,12 +142,12 @@ async def test_create_of_existing_file_records_no_data_blame() -> None:
 
 async def test_unlink_does_not_trust_stale_replicas_enoent() -> None:
     async with mirror() as bench:
-        with bench.without(1):
+        with bench.offline(1):
             await bench.write("f", b"here")
-        bench.switches[0].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "entrylk" else None
+        bench.links[0].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "entrylk" else None
         with pytest.raises(OSError) as caught:
             await bench.unlink("f")
-        bench.switches[0].refuse = lambda name, args: None
+        bench.links[0].refuse = lambda name, args: None
 
         assert caught.value.errno == errno.ENOTCONN
         assert await bench.read("f") == b"here"
@@ -157,18 +157,18 @@ async def test_unlink_does_not_trust_stale_replicas_enoent() -> None:
 async def test_write_without_quorum_space_raises_enospc_naming_full_replicas(free_bytes: int) -> None:
     """A nearly full disk returns a short write instead of an error."""
     async with mirror(3) as bench:
-        fd = await opened(bench, b"")
-        for switch in bench.switches[1:]:
+        fd = await create_open_file(bench, b"")
+        for link in bench.links[1:]:
 
-            def nearly_full(fop: Any, *args: Any, switch: Switch = switch) -> Any:
+            def nearly_full(fop: Any, *args: Any, link: FaultyLink = link) -> Any:
                 if fop.__name__ != "writev":
-                    return Switch.relay(switch, fop, *args)
+                    return FaultyLink.relay(link, fop, *args)
                 if not free_bytes:
                     raise fail(errno.ENOSPC, "the disk")
                 call, fd, data, *rest = args
-                return Switch.relay(switch, fop, call, fd, data[:free_bytes], *rest)
+                return FaultyLink.relay(link, fop, call, fd, data[:free_bytes], *rest)
 
-            switch.relay = nearly_full  # type: ignore[method-assign]
+            link.relay = nearly_full  # type: ignore[method-assign]
         with pytest.raises(OSError) as caught:
             await bench.top.writev(bench.call, fd, b"0123456789", 0)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.storage.bricks import fails, in_both_modes, running
-from tests.support.storage.sick import SlowPool
+from tests.support.storage.disk_faults import SlowPool
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Loc, ReadyReply, Seams
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
@@ -122,8 +122,8 @@ async def test_fsync_runs_in_thread_pool_and_survives_concurrent_release(tmp_pat
         pending = bench.brick.fsync(Call(), fd)
         directory = bench.brick.fsyncdir(Call(), Fd(ROOT_GFID))
         bench.brick.release(fd)
-        assert len(pool.kept) == 2
-        pool.go_on()
+        assert len(pool.held) == 2
+        pool.resume()
         changed = await pending
         assert changed.post is not None
         assert changed.post.size == 1

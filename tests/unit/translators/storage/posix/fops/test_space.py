@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.storage.bricks import Hand, fails, in_both_modes, running
-from tests.support.storage.sick import SlowPool, seams_with
+from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.disk_faults import SlowPool, seams_with
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Loc, ReadyReply, Seams
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, ZERO_RANGE, Disk
 from volgraph.translators.storage.base import OFFSET_MAX
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.anyio, in_both_modes]
 MIB = 1 << 20
 
 
-async def size_of(bench: Hand, fd: Fd) -> int:
+async def size_of(bench: PosixBench, fd: Fd) -> int:
     return (await bench.brick.fstat(Call(), fd)).iatt.size
 
 
@@ -168,8 +168,8 @@ async def test_large_range_operations_run_in_pool_and_survive_release(tmp_path: 
         ]
         brick.release(one)
         brick.release(two)
-        assert len(pool.kept) == 4
-        pool.go_on()
+        assert len(pool.held) == 4
+        pool.resume()
         replies = [await future for future in futures]
         assert (replies[1].post.size, replies[3].count) == (5 * MIB, 2 * MIB)
         assert await bench.read(target, 3 * MIB) == bytes(2 * MIB + 1) + b"S" * (MIB - 1)
@@ -392,8 +392,8 @@ async def test_large_copy_abandoned_in_queue_leaks_no_descriptor(tmp_path: Path,
         descriptors = len(os.listdir("/proc/self/fd"))
         reply = bench.brick.copy_file_range(Call(), one, 0, two, 0, 2 * MIB)
         bench.brick._worker.give_up("the disk hangs")
-        future, call, args = pool.kept.pop()
-        pool.go_on()
+        future, call, args = pool.held.pop()
+        pool.resume()
         with pytest.raises(OSError, match="went down") as caught:
             call(*args)
         future.reject(caught.value)

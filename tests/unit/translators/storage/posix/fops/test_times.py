@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.storage.bricks import MODES, Hand, running
+from tests.support.storage.bricks import MODES, PosixBench, running
 from volgraph.graph import NOW_NS, ROOT_GFID, Attributes, Call, Fd, Gfid, Loc, NewAttributes
 from volgraph.graph.fops import PARENT_SHIFT, Stamp
 from volgraph.graph.xdata import PRE_IMAGE_KEY
@@ -34,7 +34,7 @@ def stamped(flags: int, at: int, **xdata: Any) -> Call:
 
 
 @asynccontextmanager
-async def brick_of_glusterfs(directory: Path, **options: Any) -> AsyncIterator[Hand]:
+async def brick_of_glusterfs(directory: Path, **options: Any) -> AsyncIterator[PosixBench]:
     """Yield a brick whose root has mdata, as it does after the first lookup by a client that sends timestamps."""
     os.setxattr(directory, KEY, Times(ROOT_TIME, ROOT_TIME, ROOT_TIME).packed())
     async with running(directory, "xattr", **options) as bench:
@@ -42,24 +42,24 @@ async def brick_of_glusterfs(directory: Path, **options: Any) -> AsyncIterator[H
 
 
 @pytest.fixture(params=["inline", "worker"])
-async def bench(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Hand]:
+async def bench(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[PosixBench]:
     async with brick_of_glusterfs(tmp_path, io_mode=request.param) as bench:
         yield bench
 
 
-def on_disk(bench: Hand, name: str = "f") -> Times | None:
+def on_disk(bench: PosixBench, name: str = "f") -> Times | None:
     try:
         return Times.unpacked(os.getxattr(bench.directory / name, KEY, follow_symlinks=False))
     except OSError:
         return None
 
 
-async def reported(bench: Hand, gfid: Gfid) -> Times:
+async def reported(bench: PosixBench, gfid: Gfid) -> Times:
     reply: Attributes = await bench.brick.stat(Call(), Loc(gfid))
     return Times.of_stat(reply.iatt.st)
 
 
-async def create(bench: Hand, name: bytes = b"f", at: int = T) -> Fd:
+async def create(bench: PosixBench, name: bytes = b"f", at: int = T) -> Fd:
     """Create a file as a client that sends timestamps, and return its open fd."""
     fd, gfid = Fd(flags=os.O_RDWR), bench.gfid()
     call = stamped(CREATED, at, **{"gfid-req": gfid})
@@ -88,7 +88,7 @@ async def test_brick_without_root_mdata_stores_none(tmp_path: Path) -> None:
         assert bench.brick._dispatch == bench.brick._run_inline, "unused mdata support must add no dispatch overhead"
 
 
-async def test_client_timestamp_is_reported_for_new_file_and_parent(bench: Hand) -> None:
+async def test_client_timestamp_is_reported_for_new_file_and_parent(bench: PosixBench) -> None:
     fd = await create(bench)
 
     assert on_disk(bench) == await reported(bench, fd.gfid) == Times(T, T, T)
@@ -102,7 +102,7 @@ async def test_client_timestamp_is_reported_for_new_file_and_parent(bench: Hand)
     assert Times.of_stat(entry.iatt.st) == Times(T, T, T)
 
 
-async def test_unlink_pre_image_uses_mdata_mtime(bench: Hand) -> None:
+async def test_unlink_pre_image_uses_mdata_mtime(bench: PosixBench) -> None:
     fd = await create(bench)
 
     removed = await bench.brick.unlink(Call(xdata={PRE_IMAGE_KEY: 1}), Loc(parent=ROOT_GFID, name=b"f"))
@@ -111,7 +111,7 @@ async def test_unlink_pre_image_uses_mdata_mtime(bench: Hand) -> None:
     assert [entry.pre_image for entry in unpack(removed.xdata[PRE_IMAGE_KEY])] == [PreImage(fd.gfid, 0, T)]
 
 
-async def test_write_reply_has_mdata_times_before_and_after(bench: Hand) -> None:
+async def test_write_reply_has_mdata_times_before_and_after(bench: PosixBench) -> None:
     fd = await create(bench)
 
     written = await bench.brick.writev(stamped(WRITTEN, T + 7), fd, b"x", 0)
@@ -123,7 +123,7 @@ async def test_write_reply_has_mdata_times_before_and_after(bench: Hand) -> None
     assert (written.pre.size, written.post.size, written.post.nlink) == (0, 1, 1)
 
 
-async def test_write_without_reply_attributes_still_updates_mdata(bench: Hand) -> None:
+async def test_write_without_reply_attributes_still_updates_mdata(bench: PosixBench) -> None:
     fd = await create(bench)
     call = stamped(WRITTEN, T + 7)
     call.attributes = False
@@ -133,7 +133,7 @@ async def test_write_without_reply_attributes_still_updates_mdata(bench: Hand) -
     assert on_disk(bench) == Times(T + 7, T + 7, T)
 
 
-async def test_resize_updates_mdata_mtime_without_client_timestamp(bench: Hand) -> None:
+async def test_resize_updates_mdata_mtime_without_client_timestamp(bench: PosixBench) -> None:
     fd = await create(bench)
 
     await bench.brick.setattr(Call(), Loc(fd.gfid), NewAttributes(size=5))
@@ -147,7 +147,7 @@ async def test_resize_updates_mdata_mtime_without_client_timestamp(bench: Hand) 
     assert by_fd.ctime_ns >= by_fd.mtime_ns
 
 
-async def test_write_without_client_timestamp_advances_mdata_times(bench: Hand) -> None:
+async def test_write_without_client_timestamp_advances_mdata_times(bench: PosixBench) -> None:
     fd = await create(bench)
     before = bench.brick.seams.clock.time_ns()
 
@@ -161,7 +161,7 @@ async def test_write_without_client_timestamp_advances_mdata_times(bench: Hand) 
     assert on_disk(bench, "unstamped") is None, "the file system's times suffice"
 
 
-async def test_healer_changes_mdata_only_through_setattr(bench: Hand) -> None:
+async def test_healer_changes_mdata_only_through_setattr(bench: PosixBench) -> None:
     fd = await create(bench)
     healer = Call(pid=-6)
 
@@ -171,7 +171,7 @@ async def test_healer_changes_mdata_only_through_setattr(bench: Hand) -> None:
     assert on_disk(bench) == await reported(bench, fd.gfid) == Times(T, T - 9, T)
 
 
-async def test_later_client_timestamp_wins_regardless_of_arrival_order(bench: Hand) -> None:
+async def test_later_client_timestamp_wins_regardless_of_arrival_order(bench: PosixBench) -> None:
     fd = await create(bench)
 
     for at in (T + 9, T + 5):
@@ -180,7 +180,7 @@ async def test_later_client_timestamp_wins_regardless_of_arrival_order(bench: Ha
     assert on_disk(bench) == Times(T + 9, T + 9, T)
 
 
-async def test_setattr_can_move_mdata_mtime_backwards(bench: Hand) -> None:
+async def test_setattr_can_move_mdata_mtime_backwards(bench: PosixBench) -> None:
     fd = await create(bench)
 
     reply = await bench.brick.fsetattr(stamped(Stamp.CTIME, T + 3), fd, NewAttributes(mtime_ns=123, atime_ns=NOW_NS))
@@ -193,7 +193,7 @@ async def test_setattr_can_move_mdata_mtime_backwards(bench: Hand) -> None:
     assert Times.of_stat(reply.post.st) == times
 
 
-async def test_times_before_1970_are_kept(bench: Hand) -> None:
+async def test_times_before_1970_are_kept(bench: PosixBench) -> None:
     fd = await create(bench)
     await bench.brick.setattr(Call(), Loc(fd.gfid), NewAttributes(atime_ns=-1, mtime_ns=-3 * 10**9 + 5))
     times = await reported(bench, fd.gfid)
@@ -202,7 +202,7 @@ async def test_times_before_1970_are_kept(bench: Hand) -> None:
     assert on_disk(bench) == times
 
 
-async def test_entry_operations_update_mdata_of_object_and_parents(bench: Hand) -> None:
+async def test_entry_operations_update_mdata_of_object_and_parents(bench: PosixBench) -> None:
     fd = await create(bench)
     call = stamped(CREATED, T, **{"gfid-req": bench.gfid()})
     directory = (await bench.brick.mkdir(call, Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)).iatt.gfid
@@ -220,7 +220,7 @@ async def test_entry_operations_update_mdata_of_object_and_parents(bench: Hand) 
 
 
 @pytest.mark.parametrize("kind", [stat.S_IFIFO, stat.S_IFLNK])
-async def test_fifos_and_symlinks_store_mdata_times(bench: Hand, kind: int) -> None:
+async def test_fifos_and_symlinks_store_mdata_times(bench: PosixBench, kind: int) -> None:
     call, loc = stamped(CREATED, T, **{"gfid-req": bench.gfid()}), Loc(parent=ROOT_GFID, name=b"f")
     if kind == stat.S_IFLNK:
         reply = await bench.brick.symlink(call, b"target", loc, 0)
@@ -231,7 +231,7 @@ async def test_fifos_and_symlinks_store_mdata_times(bench: Hand, kind: int) -> N
     assert stat.S_IFMT(reply.iatt.mode) == kind
 
 
-async def test_unlinked_open_file_keeps_tracking_mdata_times(bench: Hand) -> None:
+async def test_unlinked_open_file_keeps_tracking_mdata_times(bench: PosixBench) -> None:
     fd = await create(bench)
     await bench.brick.unlink(stamped(ENTRY_CHANGED, T + 1), Loc(parent=ROOT_GFID, name=b"f"))
 
@@ -242,7 +242,7 @@ async def test_unlinked_open_file_keeps_tracking_mdata_times(bench: Hand) -> Non
     bench.brick.release(fd)
 
 
-async def test_recreated_gfid_does_not_inherit_cached_times(bench: Hand) -> None:
+async def test_recreated_gfid_does_not_inherit_cached_times(bench: PosixBench) -> None:
     fd = await create(bench)
     bench.brick.release(fd)
     loc = Loc(parent=ROOT_GFID, name=b"f")
@@ -255,7 +255,7 @@ async def test_recreated_gfid_does_not_inherit_cached_times(bench: Hand) -> None
     assert on_disk(bench) is None
 
 
-async def test_read_updates_atime_once_per_modification(bench: Hand) -> None:
+async def test_read_updates_atime_once_per_modification(bench: PosixBench) -> None:
     fd = await create(bench)
     await bench.brick.writev(stamped(WRITTEN, T + 1), fd, b"x", 0)
 
@@ -265,7 +265,7 @@ async def test_read_updates_atime_once_per_modification(bench: Hand) -> None:
     assert on_disk(bench) == Times(T + 1, T + 1, T + 5)
 
 
-async def test_create_of_existing_file_changes_no_times(bench: Hand) -> None:
+async def test_create_of_existing_file_changes_no_times(bench: PosixBench) -> None:
     first = await create(bench)
     call = stamped(CREATED, T + 9, **{"gfid-req": bench.gfid()})
 

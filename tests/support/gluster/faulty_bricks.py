@@ -5,7 +5,7 @@ from pathlib import Path
 import attrs
 
 from tests.support.gluster.volfiles import Option, volume
-from tests.support.scenarios.serving import Served
+from tests.support.scenarios.serving import ServerProcess
 
 CHANGES = (
     *("writev", "truncate", "ftruncate", "fallocate", "setattr", "fsetattr", "setxattr", "removexattr", "create"),
@@ -21,33 +21,33 @@ LATE_MICROSECONDS = 3_600_000_000
 
 
 @attrs.define(eq=False)
-class TroubledBrick(Served):
+class FaultyServer(ServerProcess):
     """`volgraph serve` on its own directory. A fault is active while its trigger file exists."""
 
     @classmethod
-    def of(cls, folder: Path, name: str) -> "TroubledBrick":
-        folder.joinpath(name).mkdir()
-        return cls(folder, name, _spec(folder, name))
+    def of(cls, workdir: Path, name: str) -> "FaultyServer":
+        workdir.joinpath(name).mkdir()
+        return cls(workdir, name, _spec(workdir, name))
 
     @property
     def directory(self) -> Path:
-        return self.folder / self.name
+        return self.workdir / self.name
 
     @property
     def remote(self) -> tuple[int, str]:
         return self.port, "brick"
 
-    def turn(self, *faults: str) -> None:
+    def set_faults(self, *faults: str) -> None:
         """Enable exactly these faults."""
         for fault in (*REFUSALS, SHORT, LATE):
-            trigger = self.folder / f"{self.name}.{fault}"
+            trigger = self.workdir / f"{self.name}.{fault}"
             if fault in faults:
                 trigger.touch()
             else:
                 trigger.unlink(missing_ok=True)
 
 
-def _spec(folder: Path, name: str) -> str:
+def _spec(workdir: Path, name: str) -> str:
     """Return a spec with one layer and one trigger file per fault."""
     refusing: dict[str, Option] = {"failure": 100, "enable": ",".join(CHANGES)}
     late: dict[str, Option] = {"delay-percentage": 100, "delay-duration": LATE_MICROSECONDS}
@@ -56,9 +56,9 @@ def _spec(folder: Path, name: str) -> str:
         (SHORT, "debug/error-gen", {"failure": 100, "error-no": SHORT, "enable": "writev"}),
     ]
     layers += [(error, "debug/error-gen", {**refusing, "error-no": error}) for error in REFUSALS]
-    text, below = volume("posix", "storage/posix", {"directory": folder / name}), "posix"
+    text, below = volume("posix", "storage/posix", {"directory": workdir / name}), "posix"
     for fault, kind, options in layers:
-        text += volume(fault, kind, {**options, "trigger-file": folder / f"{name}.{fault}"}, below)
+        text += volume(fault, kind, {**options, "trigger-file": workdir / f"{name}.{fault}"}, below)
         below = fault
     server: dict[str, Option] = {
         "transport.socket.bind-address": "127.0.0.1",

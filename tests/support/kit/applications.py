@@ -17,15 +17,15 @@ def fsync(path):
 class Journal:
     """Appends lines by replacing the whole file atomically. `without` plants a bug."""
 
-    def __init__(self, folder, without=""):
-        self.folder, self.path, self.without = folder, folder / "journal", without
+    def __init__(self, directory, without=""):
+        self.directory, self.path, self.without = directory, directory / "journal", without
 
     def lines(self):
         text = self.path.read_text() if self.path.exists() else ""
         return text.split("\n")[:-1]
 
     def append(self, *lines):
-        new = self.folder / "journal.new"
+        new = self.directory / "journal.new"
         with open(new, "w") as file:
             file.write("".join(f"{line}\n" for line in (*self.lines(), *lines)))
             file.flush()
@@ -36,39 +36,39 @@ class Journal:
             fsync(self.path)
         else:
             os.rename(new, self.path)
-        if self.without != "fsync of the folder":
-            fsync(self.folder)
+        if self.without != "fsync of the directory":
+            fsync(self.directory)
 
 
 class Cache:
     """Stores one value per file. Its only guarantee is that a value is complete or absent."""
 
-    def __init__(self, folder, rename=True):
-        self.folder, self.rename = folder, rename
+    def __init__(self, directory, rename=True):
+        self.directory, self.rename = directory, rename
 
     def put(self, key, value):
         text = json.dumps(value)
-        path = self.folder / (f"{key}.new" if self.rename else key)
+        path = self.directory / (f"{key}.new" if self.rename else key)
         with path.open("w") as file:
             file.write(text)
             file.flush()
             os.fdatasync(file.fileno())
         if self.rename:
-            path.replace(self.folder / key)
+            path.replace(self.directory / key)
 
     def get(self, key):
-        path = self.folder / key
+        path = self.directory / key
         return json.loads(path.read_text()) if path.exists() else None
 
 
 class Queue:
     """A message is a file in `new/`, and moves to `done/` once it is processed."""
 
-    def __init__(self, folder, sync_both=True):
-        self.new, self.done, self.sync_both = folder / "new", folder / "done", sync_both
+    def __init__(self, directory, sync_both=True):
+        self.new, self.done, self.sync_both = directory / "new", directory / "done", sync_both
         for path in (self.new, self.done):
             path.mkdir(exist_ok=True)
-        fsync(folder)
+        fsync(directory)
 
     def put(self, name):
         with open(self.new / f".{name}", "wb", buffering=0) as file:
@@ -84,14 +84,14 @@ class Queue:
         fsync(self.done)
 
     def messages(self):
-        return {path.name for folder in (self.new, self.done) for path in folder.iterdir() if path.name[0] != "."}
+        return {path.name for directory in (self.new, self.done) for path in directory.iterdir() if path.name[0] != "."}
 
 
 class Store:
     """Keys and values in SQLite."""
 
-    def __init__(self, folder):
-        self.database = sqlite3.connect(folder / "store.db")
+    def __init__(self, directory):
+        self.database = sqlite3.connect(directory / "store.db")
         self.database.execute("CREATE TABLE IF NOT EXISTS pairs (key PRIMARY KEY, value)")
 
     def put(self, key, value):
@@ -105,13 +105,13 @@ class Store:
 def journal(**defect):
     """Return the `work` and `check` functions for a `Journal`."""
 
-    def work(folder: Path):
-        lines = Journal(folder, **defect)
+    def work(directory: Path):
+        lines = Journal(directory, **defect)
         for line in ("one", "two", "three"):
             lines.append(line)
             yield line
 
-    def check(folder: Path, promised):
-        assert Journal(folder).lines()[: len(promised)] == promised
+    def check(directory: Path, promised):
+        assert Journal(directory).lines()[: len(promised)] == promised
 
     return work, check

@@ -35,15 +35,15 @@ with volgraph.open_sync(source) as vol:
 """
 
 
-def write_mirror_spec(folder: Path) -> str:
+def write_mirror_spec(directory: Path) -> str:
     """Create the bricks and the spec, and return the spec's path."""
     for name in "ab":
-        (folder / name).mkdir(parents=True)
-    (folder / "mirror.vol").write_text(SPEC)
-    return str(folder / "mirror.vol")
+        (directory / name).mkdir(parents=True)
+    (directory / "mirror.vol").write_text(SPEC)
+    return str(directory / "mirror.vol")
 
 
-class Program:
+class ClientProcess:
     """A subprocess that has the volume open, and evaluates expressions until it is stopped."""
 
     def __init__(self, spec: str, before: str = "") -> None:
@@ -59,7 +59,7 @@ class Program:
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
-    def tell(self, expression: str) -> str:
+    def evaluate(self, expression: str) -> str:
         assert self.process.stdin is not None
         self.process.stdin.write(expression + "\n")
         self.process.stdin.flush()
@@ -69,13 +69,13 @@ class Program:
         self.process.kill()
         self.process.wait()
 
-    def end(self) -> int:
+    def finish(self) -> int:
         """Make the process close the volume, and return its exit status."""
         assert self.process.stdin is not None
         self.process.stdin.close()
         return self.process.wait(HANG_SECONDS)
 
-    def leave(self) -> None:
+    def cleanup(self) -> None:
         """Kill the process if it is still running, and close its pipes."""
         if self.process.poll() is None:
             self.kill()
@@ -85,17 +85,17 @@ class Program:
 
 
 @contextmanager
-def program(spec: str, before: str = "") -> Iterator[Program]:
-    started = Program(spec, before)
+def client_process(spec: str, before: str = "") -> Iterator[ClientProcess]:
+    started = ClientProcess(spec, before)
     try:
         yield started
         if started.process.poll() is None:
-            assert started.end() == 0
+            assert started.finish() == 0
     finally:
-        started.leave()
+        started.cleanup()
 
 
-STRANGER = """
+AS_OTHER_USER = """
 from volgraph.graph.net import asyncio as sockets
 from volgraph.graph.net.base import Peer
 sockets.peer_of = lambda connection: Peer(1, 4321, 4321)

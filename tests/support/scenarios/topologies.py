@@ -10,24 +10,24 @@ from tests.support.scenarios.brick_contents import (
     contents,
     differences,
     entries,
-    marks,
-    spread,
+    pending_heals,
+    union_of,
     without_gfids,
 )
 from volgraph.graph import Translator
 from volgraph.translators import Afr, Unify
 
 Bricks = Mapping[str, Translator]
-Verdict = Callable[[Path, Contents], list[str]]
+Check = Callable[[Path, Contents], list[str]]
 
 
 @attrs.frozen
-class Shape:
+class Topology:
     """A topology. `violations(directory, expected)` compares its bricks with each other and with the expected tree."""
 
     bricks: tuple[str, ...]
     build: Callable[[Bricks], Translator]
-    wrong: Verdict
+    violations: Check
 
 
 def mirror(bricks: Bricks) -> Translator:
@@ -53,40 +53,40 @@ def mirror_of_unifies(bricks: Bricks) -> Translator:
 # --- what must be equal ------------------------------------------------------------------------------------------
 
 
-def full_replicas(names: str) -> Verdict:
+def full_replicas(names: str) -> Check:
     """Return a check that each of these bricks holds the whole tree."""
 
-    def wrong(folder: Path, expected: Contents) -> list[str]:
-        first, *others = (contents(folder / name) for name in names)
+    def violations(directory: Path, expected: Contents) -> list[str]:
+        first, *others = (contents(directory / name) for name in names)
         found = differences(without_gfids(first), expected)
         for other in others:
             found += differences(first, other)
-        return found + _pending(folder, names)
+        return found + _pending(directory, names)
 
-    return wrong
+    return violations
 
 
-def check_unify_over_mirrors(folder: Path, expected: Contents) -> list[str]:
+def check_unify_over_mirrors(directory: Path, expected: Contents) -> list[str]:
     found: list[str] = []
     for one, other in ("ab", "cd", "mn"):
-        found += differences(contents(folder / one), contents(folder / other))
-    found += _check_unify(folder, "ac", "m", expected)
-    return found + _pending(folder, "abcdmn")
+        found += differences(contents(directory / one), contents(directory / other))
+    found += _check_unify(directory, "ac", "m", expected)
+    return found + _pending(directory, "abcdmn")
 
 
-def check_mirror_of_unifies(folder: Path, expected: Contents) -> list[str]:
-    found = _check_unify(folder, "ab", "m", expected) + _check_unify(folder, "cd", "n", expected)
-    left, right = (spread(folder / name for name in names)[0] for names in ("ab", "cd"))
-    return found + differences(left, right) + _pending(folder, "abcdmn")
+def check_mirror_of_unifies(directory: Path, expected: Contents) -> list[str]:
+    found = _check_unify(directory, "ab", "m", expected) + _check_unify(directory, "cd", "n", expected)
+    left, right = (union_of(directory / name for name in names)[0] for names in ("ab", "cd"))
+    return found + differences(left, right) + _pending(directory, "abcdmn")
 
 
-def _check_unify(folder: Path, storage: str, namespace: str, expected: Contents) -> list[str]:
+def _check_unify(directory: Path, storage: str, namespace: str, expected: Contents) -> list[str]:
     """Check that each file is on one brick and each directory on all.
 
     The namespace must have every entry, and the attributes of directories.
     """
-    whole, found = spread(folder / name for name in storage)
-    names = contents(folder / namespace)
+    whole, found = union_of(directory / name for name in storage)
+    names = contents(directory / namespace)
     found += differences(entries(whole, xattrs=False), entries(names, xattrs=False))
     for path, each in names.items():
         if each.kind == "directory":
@@ -96,13 +96,13 @@ def _check_unify(folder: Path, storage: str, namespace: str, expected: Contents)
     return found + differences(without_gfids(whole), expected)
 
 
-def _pending(folder: Path, names: str) -> list[str]:
-    return [mark for name in names for mark in marks(folder / name)]
+def _pending(directory: Path, names: str) -> list[str]:
+    return [line for name in names for line in pending_heals(directory / name)]
 
 
-SHAPES = {
-    "mirror": Shape(tuple("ab"), mirror, full_replicas("ab")),
-    "binary tree": Shape(tuple("abcd"), binary_tree, full_replicas("abcd")),
-    "unify over mirrors": Shape(tuple("abcdmn"), unify_over_mirrors, check_unify_over_mirrors),
-    "mirror of unifies": Shape(tuple("abcdmn"), mirror_of_unifies, check_mirror_of_unifies),
+TOPOLOGIES = {
+    "mirror": Topology(tuple("ab"), mirror, full_replicas("ab")),
+    "binary tree": Topology(tuple("abcd"), binary_tree, full_replicas("abcd")),
+    "unify over mirrors": Topology(tuple("abcdmn"), unify_over_mirrors, check_unify_over_mirrors),
+    "mirror of unifies": Topology(tuple("abcdmn"), mirror_of_unifies, check_mirror_of_unifies),
 }

@@ -14,14 +14,14 @@ LISTING_BYTES = 1 << 16
 
 
 @attrs.define(eq=False)
-class Paths:
+class PathFops:
     """Raw fops on any stack, by path relative to the root."""
 
     graph: Graph
     top: Translator
     call: Call = attrs.field(factory=lambda: Call(client="test", lk_owner=b"owner000"), kw_only=True)
 
-    def requesting(self) -> Call:
+    def call_with_gfid(self) -> Call:
         return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
 
     async def find(self, path: str) -> Iatt:
@@ -39,11 +39,11 @@ class Paths:
         return Loc(parent=parent, name=name.encode())
 
     async def mkdir(self, path: str, mode: int = 0o755) -> Gfid:
-        return (await self.top.mkdir(self.requesting(), await self.loc(path), mode, 0)).iatt.gfid
+        return (await self.top.mkdir(self.call_with_gfid(), await self.loc(path), mode, 0)).iatt.gfid
 
     async def create(self, path: str, flags: int = os.O_RDWR | os.O_EXCL, mode: int = 0o644) -> Fd:
         fd = Fd(flags=flags)
-        reply = await self.top.create(self.requesting(), await self.loc(path), flags | os.O_CREAT, mode, 0, fd)
+        reply = await self.top.create(self.call_with_gfid(), await self.loc(path), flags | os.O_CREAT, mode, 0, fd)
         fd.gfid = reply.iatt.gfid
         return fd
 
@@ -70,18 +70,18 @@ class Paths:
             self.top.release(fd)
 
     async def symlink(self, target: str, path: str) -> None:
-        await self.top.symlink(self.requesting(), target.encode(), await self.loc(path), 0)
+        await self.top.symlink(self.call_with_gfid(), target.encode(), await self.loc(path), 0)
 
     async def readlink(self, path: str) -> str:
         gfid = (await self.find(path)).gfid
         return (await self.top.readlink(self.call, Loc(gfid), 4096)).target.decode()
 
     async def mkfifo(self, path: str) -> None:
-        await self.top.mknod(self.requesting(), await self.loc(path), stat.S_IFIFO | 0o600, 0, 0)
+        await self.top.mknod(self.call_with_gfid(), await self.loc(path), stat.S_IFIFO | 0o600, 0, 0)
 
-    async def make_whole(self, path: str, data: bytes) -> None:
+    async def create_inline(self, path: str, data: bytes) -> None:
         """Create a file with its contents and owner in one `mknod`."""
-        call = self.requesting()
+        call = self.call_with_gfid()
         call = call.with_xdata({**(call.xdata or {}), **InlineFile(data, uid=7, gid=8).xdata})
         await self.top.mknod(call, await self.loc(path), stat.S_IFREG | 0o640, 0, 0)
 

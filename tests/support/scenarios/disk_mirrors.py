@@ -32,7 +32,7 @@ def open_disk_mirror(*disks: Path, **options: Any) -> AbstractContextManager[Vol
     return volgraph.open_sync(disk_mirror(*disks, self_heal_daemon=False, **options))
 
 
-def synced(*disks: Path, **contents: bytes) -> None:
+def write_replicated(*disks: Path, **contents: bytes) -> None:
     """Write files through the volume, with all replicas online."""
     with open_disk_mirror(*disks) as vol:
         for name, data in contents.items():
@@ -40,7 +40,7 @@ def synced(*disks: Path, **contents: bytes) -> None:
 
 
 @contextmanager
-def away(disk: Path) -> Iterator[None]:
+def unmounted(disk: Path) -> Iterator[None]:
     """Simulate an unmounted disk during the block."""
     moved = disk.with_suffix(".away")
     disk.rename(moved)
@@ -55,7 +55,7 @@ def in_place(path: Path, data: bytes) -> None:
     path.write_bytes(data)
 
 
-def as_a_new_file(path: Path, data: bytes) -> None:
+def by_rename(path: Path, data: bytes) -> None:
     """Rename a new file over the old one, as most editors do."""
     new = path.with_name("saving")
     new.write_bytes(data)
@@ -63,7 +63,7 @@ def as_a_new_file(path: Path, data: bytes) -> None:
 
 
 Save = Callable[[Path, bytes], None]
-SAVING: list[Save] = [in_place, as_a_new_file]
+SAVE_METHODS: list[Save] = [in_place, by_rename]
 
 
 # --- results ---------------------------------------------------------------------------------------------------------
@@ -72,16 +72,16 @@ SAVING: list[Save] = [in_place, as_a_new_file]
 def files(disk: Path) -> Files:
     """Return the user's files on a disk. Dates are removed from the names of conflict copies."""
     found: Files = {}
-    for folder, folders, names in os.walk(disk):
-        folders[:] = [name for name in folders if name != ".glusterfs"]
-        relative = Path(folder).relative_to(disk)
+    for directory, subdirectories, names in os.walk(disk):
+        subdirectories[:] = [name for name in subdirectories if name != ".glusterfs"]
+        relative = Path(directory).relative_to(disk)
         found |= {str(relative / name): (disk / relative / name).read_bytes() for name in names}
-        if not names and not folders and relative.parts:
+        if not names and not subdirectories and relative.parts:
             found[f"{relative}/"] = b""
     return {DAY.sub(r"\1", path): data for path, data in found.items()}
 
 
-def common(*disks: Path) -> Files:
+def common_files(*disks: Path) -> Files:
     """Assert that all disks have the same files, and return them."""
     first, *others = map(files, disks)
     for other in others:
@@ -98,13 +98,13 @@ def heal(vol: VolumeSync, full: bool = False, resolve: str = "") -> HealReport:
     return vol.heal(full=full)
 
 
-def healed(*disks: Path, full: bool = False, resolve: str = "") -> Files:
+def healed_files(*disks: Path, full: bool = False, resolve: str = "") -> Files:
     """Heal, assert that nothing is pending and that the disks are equal, and return their files."""
     with open_disk_mirror(*disks) as vol:
         report = heal(vol, full, resolve)
         assert report.clean, report
         assert vol.pending() == HealReport()
-    return common(*disks)
+    return common_files(*disks)
 
 
 def conflicts(report: HealReport) -> list[str]:
@@ -118,7 +118,7 @@ def conflicts(report: HealReport) -> list[str]:
     )
 
 
-def refused(vol: VolumeSync, path: str) -> None:
+def assert_conflict_refused(vol: VolumeSync, path: str) -> None:
     """Assert that a file in conflict is listed, but cannot be read, written or removed.
 
     Changes are refused because a client has seen at most one of the versions.
@@ -131,8 +131,8 @@ def refused(vol: VolumeSync, path: str) -> None:
         lambda: vol.unlink(path),
         lambda: vol.rename("/another", path),
     ]
-    folder, name = os.path.split(path)
-    assert name in vol.listdir(folder)
+    directory, name = os.path.split(path)
+    assert name in vol.listdir(directory)
     vol.stat(path)
     for number, use in enumerate(uses):
         with pytest.raises(OSError) as refusal:

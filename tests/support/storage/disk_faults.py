@@ -34,7 +34,7 @@ class SlowPool(Pool):
 
     def __init__(self) -> None:
         super().__init__()
-        self.kept: list[tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]] = []
+        self.held: list[tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]] = []
         self._resumed = False
 
     def alone(self, threads: int = 1) -> "SlowPool":
@@ -44,22 +44,22 @@ class SlowPool(Pool):
         if self._resumed:
             return super().run(call, *args)
         future: ReplyFuture[R] = ReplyFuture()
-        self.kept.append((future, call, args))
+        self.held.append((future, call, args))
         return future
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self._resumed = True
-        for future, call, args in self.kept:
+        for future, call, args in self.held:
             future.resolve(call(*args))
 
 
-async def told(node: Translator, state: State) -> None:
+async def wait_for_state(node: Translator, state: State) -> None:
     with anyio.fail_after(SECONDS):
         while node.state is not state:
             await node.graph.next_change()
 
 
-async def hangs(disk: HangingDisk, count: int = 1) -> None:
+async def wait_until_hung(disk: HangingDisk, count: int = 1) -> None:
     """Wait until this number of calls hang."""
     assert await anyio.to_thread.run_sync(disk.wait_for, count, HANG_SECONDS)
 
@@ -92,7 +92,7 @@ async def timing_out(disk: HangingDisk, *names: str, calls: int = 1) -> AsyncIte
     """
 
     async def expire() -> None:
-        await hangs(disk, calls)
+        await wait_until_hung(disk, calls)
         jump(TIMEOUT)
 
     with disk.hanging(*names):

@@ -20,7 +20,7 @@ RANDOM = re.compile("[0-9a-f]{32}")
 """The random part of the name that the healer gives to a displaced entry."""
 
 Step = tuple[Any, ...]
-"""("hand", replica, edit, ...) for an out-of-band edit, or (method, ...) for a call on the volume."""
+"""("brick", replica, edit, ...) for an out-of-band edit, or (method, ...) for a call on the volume."""
 
 
 # --- out-of-band edits ------------------------------------------------------------------------------------------------
@@ -53,7 +53,7 @@ def rename(brick: Path, old: str, new: str) -> None:
 
 def rebuild(brick: Path, path: str) -> None:
     """Replace a directory with a new one, and move its entries there."""
-    old = brick / "old folder"
+    old = brick / "old directory"
     (brick / path).rename(old)
     (brick / path).mkdir()
     for each in old.iterdir():
@@ -67,21 +67,23 @@ def link_to_moved(brick: Path, path: str, target: str) -> None:
     (brick / path).symlink_to(os.path.relpath(target, Path(path).parent))
 
 
-def make_folder(brick: Path, path: str) -> None:
+def make_directory(brick: Path, path: str) -> None:
     (brick / path).mkdir()
 
 
-HANDS: dict[str, Callable[..., None]] = {
-    each.__name__: each for each in (edit, replace, put, remove, rename, rebuild, link_to_moved, make_folder)
+EDITS: dict[str, Callable[..., None]] = {
+    each.__name__: each for each in (edit, replace, put, remove, rename, rebuild, link_to_moved, make_directory)
 }
 
 
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
-def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> tuple[list[object], list[object]]:
+def run_steps(
+    directory: Path, steps: Sequence[Step], batched: bool, seed: int = 0
+) -> tuple[list[object], list[object]]:
     """Return the outcome of each step, and the final tree of each brick."""
-    bricks = [folder / name for name in "ab"]
+    bricks = [directory / name for name in "ab"]
     for brick in bricks:
         brick.mkdir(parents=True)
     found: list[object] = []
@@ -89,7 +91,7 @@ def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> t
     async def main() -> None:
         top = Afr("mirror", [Posix(brick.name, directory=str(brick)) for brick in bricks])
         async with volgraph.open(top, seams=testing.simulated(seed)) as vol:
-            if not at_once:
+            if not batched:
                 vol.graph.options.disabled_features = frozenset({"resolve"})
                 vol.graph.relink()  # drops the resolvers that the nodes have kept
             for step in steps:
@@ -102,10 +104,10 @@ def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> t
 
 async def run_step(vol: volgraph.Volume, bricks: Sequence[Path], step: Step) -> object:
     try:
-        if step[0] == "hand":
+        if step[0] == "brick":
             _, replica, what, *args = step
             await anyio.sleep(5)  # let eager entry locks expire
-            HANDS[what](bricks[replica], *args)
+            EDITS[what](bricks[replica], *args)
             return None
         if step[0] == "stat":
             st = await vol.stat(step[1])
@@ -119,11 +121,13 @@ async def run_step(vol: volgraph.Volume, bricks: Sequence[Path], step: Step) -> 
 def tree(brick: Path) -> dict[str, object]:
     """Return the contents of a brick, by path."""
     found: dict[str, object] = {}
-    for parent, folders, files in os.walk(brick):
+    for parent, subdirectories, files in os.walk(brick):
         if parent == str(brick):
-            folders.remove(".glusterfs")
-        for name in (*folders, *files):
+            subdirectories.remove(".glusterfs")
+        for name in (*subdirectories, *files):
             path = Path(parent, name)
-            kind: object = os.readlink(path) if path.is_symlink() else path.read_bytes() if path.is_file() else "folder"
+            kind: object = (
+                os.readlink(path) if path.is_symlink() else path.read_bytes() if path.is_file() else "directory"
+            )
             found[RANDOM.sub("*", str(path.relative_to(brick)))] = kind
     return found

@@ -16,13 +16,13 @@ ONE_WAY_SECONDS = 0.5
 
 
 @attrs.define(eq=False)
-class End:
+class Endpoint:
     """One end of a connection."""
 
     peer: str
     process: None = None
     receiver: Receiver = attrs.field(init=False)
-    remote: "End" = attrs.field(init=False)
+    remote: "Endpoint" = attrs.field(init=False)
     unsent: int = 0
     closed: bool = False
     _in_flight: deque[bytes | None] = attrs.field(factory=deque)
@@ -63,14 +63,14 @@ class End:
 
 
 @attrs.define(eq=False)
-class Listening:
+class FakeListener:
     port: int
 
     def close(self) -> None:
         pass
 
 
-class FarHosts:
+class FixedLatencyNetwork:
     """The network seam of all hosts. Every host listens on one port at most."""
 
     def __init__(self) -> None:
@@ -78,12 +78,12 @@ class FarHosts:
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
         self._accept[port] = accept
-        return Listening(port)
+        return FakeListener(port)
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         if port not in self._accept:
             raise fail(111, f"{host}:{port}")
-        local, remote = End(f"{host}:{port}"), End("client")
+        local, remote = Endpoint(f"{host}:{port}"), Endpoint("client")
         local.remote, remote.remote = remote, local
         local.receiver, remote.receiver = receiver, self._accept[port](remote)
         return local

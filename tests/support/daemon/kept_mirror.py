@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import attrs
 
-from tests.support.cluster.bench import Switch
+from tests.support.cluster.bench import FaultyLink
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import Plan, kept
 from volgraph.testing import SimNetwork, simulated
@@ -19,18 +19,18 @@ PLAN = Plan(SpecWords("m.vol"), wait=10.0)
 
 
 @attrs.define
-class Program:
+class MirrorClient:
     """One client of the mirror, with its links to the bricks."""
 
     volume: Volume
-    a: Switch
-    b: Switch
+    a: FaultyLink
+    b: FaultyLink
 
 
 @attrs.define
-class Scene:
+class ServedMirror:
     network: SimNetwork
-    user: Program
+    user: MirrorClient
     a: Memory
     b: Memory
 
@@ -40,11 +40,11 @@ class Scene:
 
 
 @asynccontextmanager
-async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIterator[Program]:
+async def mirror_client(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIterator[MirrorClient]:
     """Open a client. With a `plan` it is the keeper; otherwise it does not heal, and its quorum is one replica."""
 
-    def connection(brick: str) -> Switch:
-        return Switch(
+    def connection(brick: str) -> FaultyLink:
+        return FaultyLink(
             brick, (Client(f"{brick}-there", remote_host="server", remote_port=PORT, remote_subvolume=brick),)
         )
 
@@ -57,13 +57,13 @@ async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIte
         else:
             afr.offline_log.close()  # so that only the keeper logs outages
         await graph.heard_from_all(10)
-        yield Program(Volume(graph), a, b)
+        yield MirrorClient(Volume(graph), a, b)
 
 
 @asynccontextmanager
-async def scene() -> AsyncIterator[Scene]:
+async def served_mirror() -> AsyncIterator[ServedMirror]:
     """Start the bricks and the application's client."""
     network, bricks = SimNetwork(seed=1), (Memory("a"), Memory("b"))
     server = Server("server", bricks, listen_port=PORT, auth={"a": "*", "b": "*"})
-    async with Graph(server, simulated(1, "server", network)), program(network, "user", None) as user:
-        yield Scene(network, user, *bricks)
+    async with Graph(server, simulated(1, "server", network)), mirror_client(network, "user", None) as user:
+        yield ServedMirror(network, user, *bricks)

@@ -14,7 +14,7 @@ from volgraph.graph import Fd, Flock, LockCommand, LockType, NewAttributes, Repl
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 SET, WAIT, GET = LockCommand.SET, LockCommand.WAIT, LockCommand.GET
-WHOLE = Flock(LockType.WRITE)
+WHOLE_FILE = Flock(LockType.WRITE)
 UNLOCK = Flock(LockType.UNLOCK)
 SECONDS_MAX = 600
 
@@ -34,7 +34,7 @@ def in_virtual_time(scenario: Callable[..., Coroutine[Any, Any, None]]) -> Calla
     return test
 
 
-async def refusal(reply: Awaitable[object]) -> int:
+async def errno_of(reply: Awaitable[object]) -> int:
     """Return the errno of a fop, or 0 if it succeeds."""
     try:
         await reply
@@ -43,28 +43,28 @@ async def refusal(reply: Awaitable[object]) -> int:
     return 0
 
 
-async def lock(client: Person, fd: Fd, flock: Flock = WHOLE, command: LockCommand = SET) -> int:
-    return await refusal(client.afr.lk(client.call, fd, command, flock))
+async def lock(client: Person, fd: Fd, flock: Flock = WHOLE_FILE, command: LockCommand = SET) -> int:
+    return await errno_of(client.afr.lk(client.call, fd, command, flock))
 
 
-async def go(child: int, *clients: Person) -> None:
+async def disconnect(child: int, *clients: Person) -> None:
     for client in clients:
         client.connections[child].go_down()
     await anyio.sleep(0.1)
 
 
-async def come(child: int, *clients: Person) -> None:
+async def reconnect(child: int, *clients: Person) -> None:
     for client in clients:
         client.connections[child].come_up()
     await anyio.sleep(0.1)
 
 
-async def both(one: Person, two: Person) -> tuple[Fd, Fd]:
+async def open_on_both(one: Person, two: Person) -> tuple[Fd, Fd]:
     """Create a file, and open it on both clients."""
     return await one.make(b"f", b"text"), await two.open(b"f")
 
 
-def held_by(client: Person, fd: Fd) -> list[int]:
+def locks_held_by(client: Person, fd: Fd) -> list[int]:
     """Return the number of locks that this client holds on each brick."""
     return [sum(lock.owner == client.call.lk_owner for lock in b.locks.holders(fd.gfid)) for b in client.bricks]
 
@@ -79,13 +79,13 @@ async def is_lost(client: Person, fd: Fd) -> bool:
         lambda: afr.fsync(call, fd),
         lambda: afr.fsetattr(call, fd, NewAttributes(mode=0o644)),
         lambda: afr.fstat(call, fd),
-        lambda: afr.lk(call, fd, GET, WHOLE),
+        lambda: afr.lk(call, fd, GET, WHOLE_FILE),
         lambda: afr.lk(call.owned_by(b"another"), fd, SET, UNLOCK),
     ]
-    errnos = {await refusal(fop()) for fop in fops}
+    errnos = {await errno_of(fop()) for fop in fops}
     assert errnos in ({0}, {errno.EBADFD})
     return errnos == {errno.EBADFD}
 
 
-def waiting(client: Person, fd: Fd, flock: Flock = WHOLE) -> ReplyFuture[int]:
+def start_blocking_lock(client: Person, fd: Fd, flock: Flock = WHOLE_FILE) -> ReplyFuture[int]:
     return client.afr.tasks.start(lock(client, fd, flock, WAIT))

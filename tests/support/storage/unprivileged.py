@@ -21,27 +21,27 @@ REPORT_BYTES_MAX = 16_000
 
 
 @contextmanager
-def users_folder(above: Path | None = None) -> Iterator[Path]:
+def user_directory(above: Path | None = None) -> Iterator[Path]:
     """Yield a new directory that the unprivileged user owns and can reach.
 
     `tmp_path` would not do, because each new pytest run makes its parent private again.
     """
     with TemporaryDirectory(prefix="volgraph-", dir=above, ignore_cleanup_errors=True) as name:
-        folder = Path(name).resolve()
-        for parent in folder.parents:
+        directory = Path(name).resolve()
+        for parent in directory.parents:
             if AS_ROOT and parent != parent.parent and not parent.stat().st_mode & 0o001:
                 parent.chmod(parent.stat().st_mode | 0o011)
-        os.chown(folder, USER.pw_uid, USER.pw_gid)
-        yield folder
+        os.chown(directory, USER.pw_uid, USER.pw_gid)
+        yield directory
 
 
 def as_user(backend: str, scenario: Callable[[Path], Awaitable[None]], directory: Path) -> None:
     """Run a scenario as the unprivileged user. An error in it fails the test."""
     anyio.run(anyio.sleep, 0, backend=backend)  # loads modules that the child may not be able to read
-    in_a_process_of_its_own(lambda: str(anyio.run(scenario, directory, backend=backend)))
+    run_unprivileged(lambda: str(anyio.run(scenario, directory, backend=backend)))
 
 
-def in_a_process_of_its_own(work: Callable[[], str]) -> str:
+def run_unprivileged(work: Callable[[], str]) -> str:
     """Return `work()`, run as the unprivileged user. An error in it fails the test.
 
     `work` must not import new modules, which that user may be unable to read.

@@ -15,7 +15,7 @@ def without(call, *keys):
     return call.with_xdata({key: value for key, value in (call.xdata or {}).items() if key not in keys} or None)
 
 
-class Forgetful(Translator):
+class NoJournal(Translator):
     """Behaves like a brick that knows nothing of the journal."""
 
     def relay(self, fop, call, *args):
