@@ -14,6 +14,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/ready
 DOCS_READY := $(VENV)/docs-ready
+DOCS_JS := $(VENV)/docs-js
 PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
 # A plain path entry, because type checkers cannot follow an import hook. It needs the symlinks, which an sdist lacks.
@@ -29,7 +30,7 @@ UNIT_TESTS := tests/unit
 VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing volspec/test_spec_size_limits.py)
 FSSPEC_TESTS := tests/integration/fsspec
 
-.PHONY: demo test test-unit test-rest check format docs reference bench interop soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest test-site check format docs reference bench interop soak matrix oldest newest pins
 
 demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
@@ -53,8 +54,12 @@ format: $(READY)
 	@$(BIN)/ruff format .
 
 # Builds the manual into build/site. Any warning, such as a broken link, is an error. ruff formats the signatures.
-docs: $(DOCS_READY)
+docs: $(DOCS_READY) $(DOCS_JS)/ready
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict $(ARGS)
+
+# Builds the manual, and checks in Chromium that it works without a network.
+test-site: docs
+	@VOLGRAPH_SITE=build/site $(BIN)/python -m pytest -q -rfEs tests/integration/docs/test_site.py
 
 # Rewrites the pages of docs/reference that are generated from the code and committed.
 reference: $(READY)
@@ -162,4 +167,12 @@ $(READY): pyproject.toml pins.txt
 $(DOCS_READY): $(READY)
 	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
 	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation $(EDITABLE) '.[docs]'
+	@touch $@
+
+# Mermaid, which docs/tools/hooks.py copies into the site. npm only downloads it and verifies its checksum.
+$(DOCS_JS)/ready: docs/tools/package.json docs/tools/package-lock.json | $(READY)
+	@command -v npm >/dev/null || \
+	    { echo "the manual's diagrams need npm; on Debian and Ubuntu: apt install npm" >&2; exit 1; }
+	@mkdir -p $(DOCS_JS) && cp $^ $(DOCS_JS)
+	@cd $(DOCS_JS) && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier >/dev/null
 	@touch $@

@@ -134,7 +134,7 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences:
       custom_fences:
-        - name: mermaid # the browser loads the renderer from a CDN; offline, it shows a diagram's source
+        - name: mermaid # hooks.py adds the renderer to the site
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
 

@@ -1,22 +1,30 @@
-"""MkDocs hooks that make links from the manual to the rest of the repository work in the built site.
+"""MkDocs hooks that make the built site self-contained.
 
 Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown as
 it is, and any other text file as a highlighted listing.
+
+The site also gets its own copy of Mermaid, which the theme would otherwise load from a CDN.
 """
 
 import os
 import re
+import sys
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
+from mkdocs.utils import get_relative_url
 
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
 MIRROR = "repository"
 IN_NAVIGATION = ("examples/README.md", "benchmarks/README.md", "CONTRIBUTING.md", "SECURITY.md")
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml", ".sh": "sh", ".service": "ini"}
+
+MERMAID_PACKAGE = Path(sys.prefix, "docs-js/node_modules/@mermaid-js/tiny")  # installed by `make docs`
+MERMAID_SCRIPT = "assets/mermaid/mermaid.js"
+MERMAID_FILES = {MERMAID_SCRIPT: "dist/mermaid.tiny.js", "assets/mermaid/LICENSE": "LICENSE"}
 
 LINK = re.compile(r"^ *```.*?^ *```|\]\((?P<path>[^)\s#:]+)(?=[#)])", re.MULTILINE | re.DOTALL)
 """Matches the path of a relative link. It also matches fenced code, without a path, so that code is left alone."""
@@ -56,6 +64,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             files.append(File.generated(config, path, content=file.read_text() if is_page else listing(file)))
         if is_page:
             pending += filter(None, (target_of(link, file) for link in LINK.finditer(file.read_text())))
+    for path, source in MERMAID_FILES.items():
+        files.append(File.generated(config, path, abs_src_path=str(MERMAID_PACKAGE / source)))
     return files
 
 
@@ -70,3 +80,10 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
     markdown = re.sub(r"\A<!--.*-->\n", "", markdown)  # MkDocs takes the title only from a heading that comes first
     return LINK.sub(relocated, markdown) if origin.suffix == ".md" else markdown
+
+
+def on_page_content(html: str, page: Page, **_: object) -> str:
+    """Load Mermaid before the theme's script looks for it. It is large, so only pages with a diagram do that."""
+    if '<pre class="mermaid">' not in html:
+        return html
+    return f'{html}\n<script src="{get_relative_url(MERMAID_SCRIPT, page.url)}"></script>'
