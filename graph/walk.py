@@ -12,10 +12,14 @@ from .features import LISTING_BYTES
 from .graph import copies_below
 from .healing import HealReport, NamedPath
 from .helpers import entries_of
+from .logs import get_logger, log_ignored
 from .replies import Entry
 from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
+
+log = get_logger("walk")
+
 
 # --- progress ---------------------------------------------------------------------------------------------------------
 
@@ -127,6 +131,7 @@ class TreeWalker:
 
 def skip_unreadable(directory: Directory, error: OSError) -> None:
     """An `on_error` for `TreeWalker` that treats a directory as empty if it cannot be listed completely."""
+    log_ignored(log, error)
     directory.entries.clear()
 
 

@@ -1,14 +1,16 @@
-"""Helpers for cluster translators: checksums, file names, merged replies and metadata on their children."""
+"""Helpers for cluster translators: checksums, file names, merged replies, metadata on children, and logging."""
 
 from __future__ import annotations
 
 import errno
 import hashlib
+import logging
 import os
 import re
 import stat
 import struct
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 
@@ -23,6 +25,7 @@ from volgraph.graph import (
     Loc,
     Outcome,
     Space,
+    State,
     Translator,
     Xattrs,
     children_first,
@@ -33,7 +36,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import REMEMBERED_KEY, SYNC_DIR_ONLY_KEY
+from volgraph.graph.xdata import PATH_KEY, REMEMBERED_KEY, SYNC_DIR_ONLY_KEY
 
 from .missed_changes import ALIKE_NS
 
@@ -338,3 +341,48 @@ class Label:
     def is_related(self, other: Label) -> bool:
         """Return whether both labels are from the same cluster, possibly at different times."""
         return any(any(id) and id in other.ids for id in self.ids) or self.has_retired(other.own)
+
+
+# --- logging ----------------------------------------------------------------------------------------------------------
+
+
+class DecisionLog:
+    """Logs at INFO the changes of state of a cluster's children, and the repairs that change what they store."""
+
+    def __init__(self, log: logging.Logger, cluster: Translator) -> None:
+        self._log = log
+        self._cluster = cluster
+        self._offline = set[Translator]()
+
+    def child(self, name: str, change: str, cause: str) -> None:
+        """Log a change of a child's state, such as "is quarantined"."""
+        self._log.info("%s: %s %s: %s", self._cluster.name, name, change, cause)
+
+    def availability(self, child: Translator) -> None:
+        """Log that a child has gone offline or returned, unless that is already logged."""
+        if child.state is State.DOWN and child not in self._offline:
+            self._offline.add(child)
+            self.child(child.name, "is offline", child.down_reason or "down")
+        elif child.state is State.UP and child in self._offline:
+            self._offline.remove(child)
+            self._log.info("%s: %s is back online", self._cluster.name, child.name)
+
+    async def repair(self, child: Translator, loc: Loc, action: str, rule: str) -> None:
+        """Log a completed `action`, such as "removed", on one of a child's objects.
+
+        If INFO is enabled, this asks the child for the path. So never call it between a check and the change.
+        """
+        if self._log.isEnabledFor(logging.INFO):
+            self._log.info("%s: %s %s on %s: %s", self._cluster.name, action, await _path(child, loc), child.name, rule)
+
+
+async def _path(child: Translator, loc: Loc) -> str:
+    """Return the path of a loc for a message. A gfid replaces the part that the child does not report."""
+    gfid = loc.parent if loc.named else loc.gfid
+    path = b"/"
+    if gfid != ROOT_GFID:
+        path = f"<gfid:{gfid.text}>".encode()
+        with suppress(OSError):
+            reply = await child.getxattr(Call(pid=-1), Loc(gfid), PATH_KEY)
+            path = bytes(reply.values.get(PATH_KEY, b"")).rstrip(b"\0") or path
+    return os.fsdecode(os.path.join(path, loc.name) if loc.named else path)

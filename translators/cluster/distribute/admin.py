@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import suppress
 
 from volgraph.graph import Call, Gfid, Loc, Translator, children_first
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
 from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import WalkCounter, count_entries
 
 from .layout import is_link, linkto_of
 from .lookup import settle_name
 from .members import OF_FILES, Children
+
+log = get_logger("distribute")
 
 
 @frozen
@@ -62,7 +64,7 @@ class DistributeAdmin(Healable):
         """Settle the duplicate names in one directory. Return its subdirectories by path."""
         children, below, files = self.children, dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
         for child in children.all:
-            with suppress(OSError):  # the mirror has already reported what it cannot list
+            with ignoring(log):  # the mirror has already reported what it cannot list
                 for entry in await entries_of(child, children.own_call(), directory, attributes=True):
                     count_entries()
                     await checkpoint()
@@ -97,7 +99,7 @@ class DistributeAdmin(Healable):
 
 async def link_file_target(replica: Translator, at: Loc) -> str:
     """Return the child that a link file points to, or "" if this brick or replica has no link file there."""
-    with suppress(OSError):
+    with ignoring(log):
         found = await replica.lookup(Call(xdata=OF_FILES), at)
         return linkto_of(found.xdata) if is_link(found.iatt, found.xdata) else ""
     return ""

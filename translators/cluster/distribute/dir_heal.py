@@ -10,8 +10,8 @@ back the rename.
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Mapping
-from contextlib import suppress
 
 from volgraph.graph import (
     NULL_GFID,
@@ -27,6 +27,7 @@ from volgraph.graph import (
     XattropKind,
     fail,
 )
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import PATH_KEY
 
 from .layout import LAYOUT_KEY, NO_RANGE, REPAIRED, Layout, child_for, hash_of, is_complete, new_layout
@@ -42,6 +43,8 @@ from .members import (
     lookup_copies,
     permissions,
 )
+
+log = get_logger("distribute")
 
 
 async def finish_rename(children: Children, loc: Loc, replicas: Copies, *, wait: bool) -> None:
@@ -67,6 +70,8 @@ async def finish_rename(children: Children, loc: Loc, replicas: Copies, *, wait:
         right, wrong, to_move = (one, other, at_other) if hashed[0][1] in at_one else (other, one, at_one)
         for child in to_move:
             await _rename_on(children, child, wrong, right)
+            rule = f"recovery of an interrupted rename; it is now {os.fsdecode(right.name)}"
+            await children.decisions.repair(child, wrong, "renamed", rule)
 
 
 async def _rename_on(children: Children, child: Translator, wrong: Loc, right: Loc) -> None:
@@ -110,7 +115,8 @@ async def path_on(children: Children, child: Translator, gfid: Gfid) -> bytes | 
     """Return the path of a directory on a child, or None if the child does not report it."""
     try:
         path = (await child.getxattr(children.own_call(), Loc(gfid), PATH_KEY)).values[PATH_KEY]
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return None
     return path.rstrip(b"\0") if path.startswith(b"/") else None
 
@@ -147,11 +153,16 @@ async def repair(children: Children, loc: Loc, replicas: Copies, *, wait: bool) 
     for child, reply in replicas.replies.items():
         if permissions(reply.iatt) != permissions(right):
             await _set_permissions(children, child, right)
+            await children.decisions.repair(child, loc, "set the mode and owner of", _differs_from(mds))
     if replicas.all_replied:
         if replicas.lack_xattrs:
             await _copy_xattrs(children, replicas, mds)
         if not is_complete(replicas.layout):
             await settle_layout(children, replicas.gfid, REPAIRED, mds, wait=wait)
+
+
+def _differs_from(mds: Translator) -> str:
+    return f"they differed from the authoritative copy on {mds.name}"
 
 
 def _place(loc: Loc) -> Loc:
@@ -221,6 +232,7 @@ async def _copy_xattrs(children: Children, replicas: Copies, source: Translator)
             await child.removexattr(children.own_call(), Loc(gfid), key)
         if wanted != present:
             await child.setxattr(children.own_call(), Loc(gfid), wanted)
+            await children.decisions.repair(child, Loc(gfid), "replaced the xattrs of", _differs_from(source))
     await count_missed(children, source, gfid, -changes_missed(replicas.replies[source]))
 
 
@@ -246,6 +258,8 @@ async def settle_layout(
             for child in copies.replies:
                 part = layout.get(child, NO_RANGE)
                 await child.setxattr(children.own_call(), Loc(directory), {LAYOUT_KEY: part.pack()})
+                if number == REPAIRED:
+                    await children.decisions.repair(child, Loc(directory), "rewrote the layout of", "it was incomplete")
         children.known[directory].layout = layout
 
 
@@ -260,7 +274,7 @@ async def lookup_directory(children: Children, call: Call, loc: Loc, answers: An
     """
     copies = await lookup_copies(children, call, loc, answers or {})
     if not copies.are_healthy:
-        with suppress(OSError):  # a problem on one child must not hide the directory
+        with ignoring(log):  # a problem on one child must not hide the directory
             await children.tasks.start(repair(children, loc, copies, wait=not holds_locks.get()))
         copies = await lookup_copies(children, call, loc, {})
     known = children.known[copies.gfid]

@@ -214,6 +214,7 @@ class Distribute(Translator, Placed):
                 self.tasks.start_daemon(self._stop_waiting())
             super().notify(event)
         elif isinstance(event, (ChildUp, ChildDown, ChildChanged)):
+            self.dht.decisions.availability(event.source)
             self._notify_parents()
         else:
             super().notify(event)

@@ -11,7 +11,6 @@ import os
 import stat as mode_bits
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import TypeVar
 
 from volgraph.graph import (
@@ -31,7 +30,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import LINK_MODE, version_of
 
@@ -40,6 +39,9 @@ from .dir_heal import gfid_at
 from .layout import LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
 from .members import ABSENT, OWN_PREFIX, Answers, Children, are_offline, as_root, asking, without_own
+
+log = get_logger("distribute")
+
 
 # --- creating and removing link files ---------------------------------------------------------------------------------
 
@@ -61,10 +63,10 @@ async def with_link(
         made = await make()
     except OSError as error:
         if error.errno != errno.ENOTCONN:  # after ENOTCONN the name may exist anyway
-            with suppress(OSError):
+            with ignoring(log):
                 await remove_link(children, at, loc, file.gfid)
         raise
-    with suppress(OSError):  # the file can be found without it
+    with ignoring(log):  # the file can be found without it
         if await _object_at(children, at, loc) is None:
             await make_link(children, at, loc, file, place)
     return made
@@ -92,6 +94,7 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
             if existing.iatt.gfid == file.gfid and linkto_of(existing.xdata) == place.name:
                 return
             await at.unlink(children.own_call(), loc)
+            await children.decisions.repair(at, loc, "removed the stale link file", f"the file is on {place.name}")
         elif await _object_at(children, at, Loc(file.gfid)) is not None:
             # The file has several names, and already has a link file here. volgraph's bricks allow only one inode per
             # gfid, so add a hard link.
@@ -326,7 +329,7 @@ async def _repair_link(children: Children, search: Search, hashed: Translator, f
     assert found.place is not None
     if search.target_of(hashed) is found.place and search.gfid_on(hashed) == found.gfid:
         return
-    with suppress(OSError):  # the file can still be found
+    with ignoring(log):  # the file can still be found
         await children.tasks.start(_link_again(children, search.loc, hashed, found))
         found.others = [*{*found.others, hashed}]
 
@@ -426,7 +429,6 @@ async def hinted_lookup(children: Children, call: Call, hint: PathHint) -> Looke
 # before the name is removed, or it would reappear. One that was left by a client that crashed in a rename is deleted.
 # Any other may contain data that was written while a child or a replica was offline, so it is saved as a conflict copy.
 
-log = get_logger("distribute")
 
 REPLACED_KEY = f"{OWN_PREFIX}.volgraph-replaced-by"
 """An xattr on a file that a rename is about to replace with a file on another child: the gfid of that file."""
@@ -437,12 +439,12 @@ Kept = dict[Gfid, bytes]
 
 async def mark_replaced(children: Children, child: Translator, replaced: Gfid, by: Gfid) -> None:
     """Set `REPLACED_KEY`, before a rename during which two children briefly have a file under the new name."""
-    with suppress(OSError):  # on failure a leftover is saved as a conflict copy
+    with ignoring(log):  # on failure a leftover is saved as a conflict copy
         await child.setxattr(children.own_call(), Loc(replaced), {REPLACED_KEY: bytes(by)})
 
 
 async def _is_replaced(children: Children, child: Translator, gfid: Gfid, by: Gfid) -> bool:
-    with suppress(OSError):
+    with ignoring(log):
         return (await child.getxattr(children.own_call(), Loc(gfid), REPLACED_KEY)).values.get(REPLACED_KEY) == by
     return False
 
@@ -461,6 +463,8 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         was_replaced = await _is_replaced(children, child, gfid, found.gfid)
         if was_replaced or await _is_replaced(children, found.place, found.gfid, gfid):
             await child.unlink(own, at)
+            rule = f"an interrupted rename left it behind the file on {found.place.name}"
+            await children.decisions.repair(child, at, "removed", rule)
             continue
         candidate = await _free_name(children, child, at)
         await child.rename(own, at, candidate)
@@ -473,7 +477,7 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
             name,
             version,
         )
-        with suppress(OSError):  # creates its link file, as any later lookup would
+        with ignoring(log):  # creates its link file, as any later lookup would
             await find_or_none(children, children.own_call(), candidate)
     return kept
 

@@ -30,9 +30,14 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.translators.common.cluster import DecisionLog
 
 from .layout import LAYOUT_KEY, LINKTO_KEY, FreeSpace, Layout, Range, hash_of, hashed_part, hashes_of, is_complete
+
+log = get_logger("distribute")
+
 
 MDS_KEY = "trusted.glusterfs.dht.mds"
 """The xattr that marks the authoritative (MDS) copy of a directory.
@@ -83,6 +88,7 @@ class Children:
         """The translator. It is the key in `Fd.slots` for every fd that is opened through it."""
         self.name = node.name
         self.all = node.children
+        self.decisions = DecisionLog(log, node)
         self.leaving = [child for child in node.children if child.name in leaving]
         """The children that are being decommissioned."""
         self.free_space = free_space

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import suppress
 from functools import partial
 
 import attrs
@@ -25,6 +24,7 @@ from volgraph.graph.admin import (
     members_of,
 )
 from volgraph.graph.healing import HealReport, HealRequest
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
 from volgraph.graph.status.diagnosis import causes, diagnose
@@ -40,6 +40,9 @@ from .mirrors import mirrors_above, mirrors_in
 from .problems import Cause
 from .scheduler import Scheduler
 from .under_afr import clear_foreign_blame, has_remote_mirror
+
+log = get_logger("unify")
+
 
 PAGE_BYTES = 32 * 1024
 """A unify stats all files of a page without yielding, so a heal lists in smaller pages than a client."""
@@ -146,7 +149,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         for mirror, replica in mirrors:
             if verify or members.may_have_lost:
                 check = ConsistencyCheck(members, discard=True, spares=partial(mirror.other_replicas, replica))
-                with suppress(OSError):  # an offline disk may have the files
+                with ignoring(log):  # an offline disk may have the files
                     await check.run()
         return bool(mirrors) and members.may_have_lost
 
@@ -159,7 +162,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     async def resolved(self, mirror: Translator, entry: Loc) -> None:
         for child in self._members.children:
             if mirror in children_first(child):
-                with suppress(OSError):  # still in conflict, or only the mirror has it
+                with ignoring(log):  # still in conflict, or only the mirror has it
                     await follow_resolution(self._members, child, entry)
 
     async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
@@ -167,7 +170,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         for item in list(report.split_brain):
             sides = {version.copy for each in item.conflicts for version in each.versions}
             if sides and sides <= replicas and not any(each.name for each in item.conflicts):
-                with suppress(OSError):  # a disk is offline: the conflict stays in the report
+                with ignoring(log):  # a disk is offline: the conflict stays in the report
                     if (result := await resolve_location_record(self._members, item.gfid)) and result.clean:
                         report.split_brain.remove(item)
                         report.healed += [attrs.evolve(each, path=item.path) for each in result.healed]
@@ -188,7 +191,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                 count_entries()
                 await checkpoint()
                 if entry.iatt is None or entry.iatt.is_dir:
-                    with suppress(OSError):
+                    with ignoring(log):
                         iatt = (await unify.lookup(call, directory.loc_of(entry.name))).iatt
                         if iatt.is_dir:
                             directory.subdirectories[entry.name] = iatt.gfid

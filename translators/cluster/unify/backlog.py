@@ -42,7 +42,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import with_tag
@@ -53,6 +53,9 @@ from .attrs import ABSENT, merged
 from .intents import locked
 from .members import Members
 from .ondisk import BACKLOG_DIR
+
+log = get_logger("unify")
+
 
 MOVED_KEY = "trusted.volgraph.moved"
 """The xattr that flags the old copy of a migrated file. Only an fd opened before the migration can still see it."""
@@ -137,7 +140,7 @@ def set_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iat
 async def write_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iatt) -> None:
     """Best-effort `set_location`. If it fails, the next flush or `volgraph heal` writes the location record."""
     if members.disk_of(data_child):
-        with suppress(OSError):
+        with ignoring(log):
             await set_location(members, gfid, data_child, iatt)
 
 
@@ -150,7 +153,7 @@ async def location_of(members: Members, gfid: Gfid) -> LocationRecord | None:
 
 async def record_written(members: Members, fd: Fd, data_child: Translator) -> None:
     """Update the location record after a flush of a file that was written."""
-    with suppress(OSError):
+    with ignoring(log):
         await record_filled(members, fd.gfid, data_child, (await data_child.fstat(members.bare_call, fd)).iatt)
 
 
@@ -332,14 +335,17 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
     call = members.own_call()
     try:
         await child.rmdir(call, loc)
+        await members.decisions.repair(child, loc, "removed", "this empty directory blocked the name")
         return None
     except FileNotFoundError:
         return None
-    except OSError:
-        pass
-    with suppress(OSError):
+    except OSError as error:
+        log_ignored(log, error)
+    with ignoring(log):
         if MOVED_KEY in ((await child.lookup(members.own_call({MOVED_KEY: 0}), loc)).xdata or {}):
             await child.unlink(call, loc)
+            rule = "this old copy of a migrated file blocked the name"
+            await members.decisions.repair(child, loc, "removed", rule)
             return None
     await _with_gfid(members, child, loc, members.unify.seams.new_gfid())
     taken = {entry.name for entry in await entries_of(child, call, loc.parent)}
@@ -347,6 +353,8 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
     await follow(members, (await child.lookup(call, loc)).iatt.gfid, aside)
     await child.rename(call, loc, aside)
+    rule = f"the namespace has another object there; it is now {os.fsdecode(aside.name)}"
+    await members.decisions.repair(child, loc, "renamed", rule)
     return aside
 
 
@@ -386,6 +394,7 @@ async def _take_over_directory(members: Members, child: Translator, loc: Loc, gf
         return (await child.lookup(call, loc)).iatt.gfid == gfid
     except OSError as error:
         if error.errno != errno.ENODATA:
+            log_ignored(log, error)
             return False
     kinds = {entry.name: entry.kind for entry in await entries_of(child, call, loc.parent)}
     if kinds.get(loc.name) != DIRECTORY:
@@ -397,7 +406,7 @@ async def _take_over_directory(members: Members, child: Translator, loc: Loc, gf
 
 async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> None:
     """Assign the object a gfid if it has none."""
-    with suppress(OSError):
+    with ignoring(log):
         await child.lookup(Call(pid=members.own_call().pid, xdata={"gfid-req": gfid}), loc)
 
 
@@ -412,7 +421,6 @@ async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) 
 #
 # A file that was modified out of band after the backlog entry was written is never removed. `volgraph heal` reports it.
 
-log = get_logger("unify")
 
 TICK_NS = 20_000_000
 """The timestamps of two files on one machine may be out of order by this much."""
@@ -466,17 +474,18 @@ async def replay_backlog(members: Members, step: Step | None = None) -> int:
             try:
                 await _replay_object(members, directory, gfid, {name: backlog[name] for name in names})
             except OSError as error:
+                log_ignored(log, error)
                 if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
                     await _remove_backlog_entries(members, directory, names)
     if not backlog:
-        with suppress(OSError):  # ENOTEMPTY: another client has added an entry
+        with ignoring(log):  # ENOTEMPTY: another client has added an entry
             await members.namespace.rmdir(members.own_call(), BACKLOG_DIR)
     return len(backlog)
 
 
 async def _remove_backlog_entries(members: Members, directory: Gfid, names: Collection[bytes]) -> None:
     for name in names:
-        with suppress(OSError):
+        with ignoring(log):
             await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
 
 
@@ -503,11 +512,17 @@ async def _replay_object(members: Members, directory: Gfid, gfid: Gfid, backlog:
                 if missed_op.at.name:
                     await _fix_old_name(members, child, missed_op, targets, latest_ns)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
-                    wanted = entry if entry.is_dir else merged(entry, held)
-                    await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
+                    await _replay_permissions(members, child, entry, held)
             if not members.is_offline(missed_op.disk):
                 members.change.resolve(None)
                 await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
+
+
+async def _replay_permissions(members: Members, child: Translator, entry: Iatt, held: Iatt) -> None:
+    loc, wanted = Loc(entry.gfid), mode_and_owner(entry if entry.is_dir else merged(entry, held))
+    await child.setattr(members.own_call(), loc, wanted)
+    if wanted != mode_and_owner(held):
+        await members.decisions.repair(child, loc, "set the mode and owner of", "the disk missed their change")
 
 
 async def _make_directory(members: Members, child: Translator, entry: Iatt, targets: Collection[Loc]) -> None:
@@ -551,6 +566,8 @@ async def _fix_old_name(
         if await is_at(members, members.namespace, gfid, target) and not await is_at(members, child, gfid, target):
             await free_names(members, (child,), target)
             await child.rename(members.own_call(), at, target)
+            rule = f"the disk missed its rename to {os.fsdecode(target.name)}"
+            await members.decisions.repair(child, at, "renamed", rule)
             return
     is_needless = there.nlink > 1 and not there.is_dir
     if is_needless or await _at(members, members.namespace, Loc(gfid)) is None:
@@ -558,6 +575,7 @@ async def _fix_old_name(
             _warn_of_edit(members, child, at)
         else:
             await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
+            await members.decisions.repair(child, at, "removed", "the disk missed its removal")
 
 
 def _warn_of_edit(members: Members, child: Translator, at: Loc) -> None:
@@ -569,6 +587,8 @@ async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Lo
     """Remove a name of the old copy of a migrated file. Set `MOVED_KEY` first, for fds that are still open on it."""
     await child.setxattr(members.own_call(), Loc(gfid), {MOVED_KEY: b"1"})
     await child.unlink(members.own_call(), loc)
+    rule = "after a migration, the location record names another disk"
+    await members.decisions.repair(child, loc, "removed", rule)
 
 
 async def _has_migrated(members: Members, child: Translator, gfid: Gfid) -> bool:

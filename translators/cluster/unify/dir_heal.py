@@ -29,6 +29,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import refusal
 from volgraph.translators.cluster.access import Access
 
@@ -44,6 +45,8 @@ from .mirrors import staleness
 from .ondisk import LOST_AND_FOUND, is_empty
 from .scheduler import LEAST_FREE
 from .transaction import change_names
+
+log = get_logger("unify")
 
 
 async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
@@ -90,7 +93,7 @@ async def explained(members: Members, child: Translator, directory: Gfid, error:
     """
     if error.errno not in ABSENT:
         return error
-    with suppress(OSError):
+    with ignoring(log):
         (there,) = await fan_out((child,), Translator.lookup, members.own_call(), Loc(directory))
         is_lacking = there.errno in ABSENT and await is_at(members, members.namespace, directory, Loc(directory))
         if is_lacking and await _is_full(members, child):
@@ -147,8 +150,10 @@ async def _heal(
         await change_names(members, (loc,), lambda: heal_missing(members, loc, entry))
     joined = (await members.namespace.lookup(members.own_call(), Loc(entry.gfid))).iatt
     for child, wanted in _differing(joined, outcomes).items():
-        with suppress(OSError):
+        with ignoring(log):
             await child.setattr(members.own_call(), Loc(entry.gfid), wanted)
+            rule = "they differed from the namespace"
+            await members.decisions.repair(child, loc, "set the mode and owner of", rule)
 
 
 async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
@@ -224,6 +229,7 @@ class MisplacedDirectories:
                     other = (await child.lookup(members.own_call(), aside)).iatt.gfid
                     self.found[child, other] = aside
                 await child.rename(members.own_call(), self.found[child, gfid], new)
+                await members.decisions.repair(child, new, "moved a directory to", "the namespace has it there")
 
 
 # --- objects in lost+found --------------------------------------------------------------------------------------------

@@ -41,6 +41,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.features import InlineFile
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.xdata import CONTENTS_KEY, LOST_KEY
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import check_expected, expected_by
@@ -76,6 +77,9 @@ from .ondisk import is_empty
 from .scheduler import Scheduler
 from .transaction import change_names, finish, undo_move
 from .under_afr import forget_blame, pre_image_request, require_lost, with_pre_images
+
+log = get_logger("unify")
+
 
 # --- file creation ----------------------------------------------------------------------------------------------------
 # The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
@@ -243,7 +247,7 @@ class NewFile:
 
     async def _undo(self, gfid: Gfid, error: OSError) -> None:
         members = self.members
-        with suppress(OSError):
+        with ignoring(log):
             if error.errno in NEXT_CHILD:  # no child has the file, not even an offline one
                 await members.namespace.unlink(members.own_call(), self.loc)
                 members.journal.drop(gfid)
@@ -362,7 +366,7 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
             data_child = found.data_child
             made = await displacing_orphan(members, data_child, new, lambda: data_child.link(call, old, new))
         except OSError as error:
-            with suppress(OSError):
+            with ignoring(log):
                 await finish(members, found.gfid, intent)
             raise await explained(members, found.data_child, new.parent, error) from None
         await remove_intent(members, found.gfid)
@@ -406,7 +410,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
             held = await found.data_child.unlink(call, loc, xflags)
             removed = await members.namespace.unlink(call, loc, xflags)
         except OSError:
-            with suppress(OSError):
+            with ignoring(log):
                 await finish(members, found.gfid, intent)
             raise
         if found.iatt.nlink > 1:
@@ -440,10 +444,10 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
         later = [each for each in outcomes if each.errno in missed]
         error = first_error(each for each in outcomes if each not in later)
         if error is not None:
-            with suppress(OSError):
+            with ignoring(log):
                 await _undo_mkdir(members, gfid, loc)
             raise error
-        with suppress(OSError):  # a lookup also creates the directory
+        with ignoring(log):  # a lookup also creates the directory
             await add_for_children(members, gfid, [each.child for each in later], to=loc)
         members.remember_place(gfid, members.namespace, members.leases.number)
         members.inodes[gfid].compared = -1 if later else members.epoch
@@ -484,7 +488,7 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
             await add_for_children(members, found.gfid, offline, loc)
             return await members.namespace.rmdir(call, loc, xflags)
         except OSError:
-            with suppress(OSError):
+            with ignoring(log):
                 await heal_missing(members, loc, found.entry.iatt)
             raise
 
@@ -568,7 +572,7 @@ async def _move(
     try:
         moved = await members.namespace.rename(call, old, new)
     except OSError:
-        with suppress(OSError):
+        with ignoring(log):
             await finish(members, source.gfid, intent)
         raise
     if source.is_dir:
@@ -615,7 +619,7 @@ async def _defer_renames(
 async def _recover_move(members: Members, gfid: Gfid, intent: Intent, replaces: bool, error: OSError) -> None:
     """Undo a rename that a child has failed, and raise `error`. One that `replaces` an entry can only be completed."""
     if not replaces:
-        with suppress(OSError):
+        with ignoring(log):
             await undo_move(members, gfid, intent)
         raise error
     try:

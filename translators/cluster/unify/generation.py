@@ -22,19 +22,19 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 import attrs
 
 from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
 from volgraph.graph._attrs import field, frozen
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import synced
 
 from .intents import membership_locked
 from .members import Members
 
 log = get_logger("unify")
+
 
 FIRST_SECONDS = 2.0
 """Minimum delay from a change to the next advance. A process that exits sooner advances only once, on exit."""
@@ -97,7 +97,7 @@ async def advance_periodically(members: Members) -> None:
     while True:
         await members.change
         await members.clock.sleep(max(FIRST_SECONDS, not_before - members.clock.monotonic()))
-        with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
+        with ignoring(log):  # ENOTCONN: an asyncio application has cancelled all its tasks
             await members.tasks.start(advance_generation(members))
         not_before = members.clock.monotonic() + PAUSE_SECONDS
 
@@ -106,7 +106,7 @@ async def advance_generation(members: Members) -> None:
     """Advance the generation number if anything has changed. A failed write is left to the next advance."""
     if not members.take_change() or not members.is_verified or not _is_local_disk(members.namespace):
         return
-    with suppress(OSError):
+    with ignoring(log):
         async with membership_locked(members):
             asking = members.own_call({members.keys.generation_record: 0})
             before = Generations.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)
@@ -161,7 +161,8 @@ async def write_generation(members: Members, disks: Sequence[Translator], number
         try:
             await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.generation: _NUMBER.pack(number)})
             await synced(child)
-        except OSError:
+        except OSError as error:
+            log_ignored(log, error)
             return False
         return True
 

@@ -30,17 +30,22 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import reached_only_through
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.diagnosis import causes
 from volgraph.graph.walk import WalkCounter
+from volgraph.translators.common.cluster import DecisionLog
 
 from . import problems
 from .leases import Lease, Leases
 from .mirrors import staleness
 from .ondisk import InternalKeys, Journal
 from .problems import Quarantine
+
+log = get_logger("unify")
+
 
 # --- failed disks -----------------------------------------------------------------------------------------------------
 # Treat a disk that has just failed as offline.
@@ -204,6 +209,7 @@ class Members:
         self.unadopted: frozenset[str] = frozenset()
         """The disks that have joined with files, by the first `SHORT_ID` digits of their ids."""
         self.walks = WalkCounter()
+        self.decisions = DecisionLog(log, unify)
         self.move_logs: dict[object, dict[Gfid, Loc]] = {}
         """For each running check, the new location of every directory that this client has renamed meanwhile."""
         self.quarantined: dict[str, Quarantine] = {}
@@ -329,6 +335,12 @@ class Members:
 
     def set_quarantined(self, reasons: dict[str, Quarantine]) -> None:
         """Quarantine exactly these children, and invalidate the cached locations on them."""
+        for name, reason in reasons.items():
+            if reason != self.quarantined.get(name):
+                self.decisions.child(name, "is quarantined", reason.problem(name).message)
+        for name in sorted(self.quarantined.keys() - reasons.keys()):
+            if self.by_name[name].state is State.UP:
+                self.decisions.child(name, "has left quarantine", "its disk has passed verification")
         self.quarantined = reasons
         for child in self.children:
             if child.name in reasons:

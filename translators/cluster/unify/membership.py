@@ -41,6 +41,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
@@ -56,6 +57,9 @@ from .members import SHORT_ID, Members
 from .mirrors import mirrors_in
 from .ondisk import HIDDEN, RESERVED, InternalKeys, is_empty
 from .problems import Cause, Quarantine
+
+log = get_logger("unify")
+
 
 # --- lost namespace ---------------------------------------------------------------------------------------------------
 # Reject an empty namespace over children that have files: the namespace was lost, or never built.
@@ -140,9 +144,10 @@ async def inherit_id(members: Members, child: Translator, missed: Collection[str
     roots = [each.reply.xdata or {} for each in outcomes if each.ok]
     with_id = [root for root in roots if bytes(root.get(keys[0]) or b"").hex() in missed]
     if len(with_id) == 1:
-        with suppress(OSError):
+        with ignoring(log):
             values = {key: bytes(with_id[0][key]) for key in keys if with_id[0].get(key)}
             await child.setxattr(members.own_call(), ROOT_LOC, values)
+            members.decisions.child(child.name, "has inherited a disk id", "it is a mirror of that disk")
             return True
     return False
 
@@ -331,6 +336,15 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
 
 
 def _note_drained(members: Members, known: Collection[Disk]) -> None:
+    for disk in known:
+        if (disk.draining, disk.emptied) == (disk.name in members.draining, disk.name in members.emptied):
+            continue
+        if disk.emptied:
+            members.decisions.child(disk.name, "is drained", "all its files have been migrated")
+        elif disk.draining:
+            members.decisions.child(disk.name, "gets no new files", "its drain is unfinished")
+        else:
+            members.decisions.child(disk.name, "gets new files again", "its drain was cancelled")
     members.draining = {disk.name for disk in known if disk.draining}
     members.emptied = {disk.name for disk in known if disk.emptied}
 
@@ -367,6 +381,7 @@ async def accept(members: Members, name: str) -> None:
             await _catch_up(members, name, roots.generations)
         elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
             await _accept_as_new(members, roots, name)
+    members.decisions.child(name, "is accepted with its current disk", "requested by the operator")
     members.epoch += 1
 
 
@@ -441,6 +456,7 @@ async def forget(members: Members, name: str) -> None:
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
             await note_lost(members)
         await _write(members, [disk for disk in known if disk.name != name])
+    members.decisions.child(name, "is removed from the disk list", "requested by the operator")
     members.epoch += 1
 
 
@@ -580,16 +596,25 @@ async def _update_disk_list(members: Members, roots: Roots) -> tuple[list[Disk],
     disks += [Disk("", name) for name in unmounted]
     for name in comparison.new:
         if name not in comparison.quarantined:
-            with suppress(OSError):
+            with ignoring(log):
                 is_current = generations.of(found[name]) <= roots.numbers[name] <= generations.own
                 if not roots.is_rebuilt and not is_current:
                     await _catch_up(members, name, generations)
                 disks.append(Disk(found[name] or await _assign_id(members, name), name))
     if disks != known:
-        with suppress(OSError):
+        with ignoring(log):
             await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], is_new_pool)
             await _write(members, disks)
+            _log_listed(members, disks, comparison)
     return disks, comparison
+
+
+def _log_listed(members: Members, disks: Sequence[Disk], comparison: IdComparison) -> None:
+    for disk in disks:
+        if disk.id in comparison.renamed:
+            members.decisions.child(disk.name, "is renamed in the disk list", "its disk was listed under another name")
+        elif disk.id and disk.name in comparison.new:
+            members.decisions.child(disk.name, "has joined", "the disk list had neither its id nor a disk of its name")
 
 
 async def _quarantine_replicas(members: Members, known: Sequence[Disk], comparison: IdComparison) -> bool:
@@ -620,7 +645,7 @@ async def _restart_generations(members: Members, roots: Roots, quarantined: Coll
     """Note which disks may be outdated, and start a rebuilt namespace at a generation ahead of all disks."""
     used = [members.by_name[name] for name, id in roots.found.items() if id and name not in quarantined]
     find_older(members, {child: roots.numbers[child.name] for child in used})
-    with suppress(OSError):
+    with ignoring(log):
         return await start_generation_ahead(members, max(roots.generations.own, *roots.numbers.values()), used)
     return roots.generations
 

@@ -56,6 +56,8 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
         and await _gfid_at(members, members.namespace, intent.loc) == gfid
     ):
         await members.namespace.unlink(members.own_call(), intent.loc)
+        rule = "no disk has the file after an interrupted operation"
+        await members.decisions.repair(members.namespace, intent.loc, "removed", rule)
     await remove_intent(members, gfid)
 
 
@@ -78,6 +80,8 @@ async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
     elif await is_at(members, child, gfid, intent.loc):
         if not await is_at(members, data_child, gfid, Loc(gfid)):  # the recorded copy was lost in a power failure
             await set_location(members, gfid, child, (await child.lookup(call, Loc(gfid))).iatt)
+            rule = f"{data_child.name} lost its copy during a migration"
+            await members.decisions.repair(child, intent.loc, "switched to the copy of", rule)
             return
         await drop_old_copy(members, child, gfid, intent.loc)
 
@@ -112,9 +116,13 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
                 )
             elif renamed.error is not None:
                 raise renamed.error
+            else:
+                action = "replaced" if there == replaced != NULL_GFID else "moved an object to"
+                await members.decisions.repair(before.child, target, action, "recovery of an interrupted rename")
         elif after.value is not None and there == replaced:
             remove = after.child.rmdir if after.value.iatt.is_dir else after.child.unlink
             await remove(call, target)
+            await members.decisions.repair(after.child, target, "removed", "an interrupted rename has replaced it")
 
 
 async def _gfid_at(members: Members, node: Translator, loc: Loc) -> Gfid:

@@ -112,6 +112,7 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
             async with locked(members, (loc,)):
                 if await is_at(members, child, old.gfid, loc):
                     await child.rename(members.own_call(), copy.staged, loc)
+                    await members.decisions.repair(child, loc, "rewrote", "it had the gfid of a file on another disk")
         finally:
             await clear_staging(members)
     return await adopt_file(members, child, loc)
@@ -234,6 +235,8 @@ async def adopt_replacement(members: Members, child: Translator, loc: Loc, gfid:
             members.change.resolve(None)
             await members.namespace.unlink(members.own_call(), loc)
             await enter(members, child, loc, new)
+            rule = "it replaces a lost file" if is_lost else "the file was replaced out of band"
+            await members.decisions.repair(child, loc, "adopted", rule)
             return True
 
     return await read_settled(members, follow)
@@ -289,6 +292,7 @@ async def follow_resolution(members: Members, child: Translator, loc: Loc) -> No
             members.change.resolve(None)
             await members.namespace.unlink(call, loc)
             await enter(members, child, loc, new)
+            await members.decisions.repair(child, loc, "adopted", "the operator has chosen it in a conflict")
 
 
 async def resolve_location_record(members: Members, gfid: Gfid) -> HealReport | None:

@@ -32,6 +32,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Budget, open_window
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import PIECE_BYTES
@@ -77,6 +78,9 @@ from .migrate import (
     lock_child,
     sole_migration,
 )
+
+log = get_logger("unify")
+
 
 SCANNED_PER_REPORT = 64
 
@@ -185,7 +189,7 @@ class Rescue:
             await _step(self.moved, self.report)
             found = None if iatt is None else await self._found(iatt.gfid, path)
             if found is not None and found.is_dir:
-                with suppress(OSError):
+                with ignoring(log):
                     await dir_heal.compare(members, loc, found.iatt)
             elif found is not None and found.is_offline and await self._is_ours(found, path):
                 size = found.location.size if found.location else 0
@@ -314,7 +318,7 @@ class Rescue:
             await self._switch(names, target, copy.staged)
         finally:
             copy.close()
-            with anyio.CancelScope(shield=True), suppress(OSError):
+            with anyio.CancelScope(shield=True), ignoring(log):
                 await target.unlink(self.members.own_call(), copy.staged)
 
     def _copied(self, count: int) -> None:
@@ -347,6 +351,7 @@ class Rescue:
             await set_location(members, gfid, target, iatt)
             if iatt.is_file:
                 await members.namespace.fsync(call, Fd(gfid, os.O_RDWR), 0)
+            await members.decisions.repair(target, locs[0], "stored", f"rescued from {self.child.name}")
 
         return members.tasks.start(change_names(members, locs, work))
 
@@ -384,7 +389,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Migra
             await _empty(Migrator(members, child, targets, scheduler.placed, report, moved, always_run_passes=True))
         except OSError:
             if not (was_draining or moved.files):  # otherwise new files might have no disk to go to
-                with suppress(OSError):
+                with ignoring(log):
                     await set_draining(members, name, False)
             raise
         await clear_staging(members)
@@ -708,7 +713,7 @@ class Migrator:
                     else:
                         yield Unmoved(path, "the namespace has it under another name; run heal")
                 elif known.iatt.is_dir:
-                    with suppress(OSError):
+                    with ignoring(log):
                         await dir_heal.compare(members, loc, known.iatt)
                     todo.append((known.iatt.gfid, path))
                 elif (location := LocationRecord.of(members, known)) and location.disk != members.disk_of(self.source):
@@ -719,7 +724,7 @@ class Migrator:
     async def _on_source(self, entry: Entry, loc: Loc) -> Iatt | None:
         """Return an entry's attributes, with a lookup if needed: a mirror omits them while a file is written."""
         if entry.iatt is None:
-            with suppress(OSError):
+            with ignoring(log):
                 return (await self.source.lookup(self.members.own_call(), loc)).iatt
         return entry.iatt
 

@@ -22,7 +22,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
@@ -83,6 +83,7 @@ from .adopt import (
 from .migrate import Difference, clear_staging, difference, sole_migration
 
 log = get_logger("unify")
+
 
 WALKS_MAX = 4
 """Maximum number of walks. A walk is repeated after it moved directories, but clients may keep renaming them."""
@@ -207,7 +208,7 @@ class ConsistencyCheck:
         self._unadopted = members.unadopted
         if self.change:
             await replay_backlog(members, self._step)
-            with suppress(OSError):  # a migration is running
+            with ignoring(log):  # a migration is running
                 async with sole_migration(members):
                     await clear_staging(members)
         if stale := staleness(members.namespace):  # it would revert renames, and new files would look like orphans
@@ -225,7 +226,7 @@ class ConsistencyCheck:
             return self.found
         for gfid, (loc, location, data_child) in self._older.items():
             await checkpoint()
-            with suppress(OSError):
+            with ignoring(log):
                 await self._update_location(gfid, loc, location, data_child)
         if self.below == b"/":
             await free_nameless(members, self._step)
@@ -301,7 +302,7 @@ class ConsistencyCheck:
 
     async def _scan_lost_and_found(self) -> None:
         for child in self.members.children_up:
-            with suppress(OSError):  # on failure its files are reported as lost
+            with ignoring(log):  # on failure its files are reported as lost
                 for loc, iatt in await lost_and_found_objects(self.members, child):
                     if iatt.is_dir:
                         self._misplaced.found[child, iatt.gfid] = loc
@@ -323,23 +324,23 @@ class ConsistencyCheck:
         only_this_run = self.adopt and all_current and not (self._resumes or self._unadopted)
         covers_adoption = only_this_run or (is_complete and not members.left_out and (self.adopt or self._resumes))
         if covers_adoption and kinds.isdisjoint(("stray", "failed")):
-            with suppress(OSError):
+            with ignoring(log):
                 await clear_adoption(members, self._unadopted)
 
     async def _update_file_flags(self, kinds: Collection[str], checked_all: bool) -> None:
         """Set the flags for under-replicated, lost and duplicate files. Clear them only if all files were checked."""
         members = self.members
         if self._too_few or checked_all:
-            with suppress(OSError):
+            with ignoring(log):
                 await note_too_few_copies(members, bool(self._too_few))
         if self._has_corruption:
-            with suppress(OSError):
+            with ignoring(log):
                 await note_lost(members)
         if checked_all and "lost" not in kinds:
-            with suppress(OSError):
+            with ignoring(log):
                 await clear_lost(members)
         if "double" in kinds or checked_all:
-            with suppress(OSError):
+            with ignoring(log):
                 await note_duplicates(members, "double" in kinds)
 
     async def _begin_adoption(self, is_new: bool) -> None:
@@ -401,7 +402,7 @@ class ConsistencyCheck:
         again.
         """
         members, there = self.members, dict[Translator, dict[bytes, Entry]]()
-        with suppress(OSError):
+        with ignoring(log):
             for child in members.children_up:
                 if child.name not in members.maybe_outdated:
                     with suppress(FileNotFoundError):
@@ -453,7 +454,7 @@ class ConsistencyCheck:
                             continue
                 inside.append((iatt.gfid, at))
                 continue
-            with suppress(OSError):
+            with ignoring(log):
                 await self._check_file(loc, at, iatt, location, data_children)
         return inside
 
@@ -469,7 +470,7 @@ class ConsistencyCheck:
             for entry in entries:
                 if entry.iatt is None and entry.kind != DIRECTORY:
                     await self._step()
-                    with suppress(OSError):
+                    with ignoring(log):
                         entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
                         entry.gfid = entry.iatt.gfid
         return {each.name: each for each in entries}
@@ -604,6 +605,8 @@ class ConsistencyCheck:
                 what = None if decided or not self.change else await difference(members, gfid, kept, child)
                 if self.change and not what:
                     await child.unlink(members.own_call(), loc)
+                    rule = "the operator keeps" if decided else "it is identical to"
+                    await members.decisions.repair(child, loc, "removed", f"{rule} the copy on {kept.name}")
                 else:
                     differing[child] = what
             if self.change:
@@ -731,7 +734,7 @@ class ConsistencyCheck:
         """Rename files that a child has under an old name. Report or discard files that no child has."""
         for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             await self._step()
-            with suppress(OSError):  # a client has removed it meanwhile
+            with ignoring(log):  # a client has removed it meanwhile
                 if self.change:
                     for child, old, _ in self._elsewhere.get(gfid, ()):
                         await self._move(child, gfid, old, loc, path, location)
@@ -746,7 +749,7 @@ class ConsistencyCheck:
         if self.members.left_out:
             note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
         if self.change or self.discard:
-            with suppress(OSError):
+            with ignoring(log):
                 await note_lost(self.members)
         may_discard = self.discard and self._is_wanted(path)
         spares = await self.spares(gfid, loc) if may_discard and self.spares is not None else {}
@@ -769,7 +772,7 @@ class ConsistencyCheck:
         members = self.members
         child = None if location is None else members.child_with(location.disk)
         if child is not None and not child.below:
-            with suppress(OSError):
+            with ignoring(log):
                 async with locked(members, (loc,)):
                     if await is_at(members, members.namespace, gfid, loc):
                         await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
@@ -842,6 +845,8 @@ class ConsistencyCheck:
             if not await is_at(members, members.namespace, gfid, loc) or not await self._is_lost(gfid, loc):
                 return False
             await members.namespace.unlink(members.own_call(), loc)
+            rule = "no disk has the file, and discarding it was requested"
+            await members.decisions.repair(members.namespace, loc, "removed", rule)
             return True
 
     async def _move(
@@ -852,6 +857,7 @@ class ConsistencyCheck:
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
+                await members.decisions.repair(child, old, "renamed", f"the namespace has it at {os.fsdecode(path)}")
                 held = (await child.lookup(members.own_call(), new)).iatt
                 await self._note_not_empty(child)
                 if not self._is_rolled_back(new, path, location, child, held):
@@ -867,13 +873,15 @@ async def free_nameless(members: Members, step: Callable[[], Awaitable[None]] = 
     call = members.own_call()
     for child in (each for each in members.children_up if not mirrors_in(each)):
         files = list[Nameless]()
-        with suppress(OSError):  # the child keeps no handles, or cannot list them
+        with ignoring(log):  # the child keeps no handles, or cannot list them
             files = await list_nameless(child, call)
         for file in files:
             await step()
-            with suppress(OSError):  # the next heal retries
+            with ignoring(log):  # the next heal retries
                 if await _is_superseded(members, child, file):
                     await remove_nameless(child, call, file.gfid)
+                    rule = "it was unlinked out of band, and the volume no longer needs this version"
+                    await members.decisions.repair(child, Loc(file.gfid), "freed", rule)
 
 
 async def _is_superseded(members: Members, child: Translator, old: Nameless) -> bool:

@@ -16,7 +16,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from enum import StrEnum
 from functools import partial
 
@@ -37,6 +37,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of, read_in_full
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
@@ -60,6 +61,9 @@ from ..members import Members
 from ..mirrors import domains_above
 from ..ondisk import STAGING
 from ..transaction import change_names, finish
+
+log = get_logger("unify")
+
 
 # --- staged copies ----------------------------------------------------------------------------------------------------
 # Copy one file to another child. If clients write to it meanwhile, further passes copy the ranges that differ.
@@ -201,10 +205,12 @@ async def clear_staging(members: Members) -> None:
     """Remove the incomplete copies that killed migrations left behind. The caller must hold `sole_migration`."""
     call = members.own_call()
     for child in members.children_up:
-        with suppress(OSError):
+        with ignoring(log):
             directory = (await child.lookup(call, STAGING)).iatt.gfid
             for entry in await entries_of(child, call, directory):
-                await child.unlink(call, Loc(parent=directory, name=entry.name))
+                staged = Loc(parent=directory, name=entry.name)
+                await child.unlink(call, staged)
+                await members.decisions.repair(child, staged, "removed", "an interrupted migration left it")
             await child.rmdir(call, STAGING)
 
 
@@ -282,7 +288,7 @@ async def _lock_exclusively(members: Members, source: Translator, call: Call) ->
         with anyio.move_on_after(RETRY_SECONDS):
             await request
             return losses
-        with suppress(OSError):
+        with ignoring(log):
             await leases.lock(call, source, LockCommand.SET, LockType.UNLOCK)
     stop = Remedy("stop the client that uses the volume and does not respond")
     raise refusal(errno.ETIMEDOUT, f"a client did not release its lease on {source.name}", stop)
@@ -304,7 +310,7 @@ async def sole_migration(members: Members) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with suppress(OSError):
+        with ignoring(log):
             await members.tasks.start(lock(LockType.UNLOCK))
 
 
@@ -354,7 +360,7 @@ class Migration:
             raise CannotMigrate("it is written continuously; stop the writer, or retry later")
         finally:
             copy.close()
-            with anyio.CancelScope(shield=True), suppress(OSError):
+            with anyio.CancelScope(shield=True), ignoring(log):
                 await self.target.unlink(members.own_call(), copy.staged)
 
     async def _check_names(self) -> None:
@@ -465,6 +471,7 @@ class Migration:
                 await members.namespace.fsync(members.own_call(), Fd(self.gfid, os.O_RDWR), 0)
         finally:
             await finish(members, self.gfid, intent)
+        await members.decisions.repair(self.target, first, "stored", f"migrated from {self.source.name}")
 
     async def _name_copy(self, copy: Copy, loc: Loc) -> object:
         return await self.target.link(copy.call, Loc(self.gfid), loc)
@@ -478,7 +485,7 @@ def _same(one: Iatt, other: Iatt) -> bool:
 
 
 async def _replay_backlog(members: Members) -> None:
-    with suppress(OSError):  # the backlog is also replayed at the next start
+    with ignoring(log):  # the backlog is also replayed at the next start
         await replay_backlog(members)
 
 
