@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from time import localtime, strftime
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
@@ -390,6 +390,17 @@ class ConsistencyCheck:
         if self._is_wanted(path):
             self.found.append(Finding(kind, path, tuple(child.name for child in children), note, remedies))
 
+    @contextmanager
+    def _reporting_failure(self, path: bytes, children: Sequence[Translator] = ()) -> Iterator[None]:
+        """Report an error in the check of one file and continue. That a client has removed the file is no failure."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno in ABSENT:
+                log_ignored(log, error)
+            else:
+                self._report("failed", path, children, str(error), remedies_of(error))
+
     def _is_wanted(self, path: bytes) -> bool:
         return self.below == b"/" or path == self.below or path.startswith(self.below + b"/")
 
@@ -454,7 +465,7 @@ class ConsistencyCheck:
                             continue
                 inside.append((iatt.gfid, at))
                 continue
-            with ignoring(log):
+            with self._reporting_failure(at, data_children):
                 await self._check_file(loc, at, iatt, location, data_children)
         return inside
 
@@ -734,9 +745,10 @@ class ConsistencyCheck:
         """Rename files that a child has under an old name. Report or discard files that no child has."""
         for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             await self._step()
-            with ignoring(log):  # a client has removed it meanwhile
-                if self.change:
-                    for child, old, _ in self._elsewhere.get(gfid, ()):
+            can_move = self.change and gfid in self._elsewhere  # `_adopt_extra_links` reports a move that failed
+            with ignoring(log) if can_move else self._reporting_failure(path):
+                if can_move:
+                    for child, old, _ in self._elsewhere[gfid]:
                         await self._move(child, gfid, old, loc, path, location)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
                     await self._relink(gfid, loc, path, location)
