@@ -277,6 +277,10 @@ A *contract* is a rule that every translator must follow. It is a small function
 states the rule. `check_conformance` runs those of the {count} that apply, reports the violated ones by name, and takes
 the same names in `without=`. The [testing kit guide](../guide/testing-kit.md) shows how to use it.
 
+This page and the reports show `Contract.title`. `Contract.name` and `str(contract)` return a
+[stable identifier](../../volgraph/testing/conformance/compat.py), which may differ. `without=`, `replay=` and
+`changed_contracts` accept both.
+
 A contract applies unconditionally unless it has one of these labels:
 
 | Label | Meaning |
@@ -319,7 +323,7 @@ def contracts_page() -> Iterator[str]:
         for each in chapter.contracts:
             needs = [f"`{each.needs.name}`"] if each.needs else []
             labels = ", ".join([*needs, *["optional"] * each.optional, *["brick"] * each.brick])
-            lines.append(f"- `{each.name}`{f' ({labels})' if labels else ''}\n")
+            lines.append(f"- `{each.title}`{f' ({labels})' if labels else ''}\n")
         yield "".join(lines)
 
 

@@ -24,19 +24,19 @@ def found_by(stage, name):
 # --- a cache ----------------------------------------------------------------------------------------------------------
 
 
-@found_by("contracts", "a_repeated_read_shows_each_change")
+@found_by("contracts", "repeated_read_reflects_every_data_fop")
 class CacheIgnoresTruncate(Cache):
     def watches(self, fop, target):
         return fop != "truncate"
 
 
-@found_by("contracts", "a_repeated_read_shows_each_change")
+@found_by("contracts", "repeated_read_reflects_every_data_fop")
 class CacheIgnoresTruncatingOpen(Cache):
     def watches(self, fop, target):
         return fop != "open"
 
 
-@found_by("contracts", "a_repeated_read_shows_a_change_whose_reply_was_lost")
+@found_by("contracts", "repeated_read_reflects_change_whose_reply_was_lost")
 class CacheInvalidatesOnlyOnSuccess(Cache):
     async def around(self, change, apply):
         reply = await apply()
@@ -60,25 +60,25 @@ class CacheIgnoresOtherClients(Cache):
 # --- a compressor -----------------------------------------------------------------------------------------------------
 
 
-@found_by("contracts", "large_contents_at_odd_offsets_survive")
+@found_by("contracts", "large_unaligned_writes_read_back_intact")
 class CompressorAssumesThatDataShrinks(Compressor):
     def encode(self, header, index, data):
         return b"r" + data if len(data) <= 1024 else b"z" + zlib.compress(data).ljust(len(data), b"\0")[: len(data)]
 
 
-@found_by("contracts", "data_that_cannot_be_decoded_is_ebadmsg_or_euclean")
+@found_by("contracts", "undecodable_data_is_ebadmsg_or_euclean")
 class CompressorLeaksZlibError(Compressor):
     def damaged(self, error):
         return error
 
 
-@found_by("contracts", "data_that_cannot_be_decoded_is_ebadmsg_or_euclean")
+@found_by("contracts", "undecodable_data_is_ebadmsg_or_euclean")
 class CompressorReportsDamageAsEio(Compressor):
     def damaged(self, error):
         return fail(errno.EIO, str(error))
 
 
-@found_by("contracts", "truncate_cuts_and_grows_with_zeros")
+@found_by("contracts", "truncate_shrinks_file_or_extends_it_with_zeros")
 class CompressorStripsZerosAsPadding(Compressor):
     def decode(self, header, index, stored):
         return super().decode(header, index, stored.rstrip(b"\0"))
@@ -95,19 +95,19 @@ class CompressorSkipsZeros(Compressor):
 # --- a store ----------------------------------------------------------------------------------------------------------
 
 
-@found_by("contracts", "a_path_store_behaves_like_a_dictionary")
+@found_by("contracts", "path_store_behaves_like_dictionary")
 class StoreDeletesByPattern(Store):
     async def delete(self, path):
         self.sql("DELETE FROM f WHERE path LIKE ?", path)
 
 
-@found_by("contracts", "a_path_store_behaves_like_a_dictionary")
+@found_by("contracts", "path_store_behaves_like_dictionary")
 class StoreListsByBarePrefix(Store):
     async def list(self, directory):
         return [path for path in await super().list("") if path.startswith(directory)]
 
 
-@found_by("contracts", "a_path_store_behaves_like_a_dictionary")
+@found_by("contracts", "path_store_behaves_like_dictionary")
 class StoreTakesEmptyForMissing(Store):
     async def get(self, path):
         if data := await super().get(path):
@@ -115,13 +115,13 @@ class StoreTakesEmptyForMissing(Store):
         raise FileNotFoundError(path)
 
 
-@found_by("contracts", "a_path_store_commits_each_change_before_it_returns")
+@found_by("contracts", "path_store_commits_each_change_before_returning")
 class StoreNeverCommits(Store):
     def sql(self, text, *values):
         return self.db.execute(text, values).fetchall()
 
 
-@found_by("contracts", "a_path_store_commits_each_change_before_it_returns")
+@found_by("contracts", "path_store_commits_each_change_before_returning")
 class StoreCommitsOnlyAtStop(StoreNeverCommits):
     def close(self):
         self.db.commit()
@@ -148,7 +148,7 @@ class HookRefusesAfterApplying(Retention):
         return reply
 
 
-@found_by("contracts", "inline_contents_are_those_of_a_written_file")
+@found_by("contracts", "inline_contents_match_plain_reads_and_writes")
 class HookCrashesOnNewFile(Retention):
     def forbids(self, change):
         return change.old.is_file and super().forbids(change)
@@ -169,7 +169,7 @@ class FilterAssumesUtf8(NoCase):
         return name.decode().casefold()
 
 
-@found_by("contracts", "an_unreachable_brick_is_enotconn")
+@found_by("contracts", "lookup_on_unreachable_brick_is_enotconn")
 class FilterTakesOutageForMissingName(NoCase):
     async def lookup(self, call, loc):
         try:
@@ -189,7 +189,7 @@ class FilterHidesTheTrash(NoCase):
 # --- a striping cluster -----------------------------------------------------------------------------------------------
 
 
-@found_by("contracts", "every_part_of_a_synced_file_survives_a_power_loss")
+@found_by("contracts", "large_synced_file_survives_power_loss")
 class StripeSyncsOnlyFirstChild(Stripe):
     on_all = Stripe.on_all - {"fsync"}
 
@@ -199,7 +199,7 @@ class StripeTruncatesOnlyFirstChild(Stripe):
     on_all = Stripe.on_all - {"truncate", "ftruncate"}
 
 
-@found_by("contracts", "a_read_across_a_large_hole_returns_zeros")
+@found_by("contracts", "read_across_large_hole_returns_zeros")
 class StripeDoesNotPadHoles(Stripe):
     async def read_piece(self, child, call, fd, size, offset):
         return bytes(await read_in_full(child, call, fd, size, offset))

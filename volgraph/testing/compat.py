@@ -18,6 +18,7 @@ import attrs
 from . import _options
 from ._common import Brick, CheckFailed, Factory, made_by, memory_brick
 from .conformance.check import NO_CONTRACTS, ORDERS, ConformanceStats, run_contracts
+from .conformance.compat import RELEASED_NAMES
 from .conformance.harness import LARGE_UPPER_CASE, Contract
 from .crash.check import Check, CrashStats, Work, check_crash_safety
 from .simulation import history as histories
@@ -56,13 +57,14 @@ def check(
     without: Mapping[str, str] = NO_CONTRACTS,
     disable: Iterable[str] | str = (),
 ) -> ConformanceStats:
-    """Like `check_conformance`, but raise a plain `AssertionError`."""
+    """Like `check_conformance`, but raise a plain `AssertionError`, which lists contracts by `name`."""
     __tracebackhide__ = True
     search = _options.Search(ORDERS, seed=0, replay="")
     try:
         return run_contracts(factory, brick, backend, only, without, disable, search, LARGE_UPPER_CASE)
     except CheckFailed as error:
-        raise AssertionError(error.report) from None
+        report = re.sub(r"\w+", lambda word: RELEASED_NAMES.get(word[0], word[0]), error.report)
+        raise AssertionError(report) from None
 
 
 def like_a_directory(

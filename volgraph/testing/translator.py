@@ -18,7 +18,7 @@ from volgraph.translators import Posix
 
 from . import _options
 from ._common import Brick, CheckFailed, errnos_of, memory_brick, own_paths, quiet, replay_call
-from .conformance.catalog import contracts
+from .conformance.catalog import contracts, titles_by_name
 from .conformance.check import ORDERS, check_conformance
 from .in_mirror import run_scenarios
 from .model.rules import LINKS
@@ -115,10 +115,12 @@ def _validated(without: Mapping[str, str]) -> Mapping[str, str]:
     __tracebackhide__ = True
     if not isinstance(without, Mapping):
         raise TypeError("give a reason for each exclusion: without={'two-clients': 'the reason'}")
-    known = (*STAGES, *map(str, contracts()), *OPERATIONS, LINKS, *own_paths(without))
+    titles = titles_by_name(contracts())
+    known = (*STAGES, *titles, *OPERATIONS, LINKS, *own_paths(without))
     for key in without:
         if key not in known:
             (near,) = get_close_matches(key, known, n=1, cutoff=0.0)
+            near = titles.get(near, near)
             raise ValueError(f"without: {key!r} is not a stage, a contract or a kind of step; the nearest is {near!r}")
     return without
 
@@ -166,7 +168,7 @@ class _Checks:
 
     def _contracts(self, brick: Brick, orders: int) -> object:
         __tracebackhide__ = True
-        keys = {*map(str, contracts()), *self.subject.own_paths}
+        keys = {*titles_by_name(contracts()), *self.subject.own_paths}
         return check_conformance(
             partial(self.subject.with_first, brick),
             brick=brick,
@@ -177,7 +179,7 @@ class _Checks:
 
     def _directory(self, stack: Brick, examples: int) -> object:
         __tracebackhide__ = True
-        top, others = self.subject.alone(), {*STAGES, *map(str, contracts())}
+        top, others = self.subject.alone(), {*STAGES, *titles_by_name(contracts())}
         lacks_capability = EVERYTHING - all_capabilities(children_first(top))[top]
         return check_against_directory(
             brick=stack,

@@ -126,7 +126,7 @@ def test_every_command_is_listed_with_its_options_and_exit_status(
 
 
 def test_every_contract_is_listed() -> None:
-    assert re.findall(r"^- `(\w+)`", read("contracts.md"), re.MULTILINE) == [each.name for each in contracts()]
+    assert re.findall(r"^- `(\w+)`", read("contracts.md"), re.MULTILINE) == [each.title for each in contracts()]
 
 
 # --- translators ------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ import pickle
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.support.simulation.toy_replicator import Toy
 from volgraph import Translator, testing
 from volgraph.testing import compat
 from volgraph.testing.conformance import contracts
+from volgraph.testing.conformance.harness import Contract
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS, Majority
 from volgraph.testing.sweeps.operations import WRITEV
@@ -22,6 +24,12 @@ ALIASES = {"Fated": "FaultInjector", "Hunted": "ConsistencyStats", "Survived": "
 WRAPPERS = {
     *("Broken", "assert_invariants", "assert_or_shrink", "check", "hunt", "like_a_directory"),
     *("play", "survives", "sweep", "sweep_heal", "violations"),
+}
+CONTRACT_NAMES = [
+    line for line in Path(__file__).with_name("released_contracts.txt").read_text().splitlines() if line[0] != "#"
+]
+WITHDRAWN = {
+    "an_fcntl_lock_asks_for_an_fd_that_could_do_what_it_keeps_others_from": "any_fd_can_take_any_lock_as_flock_may"
 }
 
 
@@ -80,11 +88,62 @@ def test_check_raises_plain_assertion_error_and_skips_by_released_name():
     name = "what_is_written_is_read"
     only = [contract for contract in contracts() if contract.name == name]
 
-    with pytest.raises(AssertionError, match="1 of 1 contracts") as caught:
+    with pytest.raises(AssertionError, match=f"1 of 1 contracts.*\n  {name}: ") as caught:
         testing.check(corrupting, only=only)
 
     assert type(caught.value) is AssertionError
     assert "on purpose" in str(testing.check(corrupting, only=only, without={name: "on purpose"}))
+
+
+def test_contracts_keep_released_names_for_filters_and_pytest_ids():
+    assert {*CONTRACT_NAMES} - {each.name for each in contracts()} == {*WITHDRAWN}
+    assert all(str(each) == each.name for each in contracts())
+
+
+def test_custom_contract_keeps_name_that_equals_built_in_title():
+    async def read_returns_written_data(bench): ...
+
+    assert Contract(read_returns_written_data).name == "read_returns_written_data"
+
+
+def test_every_released_name_skips_and_replays_its_contract():
+    by_name = {each.name: each for each in contracts()}
+    for name in CONTRACT_NAMES:
+        only = [by_name[WITHDRAWN.get(name, name)]]
+
+        skipped = testing.check_conformance(only=only, without={name: "on purpose"})
+        replayed = testing.check_conformance(only=only, replay=name, examples=1)
+
+        assert (skipped.contracts, skipped.left_out, replayed.contracts) == (0, {name: "on purpose"}, 1)
+
+
+def test_changed_contracts_accepts_every_released_name():
+    class Declares(CorruptsReads):
+        changed_contracts = dict.fromkeys(CONTRACT_NAMES, "on purpose")
+
+    released = [each for each in contracts() if each.name in CONTRACT_NAMES]
+
+    stats = testing.check_conformance(lambda child: Declares("declares", [child]), only=released)
+
+    assert (stats.contracts, stats.left_out) == (0, Declares.changed_contracts)
+
+
+@pytest.mark.parametrize("replay", ["contracts: what_is_written_is_read", "directory: [('listdir', b'')]"])
+def test_check_translator_accepts_every_released_name(replay):
+    without = dict.fromkeys(CONTRACT_NAMES, "on purpose")
+
+    assert testing.check_translator(corrupting, without=without, replay=replay).passed
+
+
+def test_replay_by_released_name_reports_title():
+    with pytest.raises(testing.CheckFailed, match=r"1 of 1 contracts.*\n  read_returns_written_data: "):
+        testing.check_conformance(corrupting, replay="what_is_written_is_read")
+
+
+def test_inapplicable_contracts_are_keyed_by_released_name():
+    stats = testing.check_conformance(lambda child: mirror([child, Memory("b")]), replay="open_of_symlink_is_eloop")
+
+    assert [*stats.inapplicable] == ["only_files_are_opened"]
 
 
 def test_like_a_directory_passes_released_upper_case_example(tmp_path):

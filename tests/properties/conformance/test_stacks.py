@@ -163,11 +163,11 @@ class CaseSwapper(Translator):
         return attrs.evolve(reply, iatt=reply.iatt.replaced(mode=reply.iatt.mode | 0o111))
 
 
-@pytest.mark.parametrize("contract", fast_paths.contracts, ids=str)
+@pytest.mark.parametrize("contract", fast_paths.contracts, ids=lambda contract: contract.title)
 def test_contracts_detect_wrongly_declared_features(contract):
     def stack(child):
         return CaseSwapper("swaps", [Afr("mirror", [child])])
 
     check_conformance(stack, only=[contract], disable="all")
-    with pytest.raises(CheckFailed, match=contract.name):
+    with pytest.raises(CheckFailed, match=contract.title):
         check_conformance(stack, only=[contract])

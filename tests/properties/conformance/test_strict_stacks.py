@@ -26,9 +26,9 @@ VOLUMES = soak_except(
     ],
 )
 NOT_WHILE_ROLLING = {
-    "every_fd_fop_works_on_an_unlinked_file": "a replica that has destroyed the file cannot open it again",
-    "rename_replaces_what_stands_at_the_new_name": "no heal copies the replaced, open file",
-    "a_listing_resumed_at_any_offset_gives_the_same_remainder": "after a rewind, another replica has other offsets",
+    "unlinked_open_file_supports_every_fd_fop": "a replica that has destroyed the file cannot open it again",
+    "rename_replaces_existing_file_or_empty_directory": "no heal copies the replaced, open file",
+    "readdir_resumed_at_any_offset_returns_same_remainder": "after a rewind, another replica has other offsets",
 }
 
 
@@ -44,7 +44,10 @@ def test_strict_mirror_passes_conformance_suite(bricks, state, strict_reads, bac
 
     without = NOT_WHILE_ROLLING if state == "rolling" else {}
     if bricks == "served" and state != "healthy":
-        without = {**without, "a_lock_has_an_owner": "`FaultyLink` names a client, from which the owner is derived"}
+        without = {
+            **without,
+            "fcntl_lock_without_owner_is_einval": "`FaultyLink` names a client, from which the owner is derived",
+        }
     check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2, without=without)
 
 

@@ -100,7 +100,7 @@ def test_cipher_is_left_out_without_cryptography(monkeypatch):
 # --- arguments and reports --------------------------------------------------------------------------------------------
 
 REFUSED = {
-    "unlink_takes_the_name_away": "contracts: unlink_takes_the_name_away",
+    "unlink_of_last_link_removes_entry_and_object": "contracts: unlink_of_last_link_removes_entry_and_object",
     "unlink": "directory: [('write_bytes', b'f', b'A'), ('unlink', b'f')]",
     "above": "above: write /f 1; unlink /f",
 }
@@ -114,7 +114,7 @@ def test_refusal_fails_unless_it_is_allowed_or_skipped(key, case):
 
 
 @pytest.mark.parametrize(
-    "case", ["contracts: rename_replaces_what_stands_at_the_new_name", REFUSED["unlink"], REFUSED["above"]]
+    "case", ["contracts: rename_replaces_existing_file_or_empty_directory", REFUSED["unlink"], REFUSED["above"]]
 )
 def test_own_entry_in_the_root_can_be_ignored(case):
     class Logs(ChangeHook):
@@ -147,11 +147,11 @@ def test_translator_check_rejects_invalid_arguments(given, message):
 
 
 def test_command_line_replay_counts_as_one_search(monkeypatch):
-    monkeypatch.setattr(_options, "replay", "contracts: what_is_written_is_read")
+    monkeypatch.setattr(_options, "replay", "contracts: read_returns_written_data")
     monkeypatch.setattr(_options, "begun", 0)
 
     assert list(check_translator(over(Compressor)).passed) == ["contracts"]
-    assert (_options.begun, _options.replay) == (1, "contracts: what_is_written_is_read")
+    assert (_options.begun, _options.replay) == (1, "contracts: read_returns_written_data")
 
 
 def test_constructor_hint_appears_only_if_the_restart_loses_data():

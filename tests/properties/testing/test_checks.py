@@ -93,9 +93,9 @@ def test_stack_containing_mirror_passes_conformance_suite():
 
 def test_misspelt_contract_declaration_is_refused_with_suggestion():
     class Declares(Translator):
-        changed_contracts: ClassVar = {"what_is_writen_is_read": "a typo"}
+        changed_contracts: ClassVar = {"read_returns_writen_data": "a typo"}
 
-    with pytest.raises(ValueError, match=r"Declares\.changed_contracts.*what_is_written_is_read"):
+    with pytest.raises(ValueError, match=r"Declares\.changed_contracts.*read_returns_written_data"):
         testing.check_conformance(lambda child: Declares("declares", [child]))
 
 
@@ -148,12 +148,12 @@ def mapping(fop, old, new):
     ("leg", "contract"),
     [
         (NoJournal, "xattrop_journals_the_entries_of_a_directory"),
-        (VolatileJournal, "the_journal_and_the_counters_survive_a_restart"),
-        (DropsWithDirectory, "the_journal_outlives_its_directory"),
+        (VolatileJournal, "journal_and_pending_counters_survive_restart"),
+        (DropsWithDirectory, "journal_survives_removal_of_its_directory"),
         (mapping("readv", errno.EBADMSG, errno.EIO), "damage_is_reported_as_ebadmsg_or_euclean"),
-        (mapping("lookup", errno.ENOTCONN, errno.ENOENT), "an_unreachable_brick_is_enotconn"),
-        (mapping("writev", errno.ENOTCONN, errno.EIO), "a_lost_reply_is_an_unknown_outcome"),
-        (DropsChildDown, "the_loss_and_the_return_of_the_bricks_are_announced"),
+        (mapping("lookup", errno.ENOTCONN, errno.ENOENT), "lookup_on_unreachable_brick_is_enotconn"),
+        (mapping("writev", errno.ENOTCONN, errno.EIO), "lost_reply_is_reported_as_unknown_outcome"),
+        (DropsChildDown, "child_down_and_child_up_events_are_propagated"),
     ],
 )
 def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, monkeypatch):
@@ -165,7 +165,7 @@ def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, m
 
 
 def test_conformance_check_rejects_journal_losing_leg_inside_mirror():
-    with pytest.raises(CheckFailed, match="every_leg_of_a_mirror_keeps_the_journal"):
+    with pytest.raises(CheckFailed, match="every_replica_of_mirror_stores_journal"):
         testing.check_conformance(
             lambda child: Afr("mirror", [Memory("a"), NoJournal("leg", [child])]), only=journal.contracts
         )

@@ -27,7 +27,7 @@ def over_brick(layer: type[Translator]) -> Callable:
     return lambda disk: layer("layer", [disk])
 
 
-LARGE = [each for each in contracts() if each.name.startswith("large_contents")]
+LARGE = [each for each in contracts() if each.title.startswith("large_unaligned")]
 MIRROR = testing.afr("mirror", testing.brick("a"), testing.brick("b"))
 ENTRY_POINTS = {
     "conformance": lambda layer: testing.check_conformance(over_brick(layer), only=LARGE),

@@ -75,12 +75,12 @@ def test_report_names_violated_contract_and_difference() -> None:
         check_conformance(lambda child: DropsLastByte("forgetful", [child]))
 
     assert f"of {len(contracts())} contracts are violated" in str(caught.value)
-    assert "what_is_written_is_read: contents: found b'012345678', expected b'0123456789'" in str(caught.value)
+    assert "read_returns_written_data: contents: found b'012345678', expected b'0123456789'" in str(caught.value)
 
 
 def check_only(name: str, cls: type[Translator]) -> None:
     check_conformance(
-        lambda child: cls("mine", [child]), only=[each for each in contracts() if each.name.startswith(name)]
+        lambda child: cls("mine", [child]), only=[each for each in contracts() if each.title.startswith(name)]
     )
 
 
@@ -107,11 +107,11 @@ class ShortWithWrongCount(Short):
 
 
 def test_short_reads_and_writes_pass_only_if_reported() -> None:
-    check_only("large_contents", Short)
+    check_only("large_unaligned", Short)
     with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, expected 300001"):
-        check_only("large_contents", ShortWithWrongEnd)
+        check_only("large_unaligned", ShortWithWrongEnd)
     with pytest.raises(AssertionError, match="as written: found 65536, expected 70001"):
-        check_only("large_contents", ShortWithWrongCount)
+        check_only("large_unaligned", ShortWithWrongCount)
 
 
 class Swallowing(Translator):
@@ -135,9 +135,9 @@ class DefersError(Swallowing):
 
 
 def test_write_error_may_be_deferred_but_not_swallowed() -> None:
-    check_only("a_write_that_finds_no_room", DefersError)
+    check_only("write_to_full_disk", DefersError)
     with pytest.raises(AssertionError, match="the disk was full, but writev counted 300001 bytes"):
-        check_only("a_write_that_finds_no_room", Swallowing)
+        check_only("write_to_full_disk", Swallowing)
 
 
 class WrongErrno(Translator):
@@ -156,8 +156,10 @@ class NoErrno(Translator):
 
 @pytest.mark.parametrize(("cls", "found"), [(WrongErrno, r"OSError\(5, .*"), (NoErrno, "returned .*")])
 def test_wrong_or_missing_errno_is_reported_with_fop(cls: type[Translator], found: str) -> None:
-    with pytest.raises(AssertionError, match=f"unlink_takes_the_name_away: unlink: {found}, expected ENOENT"):
-        check_only("unlink_takes_the_name_away", cls)
+    with pytest.raises(
+        AssertionError, match=f"unlink_of_last_link_removes_entry_and_object: unlink: {found}, expected ENOENT"
+    ):
+        check_only("unlink_of_last_link_removes_entry_and_object", cls)
 
 
 def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
@@ -168,7 +170,7 @@ def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
 
 def test_refusing_hard_links_passes_only_if_declared() -> None:
     report = report_for(NoHardLinks)
-    assert "a_hard_link_is_one_more_name_of_the_same_object: OSError(95" in report
+    assert "hard_link_shares_gfid_and_survives_unlink: OSError(95" in report
     check_conformance(lambda child: DeclaresNoHardLinks("tested", [child]))
 
 
@@ -177,7 +179,7 @@ def test_fops_that_are_optional_may_be_refused() -> None:
 
 
 def test_unexpected_exception_is_reported_by_repr() -> None:
-    assert "a_symlink_keeps_its_target_byte_by_byte: ZeroDivisionError()" in report_for(Buggy)
+    assert "readlink_returns_exact_symlink_target: ZeroDivisionError()" in report_for(Buggy)
 
 
 def test_translator_that_stays_down_or_hangs_fails(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +188,7 @@ def test_translator_that_stays_down_or_hangs_fails(monkeypatch: pytest.MonkeyPat
             return ReplyFuture()
 
     monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.05)
-    (statfs,) = (each for each in contracts() if "statfs" in each.name)
+    (statfs,) = (each for each in contracts() if "statfs" in each.title)
     with pytest.raises(AssertionError, match="does not come up"):
         check_conformance(lambda child: Silent("tested", [child]), only=[statfs])
     with pytest.raises(AssertionError, match=r"statfs did not return in 0\.05 seconds\nreplay: "):
@@ -215,15 +217,15 @@ class NeverReads(Translator):
 @pytest.mark.parametrize(
     ("cls", "contract", "fop", "method", "lines_below"),
     [
-        (KeepsItsLock, "every_kind_of_buffer_is_written", "writev", "writev", 1),
-        (KeepsItsLock, "appends_at_once_are_all_kept", "writev", "writev", 1),
-        (NeverReads, "what_is_written_is_read", "readv", "relay", 2),
+        (KeepsItsLock, "write_accepts_bytes_bytearray_and_memoryview", "writev", "writev", 1),
+        (KeepsItsLock, "concurrent_appends_are_all_stored", "writev", "writev", 1),
+        (NeverReads, "read_returns_written_data", "readv", "relay", 2),
     ],
 )
 def test_deadlock_is_reported_with_fop_and_line(cls, contract, fop, method, lines_below, backend, monkeypatch):
     monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.2)
     monkeypatch.setattr("volgraph.graph.runtime.tasks.DRAIN_SECONDS", 0.01)
-    (chosen,) = (each for each in contracts() if each.name == contract)
+    (chosen,) = (each for each in contracts() if each.title == contract)
     with pytest.raises(TimeoutError) as caught:
         anyio.run(chosen.prove, cls("mine", [Memory("brick")]), backend=backend)
 
@@ -233,7 +235,7 @@ def test_deadlock_is_reported_with_fop_and_line(cls, contract, fop, method, line
 
 
 def test_contract_names_are_unique_and_some_are_brick_only() -> None:
-    names = [each.name for each in contracts()]
+    names = [each.title for each in contracts()]
 
     assert len(set(names)) == len(names) >= 80
     assert 0 < len(contracts(brick=False)) < len(names)

@@ -25,21 +25,23 @@ class UnlockedBlocks(Translator):
 @pytest.mark.parametrize(
     ("make", "broken"),
     [
-        (UnlockedBlocks, "writes_side_by_side_at_once_are_all_kept"),
-        (StaleCache, "who_reads_after_a_write_sees_it_whatever_was_read_meanwhile"),
+        (UnlockedBlocks, "concurrent_adjacent_writes_are_all_stored"),
+        (StaleCache, "read_after_write_is_fresh_despite_concurrent_reads"),
     ],
 )
 def test_concurrency_bug_violates_matching_contract(make: Any, broken: str, backend: str) -> None:
-    chosen = [contract for contract in together.contracts if contract.name == broken]
+    chosen = [contract for contract in together.contracts if contract.title == broken]
 
     with pytest.raises(AssertionError, match=broken):
         testing.check_conformance(lambda child: make("tested", [child]), only=chosen, backend=backend)
 
 
 def test_contracts_are_skipped_by_name_with_reason() -> None:
-    skipped = {"writes_side_by_side_at_once_are_all_kept": "this cipher has one writer"}
+    skipped = {"concurrent_adjacent_writes_are_all_stored": "this cipher has one writer"}
     only = [
-        contract for contract in together.contracts if "writes_side" in contract.name or "read_whole" in str(contract)
+        contract
+        for contract in together.contracts
+        if "adjacent_writes" in contract.title or "partial_write" in contract.title
     ]
 
     summary = str(
@@ -47,9 +49,11 @@ def test_contracts_are_skipped_by_name_with_reason() -> None:
     )
 
     assert summary == (
-        "1 contracts passed\nskipped writes_side_by_side_at_once_are_all_kept: this cipher has one writer"
+        "1 contracts passed\nskipped concurrent_adjacent_writes_are_all_stored: this cipher has one writer"
     )
-    with pytest.raises(ValueError, match="no contract 'writes_side_by_side'; the nearest is 'writes_side_by_side_at"):
-        testing.check_conformance(lambda child: child, without={"writes_side_by_side": "?"})
+    with pytest.raises(
+        ValueError, match="no contract 'concurrent_adjacent_writes'; the nearest is 'concurrent_adjacent_writes_are"
+    ):
+        testing.check_conformance(lambda child: child, without={"concurrent_adjacent_writes": "?"})
     with pytest.raises(TypeError, match="give a reason"):
-        testing.check_conformance(lambda child: child, without=["writes_side_by_side"])  # type: ignore[arg-type]
+        testing.check_conformance(lambda child: child, without=["concurrent_adjacent_writes"])  # type: ignore[arg-type]

@@ -32,10 +32,10 @@ def swallowing(name, code, reply):
 @pytest.mark.parametrize(
     ("fop", "reply", "expected"),
     [
-        ("fsync", Changed(), "an_fsync_that_every_disk_refuses_is_an_error: fsync succeeded"),
-        ("readv", Data(b"", None, True), "a_read_that_fails_is_not_the_end_of_the_file: contents"),
-        ("readdir", Entries([], True), "a_listing_that_fails_is_not_an_empty_directory: readdir found"),
-        ("readdirp", Entries([], True), "a_listing_that_fails_is_not_an_empty_directory: readdirp found"),
+        ("fsync", Changed(), "fsync_fails_if_every_brick_fails_it: fsync succeeded"),
+        ("readv", Data(b"", None, True), "failed_read_is_not_reported_as_eof: contents"),
+        ("readdir", Entries([], True), "failed_readdir_is_not_reported_as_empty_directory: readdir found"),
+        ("readdirp", Entries([], True), "failed_readdir_is_not_reported_as_empty_directory: readdirp found"),
     ],
 )
 def test_swallowed_brick_error_is_detected(fop, reply, expected, code):
@@ -49,7 +49,7 @@ class CountsAll(Translator):
 
 
 def test_hidden_short_write_is_detected_above_mirror():
-    with pytest.raises(AssertionError, match=r"1 of 4 .*\n  a_short_write_of_a_disk_is_completed_or_told"):
+    with pytest.raises(AssertionError, match=r"1 of 4 .*\n  short_brick_write_is_completed_or_reported"):
         check_conformance(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
 
 

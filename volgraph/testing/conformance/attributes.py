@@ -27,7 +27,7 @@ async def stat_fstat_and_lookup_agree(bench: FopBench) -> None:
 
 
 @attributes()
-async def stat_of_what_is_not_there_is_estale(bench: FopBench) -> None:
+async def stat_of_missing_object_is_estale(bench: FopBench) -> None:
     await bench.refuses(errno.ESTALE, bench.top.stat, bench.call(), Loc(bench.new_gfid()))
     await bench.refuses(errno.EINVAL, bench.top.stat, bench.call(), Loc())
     gone = bench.new_fd(bench.new_gfid())
@@ -35,7 +35,7 @@ async def stat_of_what_is_not_there_is_estale(bench: FopBench) -> None:
 
 
 @attributes()
-async def setattr_changes_the_mode_and_tells_before_and_after(bench: FopBench) -> None:
+async def setattr_changes_mode_and_returns_pre_and_post_iatts(bench: FopBench) -> None:
     gfid = await bench.file(mode=0o644)
     changed = await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mode=0o4750))
     holds(changed.pre is not None and changed.post is not None, "no attributes")
@@ -63,7 +63,7 @@ async def setattr_changes_times_to_the_nanosecond(bench: FopBench) -> None:
 
 
 @attributes()
-async def setattr_sets_a_time_to_now(bench: FopBench) -> None:
+async def setattr_sets_mtime_to_current_time(bench: FopBench) -> None:
     gfid = await bench.file()
     before = (await bench.iatt(gfid)).mtime_ns
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=LONG_AGO_NS))
@@ -73,7 +73,7 @@ async def setattr_sets_a_time_to_now(bench: FopBench) -> None:
 
 
 @attributes()
-async def fsetattr_changes_the_open_file(bench: FopBench) -> None:
+async def fsetattr_changes_mode_and_mtime_of_open_file(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.fsetattr(bench.call(), fd, NewAttributes(mode=0o600, mtime_ns=LONG_AGO_NS))
     iatt = await bench.iatt(fd.gfid)
@@ -81,7 +81,7 @@ async def fsetattr_changes_the_open_file(bench: FopBench) -> None:
 
 
 @attributes()
-async def setattr_without_anything_to_change_changes_nothing(bench: FopBench) -> None:
+async def empty_setattr_preserves_mode_and_mtime(bench: FopBench) -> None:
     gfid = await bench.file(mode=0o640)
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=LONG_AGO_NS))
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes())
@@ -90,7 +90,7 @@ async def setattr_without_anything_to_change_changes_nothing(bench: FopBench) ->
 
 
 @attributes()
-async def setattr_changes_the_owner_where_the_brick_may(bench: FopBench) -> None:
+async def setattr_changes_owner_on_privileged_brick(bench: FopBench) -> None:
     """A brick that runs as an unprivileged user fails with EPERM."""
     for gfid in (await bench.file(), await bench.symlink()):
         try:
@@ -103,7 +103,7 @@ async def setattr_changes_the_owner_where_the_brick_may(bench: FopBench) -> None
 
 
 @attributes()
-async def setattr_of_a_symlink_leaves_its_target_alone(bench: FopBench) -> None:
+async def setattr_on_symlink_does_not_change_target(bench: FopBench) -> None:
     await bench.file(b"target", mode=0o644)
     gfid = await bench.symlink(b"link", b"target")
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mode=0o700, mtime_ns=LONG_AGO_NS))
@@ -113,12 +113,12 @@ async def setattr_of_a_symlink_leaves_its_target_alone(bench: FopBench) -> None:
 
 
 @attributes()
-async def setattr_of_what_is_not_there_is_estale(bench: FopBench) -> None:
+async def setattr_of_missing_object_is_estale(bench: FopBench) -> None:
     await bench.refuses(errno.ESTALE, bench.top.setattr, bench.call(), Loc(bench.new_gfid()), NewAttributes(mode=0o600))
 
 
 @attributes()
-async def making_and_removing_names_moves_the_parents_mtime(bench: FopBench) -> None:
+async def create_and_unlink_update_parent_mtime(bench: FopBench) -> None:
     directory = await bench.directory()
     old = NewAttributes(mtime_ns=LONG_AGO_NS)
     await bench.top.setattr(bench.call(), Loc(directory), old)
@@ -130,7 +130,7 @@ async def making_and_removing_names_moves_the_parents_mtime(bench: FopBench) -> 
 
 
 @attributes()
-async def access_tells_what_the_caller_may(bench: FopBench) -> None:
+async def access_checks_caller_against_file_mode(bench: FopBench) -> None:
     gfid = await bench.file(mode=0o640)
     await bench.top.access(bench.call(), Loc(gfid), 0)
     await bench.top.access(bench.call(), Loc(gfid), 6)
@@ -142,7 +142,7 @@ async def access_tells_what_the_caller_may(bench: FopBench) -> None:
 
 
 @attributes()
-async def statfs_tells_a_space_that_makes_sense(bench: FopBench) -> None:
+async def statfs_returns_consistent_block_counts(bench: FopBench) -> None:
     space = await bench.top.statfs(bench.call(), ROOT_LOC)
     holds(space.bsize > 0 and space.frsize > 0, f"block sizes {space.bsize}, {space.frsize}")
     holds(0 <= space.bavail <= space.bfree <= space.blocks, f"blocks {space.bavail}, {space.bfree}, {space.blocks}")
@@ -150,7 +150,7 @@ async def statfs_tells_a_space_that_makes_sense(bench: FopBench) -> None:
 
 
 @attributes()
-async def numbers_that_no_object_can_have_are_refused_and_change_nothing(bench: FopBench) -> None:
+async def setattr_rejects_out_of_range_ids_and_timestamps(bench: FopBench) -> None:
     """A peer may send such values.
 
     Only timestamps far outside any valid range are tried, because the supported range depends on the file system.
@@ -171,7 +171,7 @@ async def numbers_that_no_object_can_have_are_refused_and_change_nothing(bench: 
 
 
 @attributes()
-async def times_far_away_are_taken_or_refused_with_an_errno(bench: FopBench) -> None:
+async def extreme_mtime_is_accepted_or_rejected_with_errno(bench: FopBench) -> None:
     gfid = await bench.file()
     for seconds in (1 << 31, 1 << 33, 1 << 40, (1 << 63) - 1, -1, -(1 << 31), -(1 << 40), -(1 << 63) + 1):
         try:

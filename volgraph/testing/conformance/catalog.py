@@ -4,8 +4,8 @@ Each is a small function that calls fops directly, and whose name states the rul
 your own parametrized test:
 
     @pytest.mark.anyio
-    @pytest.mark.parametrize("contract", contracts(), ids=str)
-    async def test_meter_keeps(contract):
+    @pytest.mark.parametrize("contract", contracts(), ids=lambda contract: contract.title)
+    async def test_meter_satisfies_contract(contract):
         await contract.prove(Meter("meter", [Memory("brick")]))
 
 `check_conformance` runs them all in one call. A translator may reject a fop with EOPNOTSUPP if it declares that it
@@ -15,7 +15,10 @@ or zero ranges, seek, checksum and copy need no declaration. Any other rejection
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from .attributes import attributes
+from .compat import REPLACED
 from .concurrency import together
 from .contents import contents, drift, failures, sizes
 from .entries import directories, names
@@ -51,3 +54,9 @@ CHAPTERS = (
 def contracts(*, brick: bool = True) -> list[Contract]:
     """Return all contracts or, with `brick=False`, only those that also apply to clusters."""
     return [each for chapter in CHAPTERS for each in chapter.contracts if brick or not each.brick]
+
+
+def titles_by_name(known: Sequence[Contract]) -> dict[str, str]:
+    """Map every accepted name of these contracts, current or released, to the title."""
+    titles = {name: each.title for each in known for name in (each.name, each.title)}
+    return {name: title for name, title in REPLACED.items() if title in titles} | titles

@@ -32,7 +32,7 @@ from .._common import (
     replay_call,
     stack_of,
 )
-from .catalog import contracts
+from .catalog import contracts, titles_by_name
 from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
 # --- reordering concurrent fops, as a busy disk or a network does -----------------------------------------------------
@@ -80,11 +80,11 @@ class ConformanceStats:
 
     contracts: int
     left_out: Mapping[str, str]
-    """Maps each contract that the caller or the translator excluded to the reason."""
+    """Maps each contract that the caller or the translator excluded, as it was spelled there, to the reason."""
     misspelt: Sequence[str] = ()
     """Warnings about methods whose names look like misspelled fops."""
     inapplicable: Mapping[str, str] = NO_CONTRACTS
-    """Maps each contract that does not apply to this stack to the reason."""
+    """Maps the `name` of each contract that does not apply to this stack to the reason."""
 
     def __str__(self) -> str:
         counts = Counter(self.inapplicable.values())
@@ -123,6 +123,8 @@ def check_conformance(
     - `allowed_errors` holds the errnos of deliberate refusals. A contract that meets one does not apply.
     - `examples` is the number of interleavings for each contract with concurrent callers, and `seed` selects them.
     - `replay` holds the names of contracts, separated by commas.
+
+    A contract can be named by its `title` or its `name`.
     """
     __tracebackhide__ = True
     search = _options.search(examples, seed, replay)
@@ -150,10 +152,9 @@ def run_contracts(
     asked = contracts() if only is None else list(only)
     skipped = _skipped(classes, without, asked)
     if search.replay:
-        names = [name.strip() for name in search.replay.split(",")]
-        _refuse_unknown("replay", names, asked)
-        asked = [contract for contract in asked if contract.name in names]
-    chosen = [contract for contract in asked if contract.name not in skipped]
+        replayed = _validated_titles("replay", [name.strip() for name in search.replay.split(",")], asked)
+        asked = [contract for contract in asked if contract.title in replayed]
+    chosen = [contract for contract in asked if skipped.keys().isdisjoint(titles_by_name([contract]))]
     is_cluster, disabled = only is None and has_cluster(top), fast_paths(disable)
     violated: dict[str, Exception] = {}
     inapplicable: dict[str, str] = {}
@@ -179,7 +180,7 @@ def run_contracts(
                 if (code := _errno_behind(error)) in allowed:
                     inapplicable[contract.name] = f"the stack refuses a step with {errno.errorcode[code]}"
                 else:
-                    violated[contract.name] = error
+                    violated[contract.title] = error
 
     with _same_orders_each_time(backend), quiet():
         anyio.run(test_all, backend=backend)
@@ -214,7 +215,7 @@ def _skipped(classes: Iterable[type], without: Mapping[str, str], asked: Sequenc
     for source, reasons in {**declared, "without": without}.items():
         if not isinstance(reasons, Mapping):
             raise TypeError(f"give a reason for each skipped contract: {source}={{'its_name': 'the reason'}}")
-        _refuse_unknown(source, sorted(reasons.keys() - own_paths(reasons)), [*asked, *contracts()])
+        _validated_titles(source, sorted(reasons.keys() - own_paths(reasons)), [*asked, *contracts()])
         skipped |= reasons
     return skipped
 
@@ -228,14 +229,15 @@ def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
     return seeded(0)
 
 
-def _refuse_unknown(source: str, names: Collection[str], known: Sequence[Contract]) -> None:
-    """Reject unknown names. A typo or a renamed contract would otherwise silently select nothing."""
+def _validated_titles(source: str, names: Collection[str], known: Sequence[Contract]) -> set[str]:
+    """Return the titles of the named contracts. Reject an unknown name, which would silently select nothing."""
     __tracebackhide__ = True
-    known_names = [contract.name for contract in known]
+    titles = titles_by_name(known)
     for name in names:
-        if name not in known_names:
-            near = get_close_matches(name, known_names, n=1, cutoff=0.0)
-            raise ValueError(f"{source}: there is no contract {name!r}; the nearest is {near[0]!r}")
+        if name not in titles:
+            near = get_close_matches(name, titles, n=1, cutoff=0.0)
+            raise ValueError(f"{source}: there is no contract {name!r}; the nearest is {titles[near[0]]!r}")
+    return {titles[name] for name in names}
 
 
 def _by_error(broken: Mapping[str, Exception]) -> Iterator[str]:

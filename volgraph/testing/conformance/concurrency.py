@@ -37,7 +37,7 @@ async def all_done(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any
 
 
 @together(needs=Capability.PARTIAL_WRITES)
-async def writes_side_by_side_at_once_are_all_kept(bench: FopBench) -> None:
+async def concurrent_adjacent_writes_are_all_stored(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, OLD, 0)
     pieces = {0: b"AA", 2: b"B" * 15, 17: b"C" * 10}
@@ -46,7 +46,7 @@ async def writes_side_by_side_at_once_are_all_kept(bench: FopBench) -> None:
 
 
 @together(needs=Capability.PARTIAL_WRITES)
-async def appends_at_once_are_all_kept(bench: FopBench) -> None:
+async def concurrent_appends_are_all_stored(bench: FopBench) -> None:
     gfid = await bench.file()
     flags = os.O_WRONLY | os.O_APPEND
     lines = (b"AAA", b"BBB", b"CCC")
@@ -58,7 +58,7 @@ async def appends_at_once_are_all_kept(bench: FopBench) -> None:
 
 
 @together()
-async def of_several_who_make_the_same_name_one_succeeds(bench: FopBench) -> None:
+async def concurrent_exclusive_creates_have_one_winner(bench: FopBench) -> None:
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
 
     async def make() -> object:
@@ -70,7 +70,7 @@ async def of_several_who_make_the_same_name_one_succeeds(bench: FopBench) -> Non
 
 
 @together()
-async def a_write_is_read_whole_or_not_at_all(bench: FopBench) -> None:
+async def concurrent_read_never_sees_partial_write(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, OLD, 0)
     reads = [bench.top.readv(bench.call(), fd, 1000, 0) for _ in range(3)]
@@ -80,7 +80,7 @@ async def a_write_is_read_whole_or_not_at_all(bench: FopBench) -> None:
 
 
 @together()
-async def who_reads_after_a_write_sees_it_whatever_was_read_meanwhile(bench: FopBench) -> None:
+async def read_after_write_is_fresh_despite_concurrent_reads(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, OLD, 0)
     reads = [bench.top.readv(bench.call(), fd, 1000, 0) for _ in range(3)]

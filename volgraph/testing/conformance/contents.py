@@ -47,7 +47,7 @@ async def read(bench: FopBench, fd: Fd, size: int = 1 << 20, offset: int = 0) ->
 
 
 @contents()
-async def what_is_written_is_read(bench: FopBench) -> None:
+async def read_returns_written_data(bench: FopBench) -> None:
     fd = await bench.created()
     written = await bench.top.writev(bench.call(), fd, DIGITS, 0)
     same(written.count, 10, "bytes written")
@@ -56,7 +56,7 @@ async def what_is_written_is_read(bench: FopBench) -> None:
 
 
 @contents()
-async def every_kind_of_buffer_is_written(bench: FopBench) -> None:
+async def write_accepts_bytes_bytearray_and_memoryview(bench: FopBench) -> None:
     fd = await bench.created()
     for data in (bytes(DIGITS), bytearray(DIGITS), memoryview(DIGITS)):
         await bench.top.writev(bench.call(), fd, data, 0)
@@ -64,7 +64,7 @@ async def every_kind_of_buffer_is_written(bench: FopBench) -> None:
 
 
 @contents(needs=Capability.PARTIAL_WRITES)
-async def a_write_changes_its_range_only(bench: FopBench) -> None:
+async def write_changes_only_its_byte_range(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.top.writev(bench.call(), fd, b"XY", 3)
@@ -75,7 +75,7 @@ async def a_write_changes_its_range_only(bench: FopBench) -> None:
 
 
 @contents()
-async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
+async def large_unaligned_writes_read_back_intact(bench: FopBench) -> None:
     """A read or write of this size may be short, provided that `end` or `count` reports it."""
     fd = await bench.created()
     for offset in range(0, len(bench.large), 70_001):
@@ -92,7 +92,7 @@ async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
 
 
 @contents()
-async def a_write_that_finds_no_room_is_not_acknowledged(bench: FopBench) -> None:
+async def write_to_full_disk_is_stored_or_fails(bench: FopBench) -> None:
     """The error may be deferred until fsync or flush. This contract can only fill in-memory bricks."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
@@ -114,7 +114,7 @@ async def a_write_that_finds_no_room_is_not_acknowledged(bench: FopBench) -> Non
 
 
 @contents(needs=Capability.PARTIAL_WRITES, brick=True)
-async def a_write_that_is_told_to_append_does_so_whatever_its_offset(bench: FopBench) -> None:
+async def write_with_o_append_flag_ignores_offset(bench: FopBench) -> None:
     opened = await bench.created()
     await bench.top.writev(bench.call(), opened, b"012", 0)
     for fd, data in ((opened, b"345"), (Fd(opened.gfid), b"678")):
@@ -123,7 +123,7 @@ async def a_write_that_is_told_to_append_does_so_whatever_its_offset(bench: FopB
 
 
 @contents(needs=Capability.PARTIAL_WRITES)
-async def what_ends_behind_the_largest_offset_is_einval(bench: FopBench) -> None:
+async def write_or_truncate_past_maximum_offset_is_einval(bench: FopBench) -> None:
     """Every brick must return the same errno. Otherwise afr concludes that one replica has diverged."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
@@ -135,7 +135,7 @@ async def what_ends_behind_the_largest_offset_is_einval(bench: FopBench) -> None
 
 
 @contents(needs=Capability.PARTIAL_WRITES)
-async def a_write_far_behind_the_end_leaves_zeros_between(bench: FopBench) -> None:
+async def write_far_past_eof_leaves_zero_filled_gap(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, FAR)
     same((await bench.top.fstat(bench.call(), fd)).iatt.size, FAR + 10, "size")
@@ -143,7 +143,7 @@ async def a_write_far_behind_the_end_leaves_zeros_between(bench: FopBench) -> No
 
 
 @contents()
-async def reading_at_the_end_answers_nothing_and_says_so(bench: FopBench) -> None:
+async def read_at_eof_is_empty_and_sets_end_flag(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     for offset in (10, 11, FAR):
@@ -154,7 +154,7 @@ async def reading_at_the_end_answers_nothing_and_says_so(bench: FopBench) -> Non
 
 
 @contents()
-async def nothing_is_written_or_read_where_nothing_is_asked(bench: FopBench) -> None:
+async def zero_length_write_and_read_transfer_nothing(bench: FopBench) -> None:
     fd = await bench.created()
     same((await bench.top.writev(bench.call(), fd, b"", 5)).count, 0, "bytes written")
     same((await bench.top.fstat(bench.call(), fd)).iatt.size, 0, "size")
@@ -162,7 +162,7 @@ async def nothing_is_written_or_read_where_nothing_is_asked(bench: FopBench) -> 
 
 
 @contents()
-async def a_write_tells_the_attributes_from_before_and_after(bench: FopBench) -> None:
+async def write_returns_pre_and_post_iatts(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, b"123", 0)
     written = await bench.top.writev(bench.call(), fd, b"45", 3)
@@ -175,7 +175,7 @@ async def a_write_tells_the_attributes_from_before_and_after(bench: FopBench) ->
 
 
 @contents()
-async def a_caller_that_wants_no_attributes_is_served_all_the_same(bench: FopBench) -> None:
+async def fops_succeed_when_caller_requests_no_iatts(bench: FopBench) -> None:
     fd = await bench.created()
     quiet = bench.call(attributes=False)
     same((await bench.top.writev(quiet, fd, DIGITS, 0)).count, 10, "bytes written")
@@ -186,7 +186,7 @@ async def a_caller_that_wants_no_attributes_is_served_all_the_same(bench: FopBen
 
 
 @contents()
-async def two_fds_of_one_file_see_each_others_writes(bench: FopBench) -> None:
+async def write_is_visible_through_second_fd(bench: FopBench) -> None:
     one = await bench.created()
     two = await bench.opened(one.gfid, os.O_RDWR)
     await bench.top.writev(bench.call(), one, b"ONE", 0)
@@ -194,7 +194,7 @@ async def two_fds_of_one_file_see_each_others_writes(bench: FopBench) -> None:
 
 
 @contents()
-async def appending_writes_at_the_end_whatever_the_offset(bench: FopBench) -> None:
+async def fd_opened_with_o_append_writes_at_eof(bench: FopBench) -> None:
     gfid = await bench.file(data=DIGITS)
     fd = await bench.opened(gfid, os.O_WRONLY | os.O_APPEND)
     await bench.top.writev(bench.call(), fd, b"A", 0, os.O_WRONLY | os.O_APPEND)
@@ -203,7 +203,7 @@ async def appending_writes_at_the_end_whatever_the_offset(bench: FopBench) -> No
 
 
 @contents(brick=True)
-async def a_write_at_the_end_is_told_as_an_append(bench: FopBench) -> None:
+async def write_at_eof_reports_append_in_xdata(bench: FopBench) -> None:
     fd = await bench.created()
     asking = bench.asking("glusterfs.write-is-append")
     for offset, wanted in ((0, True), (10, True), (5, False)):
@@ -212,7 +212,7 @@ async def a_write_at_the_end_is_told_as_an_append(bench: FopBench) -> None:
 
 
 @contents()
-async def an_fd_serves_what_it_was_opened_for(bench: FopBench) -> None:
+async def fd_rejects_fops_outside_its_access_mode(bench: FopBench) -> None:
     gfid = await bench.file(data=DIGITS)
     reader, writer = await bench.opened(gfid, os.O_RDONLY), await bench.opened(gfid, os.O_WRONLY)
     await bench.refuses(errno.EBADF, bench.top.writev, bench.call(), reader, b"X", 0)
@@ -222,7 +222,7 @@ async def an_fd_serves_what_it_was_opened_for(bench: FopBench) -> None:
 
 
 @contents()
-async def a_negative_offset_is_einval(bench: FopBench) -> None:
+async def negative_file_offset_is_einval(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.refuses(errno.EINVAL, bench.top.readv, bench.call(), fd, 3, -1)
@@ -231,7 +231,7 @@ async def a_negative_offset_is_einval(bench: FopBench) -> None:
 
 
 @contents()
-async def an_fd_that_was_not_opened_here_stands_for_its_gfid(bench: FopBench) -> None:
+async def anonymous_fd_supports_read_write_and_fstat(bench: FopBench) -> None:
     gfid = await bench.file(data=DIGITS)
     anonymous = bench.new_fd(gfid)
     same(await read(bench, anonymous), DIGITS, "contents")
@@ -241,7 +241,7 @@ async def an_fd_that_was_not_opened_here_stands_for_its_gfid(bench: FopBench) ->
 
 
 @contents(brick=True)
-async def an_unlinked_file_is_reached_by_its_gfid_as_long_as_somebody_has_it_open(bench: FopBench) -> None:
+async def unlinked_file_is_readable_by_gfid_until_closed(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
@@ -256,26 +256,26 @@ async def an_unlinked_file_is_reached_by_its_gfid_as_long_as_somebody_has_it_ope
 
 
 @contents()
-async def opening_what_is_not_there_is_estale(bench: FopBench) -> None:
+async def open_of_missing_object_is_estale(bench: FopBench) -> None:
     gone = bench.new_gfid()
     await bench.refuses(errno.ESTALE, bench.top.open, bench.call(), Loc(gone), os.O_RDONLY, bench.new_fd(gone))
 
 
 @contents(brick=True)
-async def only_files_are_opened(bench: FopBench) -> None:
+async def open_of_symlink_is_eloop(bench: FopBench) -> None:
     gfid = await bench.symlink()
     await bench.refuses(errno.ELOOP, bench.top.open, bench.call(), Loc(gfid), os.O_RDONLY, bench.new_fd(gfid))
 
 
 @contents()
-async def o_trunc_empties_the_file(bench: FopBench) -> None:
+async def open_with_o_trunc_empties_file(bench: FopBench) -> None:
     gfid = await bench.file(data=DIGITS)
     await bench.opened(gfid, os.O_WRONLY | os.O_TRUNC)
     same((await bench.iatt(gfid)).size, 0, "size")
 
 
 @contents()
-async def closing_and_syncing_answer(bench: FopBench) -> None:
+async def fsync_and_flush_succeed_and_preserve_contents(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     synced = await bench.top.fsync(bench.call(), fd, 0)
@@ -291,7 +291,7 @@ sizes = Chapter()
 
 
 @sizes()
-async def truncate_cuts_and_grows_with_zeros(bench: FopBench) -> None:
+async def truncate_shrinks_file_or_extends_it_with_zeros(bench: FopBench) -> None:
     gfid = await bench.file(data=DIGITS)
     changed = await bench.top.truncate(bench.call(), Loc(gfid), 4)
     same([changed.pre and changed.pre.size, changed.post and changed.post.size], [10, 4], "sizes")
@@ -305,7 +305,7 @@ async def truncate_cuts_and_grows_with_zeros(bench: FopBench) -> None:
 
 
 @sizes(optional=True)
-async def fallocate_reserves_and_grows_unless_told_not_to(bench: FopBench) -> None:
+async def fallocate_extends_file_unless_keep_size_is_set(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.top.fallocate(bench.call(), fd, 1, 0, 10_000)
@@ -348,7 +348,7 @@ async def seek_finds_data_and_holes(bench: FopBench) -> None:
 
 
 @sizes(optional=True)
-async def rchecksum_tells_the_checksums_of_a_block(bench: FopBench) -> None:
+async def rchecksum_returns_adler32_and_md5_of_range(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     found = await bench.top.rchecksum(bench.call(), fd, 2, 5)
@@ -357,7 +357,7 @@ async def rchecksum_tells_the_checksums_of_a_block(bench: FopBench) -> None:
 
 
 @sizes(optional=True, brick=True)
-async def copy_file_range_copies(bench: FopBench) -> None:
+async def copy_file_range_copies_bytes_between_files(bench: FopBench) -> None:
     source, target = await bench.created(b"source"), await bench.created(b"target")
     await bench.top.writev(bench.call(), source, DIGITS, 0)
     copied = await bench.top.copy_file_range(bench.call(), source, 2, target, 1, 5)
@@ -366,7 +366,7 @@ async def copy_file_range_copies(bench: FopBench) -> None:
 
 
 @sizes(optional=True, brick=True)
-async def copy_file_range_copies_within_a_file_and_ends_with_its_source(bench: FopBench) -> None:
+async def copy_file_range_within_file_stops_at_eof(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     same((await bench.top.copy_file_range(bench.call(), fd, 0, fd, 12, 3)).count, 3, "bytes copied within the file")
@@ -380,7 +380,7 @@ async def copy_file_range_copies_within_a_file_and_ends_with_its_source(bench: F
 
 
 @sizes(optional=True)
-async def ranges_of_nothing_are_einval(bench: FopBench) -> None:
+async def discard_and_zerofill_reject_empty_or_negative_ranges(bench: FopBench) -> None:
     fd = await bench.created()
     for change in (bench.top.discard, bench.top.zerofill):
         for offset, length in ((0, 0), (-1, 5)):
@@ -391,7 +391,7 @@ async def ranges_of_nothing_are_einval(bench: FopBench) -> None:
 
 
 @sizes()
-async def a_read_of_more_than_anybody_has_answers_what_there_is(bench: FopBench) -> None:
+async def oversized_read_returns_available_data(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     for size in ((1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 32, LAST):
@@ -414,7 +414,7 @@ async def offsets_beyond_63_bits_are_refused(bench: FopBench) -> None:
 
 
 @sizes()
-async def a_size_at_the_end_of_the_range_is_sparse_or_too_large(bench: FopBench) -> None:
+async def truncate_near_maximum_size_succeeds_or_changes_nothing(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     for size in (LAST, LAST - 4096, 1 << 62):
@@ -429,7 +429,7 @@ async def a_size_at_the_end_of_the_range_is_sparse_or_too_large(bench: FopBench)
 
 
 @sizes(optional=True)
-async def ranges_beyond_63_bits_are_refused_by_what_reserves_and_punches(bench: FopBench) -> None:
+async def allocation_fops_reject_ranges_beyond_63_bits(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     for offset, length in ((0, LAST + 1), (LAST, LAST), (1, LAST), (LAST + 1, 1), (-1, LAST), (0, -LAST), (0, 1 << 64)):
@@ -441,7 +441,7 @@ async def ranges_beyond_63_bits_are_refused_by_what_reserves_and_punches(bench: 
 
 
 @sizes(optional=True)
-async def nothing_is_found_or_summed_beyond_the_end_of_the_range(bench: FopBench) -> None:
+async def seek_and_rchecksum_reject_out_of_range_offsets(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     for offset in (LAST, LAST + 1, -1, 1 << 64):
@@ -476,7 +476,7 @@ DATA = b"0123456789ABCDEF" * 512
 
 
 @drift()
-async def a_file_edited_on_its_brick_is_not_reported_as_unchanged(bench: FopBench) -> None:
+async def out_of_band_edit_is_never_reported_as_unchanged(bench: FopBench) -> None:
     """The edit goes to the file itself, and then to another piece if the translator stores one file as several."""
     with suppress(OSError):
         await bench.top.lookup(bench.asking("trusted.afr.dirty"), ROOT_LOC)  # as a mirror identifies itself
@@ -547,7 +547,7 @@ ERRNOS = (errno.EIO, errno.ENOTCONN)
 
 
 @failures()
-async def an_fsync_that_every_disk_refuses_is_an_error(bench: FopBench) -> None:
+async def fsync_fails_if_every_brick_fails_it(bench: FopBench) -> None:
     """The write itself may report the error, if the translator syncs each write."""
     files = [await bench.created(b"file%d" % code) for code in ERRNOS]
     for fd, refusal in zip(files, map(Refusal, ERRNOS), strict=True):
@@ -559,7 +559,7 @@ async def an_fsync_that_every_disk_refuses_is_an_error(bench: FopBench) -> None:
 
 
 @failures()
-async def a_read_that_fails_is_not_the_end_of_the_file(bench: FopBench) -> None:
+async def failed_read_is_not_reported_as_eof(bench: FopBench) -> None:
     files = [await bench.opened(await bench.file(b"file%d" % code, DIGITS), os.O_RDONLY) for code in ERRNOS]
     for fd, refusal in zip(files, map(Refusal, ERRNOS), strict=True):
         with bench.disks.failing(readv=refusal):
@@ -567,7 +567,7 @@ async def a_read_that_fails_is_not_the_end_of_the_file(bench: FopBench) -> None:
 
 
 @failures()
-async def a_listing_that_fails_is_not_an_empty_directory(bench: FopBench) -> None:
+async def failed_readdir_is_not_reported_as_empty_directory(bench: FopBench) -> None:
     for number, (code, fop) in enumerate(product(ERRNOS, ("readdir", "readdirp"))):
         directory, refusal = await bench.directory(b"directory%d" % number), Refusal(code)
         await bench.file(b"file", parent=directory)
@@ -577,7 +577,7 @@ async def a_listing_that_fails_is_not_an_empty_directory(bench: FopBench) -> Non
 
 
 @failures()
-async def a_short_write_of_a_disk_is_completed_or_told(bench: FopBench) -> None:
+async def short_brick_write_is_completed_or_reported(bench: FopBench) -> None:
     fd = await bench.created()
     acknowledged = b""
     with bench.disks.failing(writev=half_written):

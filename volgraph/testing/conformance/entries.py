@@ -51,14 +51,14 @@ ODD_NAMES = (
 
 
 @names()
-async def the_root_is_a_directory_with_the_root_gfid(bench: FopBench) -> None:
+async def root_lookup_returns_directory_with_root_gfid(bench: FopBench) -> None:
     iatt = (await bench.top.lookup(bench.call(), ROOT_LOC)).iatt
     same(iatt.gfid, ROOT_GFID, "gfid of the root")
     holds(iatt.is_dir, f"the root has mode {iatt.mode:o}, which is not that of a directory")
 
 
 @names()
-async def lookup_by_name_answers_the_object_and_its_parent(bench: FopBench) -> None:
+async def lookup_by_name_returns_object_and_parent_iatts(bench: FopBench) -> None:
     gfid = await bench.file(data=b"123")
     reply = await bench.top.lookup(bench.call(), at(ROOT_GFID, b"file"))
     same((reply.iatt.gfid, reply.iatt.size, reply.iatt.is_file), (gfid, 3, True), "iatt")
@@ -66,13 +66,13 @@ async def lookup_by_name_answers_the_object_and_its_parent(bench: FopBench) -> N
 
 
 @names()
-async def lookup_by_gfid_answers_the_object(bench: FopBench) -> None:
+async def lookup_by_gfid_finds_files_directories_and_symlinks(bench: FopBench) -> None:
     for gfid in (await bench.file(), await bench.directory(), await bench.symlink()):
         same((await bench.top.lookup(bench.call(), Loc(gfid))).iatt.gfid, gfid, "gfid")
 
 
 @names()
-async def lookup_of_what_is_not_there_says_so(bench: FopBench) -> None:
+async def lookup_of_missing_object_fails_with_matching_errno(bench: FopBench) -> None:
     file = await bench.file()
     await bench.refuses(errno.ENOENT, bench.top.lookup, bench.call(), at(ROOT_GFID, b"missing"))
     await bench.refuses(errno.ENOENT, bench.top.lookup, bench.call(), Loc(bench.new_gfid()))
@@ -83,7 +83,7 @@ async def lookup_of_what_is_not_there_says_so(bench: FopBench) -> None:
 
 
 @names()
-async def what_is_no_name_is_refused(bench: FopBench) -> None:
+async def entry_fops_reject_invalid_and_reserved_names(bench: FopBench) -> None:
     for name, code in [
         (b".", errno.EINVAL),
         (b"..", errno.EINVAL),
@@ -103,7 +103,7 @@ async def what_is_no_name_is_refused(bench: FopBench) -> None:
 
 
 @names()
-async def a_refused_name_is_refused_as_the_target_of_a_rename(bench: FopBench) -> None:
+async def rename_rejects_invalid_and_reserved_target_names(bench: FopBench) -> None:
     await bench.file(b"file")
     for name, code in [(b"..", errno.EINVAL), (b"a/b", errno.EPERM), (b".glusterfs", errno.EPERM)]:
         await bench.refuses(code, bench.top.rename, bench.call(), at(ROOT_GFID, b"file"), at(ROOT_GFID, name))
@@ -111,7 +111,7 @@ async def a_refused_name_is_refused_as_the_target_of_a_rename(bench: FopBench) -
 
 
 @names()
-async def every_other_name_can_be_made_found_listed_moved_and_removed(bench: FopBench) -> None:
+async def entry_fops_accept_unusual_valid_names(bench: FopBench) -> None:
     for name in ODD_NAMES:
         gfid = await bench.file(name)
         same(await bench.found(name), gfid, f"gfid at {name!r}")
@@ -129,7 +129,7 @@ async def every_other_name_can_be_made_found_listed_moved_and_removed(bench: Fop
 
 
 @names()
-async def mkdir_makes_an_empty_directory_and_tells_the_parents_change(bench: FopBench) -> None:
+async def mkdir_creates_empty_directory_and_returns_parent_iatts(bench: FopBench) -> None:
     gfid = bench.new_gfid()
     made = await bench.top.mkdir(bench.making(gfid), at(ROOT_GFID, b"d"), 0o750, 0)
     same((made.iatt.gfid, made.iatt.is_dir), (gfid, True), "object")
@@ -142,7 +142,7 @@ async def mkdir_makes_an_empty_directory_and_tells_the_parents_change(bench: Fop
 
 
 @names()
-async def makers_need_a_gfid_and_never_invent_one(bench: FopBench) -> None:
+async def creation_without_valid_gfid_req_is_einval(bench: FopBench) -> None:
     loc = at(ROOT_GFID, b"name")
     for call in (bench.call(), bench.call(xdata={"gfid-req": NULL_GFID}), bench.call(xdata={"gfid-req": b"short"})):
         await bench.refuses(errno.EINVAL, bench.top.mkdir, call, loc, 0o755, 0)
@@ -152,7 +152,7 @@ async def makers_need_a_gfid_and_never_invent_one(bench: FopBench) -> None:
 
 
 @names()
-async def makers_refuse_a_name_that_is_taken(bench: FopBench) -> None:
+async def creation_at_existing_name_is_eexist(bench: FopBench) -> None:
     taken = [await bench.file(b"f"), await bench.directory(b"d"), await bench.symlink(b"s")]
     for name in (b"f", b"d", b"s"):
         loc = at(ROOT_GFID, name)
@@ -164,14 +164,14 @@ async def makers_refuse_a_name_that_is_taken(bench: FopBench) -> None:
 
 
 @names(brick=True)
-async def makers_refuse_a_gfid_that_another_object_bears(bench: FopBench) -> None:
+async def mkdir_with_gfid_in_use_is_eexist(bench: FopBench) -> None:
     gfid = await bench.file(b"f")
     await bench.refuses(errno.EEXIST, bench.top.mkdir, bench.making(gfid), at(ROOT_GFID, b"d"), 0o755, 0)
     same(await bench.names(), [b"f"], "names")
 
 
 @names()
-async def makers_refuse_a_parent_that_is_not_there_or_no_directory(bench: FopBench) -> None:
+async def creation_rejects_missing_or_non_directory_parent(bench: FopBench) -> None:
     file = await bench.file()
     for parent, code in ((bench.new_gfid(), errno.ESTALE), (file, errno.ENOTDIR), (NULL_GFID, errno.EINVAL)):
         loc = at(parent, b"name")
@@ -181,7 +181,7 @@ async def makers_refuse_a_parent_that_is_not_there_or_no_directory(bench: FopBen
 
 
 @names()
-async def makers_take_the_umask_off_the_mode(bench: FopBench) -> None:
+async def creation_applies_umask_to_mode(bench: FopBench) -> None:
     made = await bench.top.mkdir(bench.making(), at(ROOT_GFID, b"d"), 0o777, 0o027)
     same(made.iatt.mode & 0o7777, 0o750, "mode of the directory")
     made = await bench.top.create(
@@ -191,7 +191,7 @@ async def makers_take_the_umask_off_the_mode(bench: FopBench) -> None:
 
 
 @names()
-async def makers_give_the_object_to_the_caller(bench: FopBench) -> None:
+async def new_directory_is_owned_by_caller(bench: FopBench) -> None:
     """A brick that runs as an unprivileged user can only create objects owned by that user."""
     await bench.top.setattr(bench.call(), Loc(ROOT_GFID), NewAttributes(mode=0o777))
     call = Call(uid=1234, gid=2345, xdata={"gfid-req": bench.new_gfid()})
@@ -200,7 +200,7 @@ async def makers_give_the_object_to_the_caller(bench: FopBench) -> None:
 
 
 @names(needs=Capability.XATTRS)
-async def makers_set_the_xattrs_of_their_xdata(bench: FopBench) -> None:
+async def creation_sets_xattrs_from_xdata(bench: FopBench) -> None:
     xattrs = {"user.colour": b"RED", "trusted.count": bytes(4)}
     call = bench.making(xattrs=xattrs)
     gfid = (await bench.top.mkdir(call, at(ROOT_GFID, b"d"), 0o755, 0)).iatt.gfid
@@ -212,14 +212,14 @@ async def makers_set_the_xattrs_of_their_xdata(bench: FopBench) -> None:
 
 
 @names()
-async def create_opens_the_file_it_makes(bench: FopBench) -> None:
+async def create_opens_new_file_for_reading_and_writing(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, b"NEW", 0)
     same(bytes((await bench.top.readv(bench.call(), fd, 10, 0)).data), b"NEW", "contents")
 
 
 @names()
-async def create_without_excl_opens_the_file_that_is_there(bench: FopBench) -> None:
+async def create_without_o_excl_opens_existing_file(bench: FopBench) -> None:
     gfid = await bench.file(b"f", b"OLD")
     fd = bench.new_fd(gfid)
     made = await bench.top.create(bench.making(), at(ROOT_GFID, b"f"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd)
@@ -232,7 +232,7 @@ async def create_without_excl_opens_the_file_that_is_there(bench: FopBench) -> N
 
 
 @names()
-async def a_symlink_keeps_its_target_byte_by_byte(bench: FopBench) -> None:
+async def readlink_returns_exact_symlink_target(bench: FopBench) -> None:
     for number, target in enumerate((b"T", b"/absolute/../target", b"\xff\n not utf-8", b"T" * 1023)):
         gfid = await bench.symlink(b"s%d" % number, target)
         reply = await bench.top.readlink(bench.call(), Loc(gfid), 4096)
@@ -243,13 +243,13 @@ async def a_symlink_keeps_its_target_byte_by_byte(bench: FopBench) -> None:
 
 
 @names()
-async def readlink_of_anything_else_is_einval(bench: FopBench) -> None:
+async def readlink_of_non_symlink_is_einval(bench: FopBench) -> None:
     await bench.refuses(errno.EINVAL, bench.top.readlink, bench.call(), Loc(await bench.file()), 100)
     await bench.refuses(errno.EINVAL, bench.top.readlink, bench.call(), Loc(await bench.directory()), 100)
 
 
 @names()
-async def mknod_makes_files_and_fifos(bench: FopBench) -> None:
+async def mknod_creates_regular_files_and_fifos(bench: FopBench) -> None:
     for name, kind in ((b"f", mode_bits.S_IFREG), (b"p", mode_bits.S_IFIFO)):
         made = await bench.top.mknod(bench.making(), at(ROOT_GFID, name), kind | 0o600, 0, 0)
         same(made.iatt.mode, kind | 0o600, "mode")
@@ -257,7 +257,7 @@ async def mknod_makes_files_and_fifos(bench: FopBench) -> None:
 
 
 @names()
-async def devices_of_numbers_that_cannot_be_are_refused(bench: FopBench) -> None:
+async def mknod_rejects_out_of_range_device_numbers(bench: FopBench) -> None:
     for rdev in (-1, 1 << 32, 1 << 64):
         loc = at(ROOT_GFID, b"device")
         refused = (errno.EINVAL, errno.EPERM)
@@ -269,7 +269,7 @@ async def devices_of_numbers_that_cannot_be_are_refused(bench: FopBench) -> None
 
 
 @names(needs=Capability.HARD_LINKS)
-async def a_hard_link_is_one_more_name_of_the_same_object(bench: FopBench) -> None:
+async def hard_link_shares_gfid_and_survives_unlink(bench: FopBench) -> None:
     gfid = await bench.file(b"one", b"SAME")
     directory = await bench.directory()
     made = await bench.top.link(bench.call(), Loc(gfid), at(directory, b"two"))
@@ -281,7 +281,7 @@ async def a_hard_link_is_one_more_name_of_the_same_object(bench: FopBench) -> No
 
 
 @names(needs=Capability.HARD_LINKS)
-async def a_link_that_cannot_be_is_refused(bench: FopBench) -> None:
+async def link_rejects_directory_missing_source_and_existing_target(bench: FopBench) -> None:
     file, directory = await bench.file(), await bench.directory()
     await bench.refuses(errno.EPERM, bench.top.link, bench.call(), Loc(directory), at(ROOT_GFID, b"new"))
     await bench.refuses(errno.EEXIST, bench.top.link, bench.call(), Loc(file), at(ROOT_GFID, b"directory"))
@@ -293,7 +293,7 @@ async def a_link_that_cannot_be_is_refused(bench: FopBench) -> None:
 
 
 @names()
-async def unlink_takes_the_name_away(bench: FopBench) -> None:
+async def unlink_of_last_link_removes_entry_and_object(bench: FopBench) -> None:
     gfid = await bench.file()
     removed = await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
     holds(removed.preparent is not None and removed.postparent is not None, "no iatts of the parent")
@@ -303,7 +303,7 @@ async def unlink_takes_the_name_away(bench: FopBench) -> None:
 
 
 @names()
-async def the_contents_of_an_unlinked_file_stay_reachable_through_an_open_fd(bench: FopBench) -> None:
+async def unlinked_open_file_supports_read_write_and_fstat(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, b"STILL", 0)
     await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
@@ -313,7 +313,7 @@ async def the_contents_of_an_unlinked_file_stay_reachable_through_an_open_fd(ben
 
 
 @names()
-async def every_fd_fop_works_on_an_unlinked_file(bench: FopBench) -> None:
+async def unlinked_open_file_supports_every_fd_fop(bench: FopBench) -> None:
     linked, unlinked = await bench.created(b"linked"), await bench.created(b"unlinked")
     expected = await _fd_fop_results(bench, linked)
     await bench.top.unlink(bench.call(), at(ROOT_GFID, b"unlinked"))
@@ -359,7 +359,7 @@ async def _fd_fop_results(bench: FopBench, fd: Fd) -> list[tuple[str, str]]:
 
 
 @names(needs=Capability.LOCKS)
-async def a_finodelk_outlives_an_unlink_and_can_be_released(bench: FopBench) -> None:
+async def finodelk_survives_unlink_and_can_be_released(bench: FopBench) -> None:
     fd = await bench.created()
 
     def finodelk(owner: bytes, type: LockType) -> Awaitable[object]:
@@ -373,7 +373,7 @@ async def a_finodelk_outlives_an_unlink_and_can_be_released(bench: FopBench) -> 
 
 
 @names()
-async def unlink_is_for_files_and_rmdir_for_directories(bench: FopBench) -> None:
+async def unlink_rejects_directory_and_rmdir_rejects_file(bench: FopBench) -> None:
     await bench.file(b"f")
     await bench.directory(b"d")
     await bench.refuses(errno.EISDIR, bench.top.unlink, bench.call(), at(ROOT_GFID, b"d"))
@@ -382,7 +382,7 @@ async def unlink_is_for_files_and_rmdir_for_directories(bench: FopBench) -> None
 
 
 @names()
-async def rmdir_removes_an_empty_directory_only(bench: FopBench) -> None:
+async def rmdir_removes_only_empty_directories(bench: FopBench) -> None:
     directory = await bench.directory(b"d")
     await bench.file(b"f", parent=directory)
     await bench.refuses(errno.ENOTEMPTY, bench.top.rmdir, bench.call(), at(ROOT_GFID, b"d"))
@@ -397,7 +397,7 @@ async def rmdir_removes_an_empty_directory_only(bench: FopBench) -> None:
 
 
 @names()
-async def rename_moves_a_name_and_keeps_the_object(bench: FopBench) -> None:
+async def rename_preserves_gfid_contents_and_open_fds(bench: FopBench) -> None:
     gfid = await bench.file(b"old", b"SAME")
     directory = await bench.directory(b"d")
     fd = await bench.opened(gfid)
@@ -411,7 +411,7 @@ async def rename_moves_a_name_and_keeps_the_object(bench: FopBench) -> None:
 
 
 @names(needs=Capability.ATOMIC_RENAME)
-async def rename_replaces_what_stands_at_the_new_name(bench: FopBench) -> None:
+async def rename_replaces_existing_file_or_empty_directory(bench: FopBench) -> None:
     old, replaced = await bench.file(b"old", b"OLD"), await bench.file(b"new", b"REPLACED")
     fd = await bench.opened(replaced)
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"old"), at(ROOT_GFID, b"new"))
@@ -426,7 +426,7 @@ async def rename_replaces_what_stands_at_the_new_name(bench: FopBench) -> None:
 
 
 @names()
-async def a_rename_that_cannot_be_changes_nothing(bench: FopBench) -> None:
+async def invalid_rename_fails_and_changes_nothing(bench: FopBench) -> None:
     directory, full = await bench.directory(b"d"), await bench.directory(b"full")
     await bench.file(b"in", parent=full)
     await bench.file(b"f")
@@ -446,14 +446,14 @@ async def a_rename_that_cannot_be_changes_nothing(bench: FopBench) -> None:
 
 
 @names()
-async def a_rename_onto_itself_changes_nothing(bench: FopBench) -> None:
+async def rename_onto_itself_changes_nothing(bench: FopBench) -> None:
     gfid = await bench.file(b"f", b"SAME")
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"f"), at(ROOT_GFID, b"f"))
     same([await bench.found(b"f"), await bench.contents(gfid)], [gfid, b"SAME"], "object and contents")
 
 
 @names(needs=Capability.HARD_LINKS)
-async def a_rename_onto_another_name_of_the_same_object_changes_nothing(bench: FopBench) -> None:
+async def rename_onto_own_hard_link_keeps_both_entries(bench: FopBench) -> None:
     gfid = await bench.file(b"one")
     await bench.top.link(bench.call(), Loc(gfid), at(ROOT_GFID, b"two"))
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"one"), at(ROOT_GFID, b"two"))
@@ -466,7 +466,7 @@ directories = Chapter()
 
 
 @directories()
-async def a_listing_shows_every_name_once_however_small_its_pieces(bench: FopBench) -> None:
+async def readdir_lists_each_entry_once_at_any_page_size(bench: FopBench) -> None:
     wanted = sorted(b"name-%03d" % number for number in range(40))
     for name in wanted:
         await bench.file(name)
@@ -477,14 +477,14 @@ async def a_listing_shows_every_name_once_however_small_its_pieces(bench: FopBen
 
 
 @directories()
-async def a_listing_has_no_dots_and_hides_the_bricks_own_directory(bench: FopBench) -> None:
+async def readdir_omits_dot_entries_and_brick_metadata(bench: FopBench) -> None:
     same(await bench.names(), [], "names in an empty root")
     await bench.directory(b"d")
     same(await bench.names(), [b"d"], "names")
 
 
 @directories()
-async def entries_tell_what_kind_of_object_stands_there(bench: FopBench) -> None:
+async def readdir_reports_correct_or_unknown_file_type(bench: FopBench) -> None:
     await bench.file(b"f")
     await bench.directory(b"d")
     await bench.symlink(b"s")
@@ -494,14 +494,14 @@ async def entries_tell_what_kind_of_object_stands_there(bench: FopBench) -> None
 
 
 @directories()
-async def readdirp_answers_the_iatt_of_each_entry(bench: FopBench) -> None:
+async def readdirp_returns_iatt_of_each_entry(bench: FopBench) -> None:
     wanted = {b"f": await bench.file(b"f", b"123"), b"d": await bench.directory(b"d")}
     found = {entry.name: entry.iatt and entry.iatt.gfid for entry in await bench.listed(plus=True)}
     same(found, wanted, "gfids")
 
 
 @directories()
-async def readdirp_answers_the_xdata_keys_that_are_asked(bench: FopBench) -> None:
+async def readdirp_returns_xattrs_requested_in_xdata(bench: FopBench) -> None:
     gfid = await bench.file(b"f")
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED"})
     fd = await bench.opened_directory()
@@ -510,7 +510,7 @@ async def readdirp_answers_the_xdata_keys_that_are_asked(bench: FopBench) -> Non
 
 
 @directories()
-async def names_that_stay_are_listed_once_while_others_come_and_go(bench: FopBench) -> None:
+async def readdir_lists_surviving_entries_once_during_unlinks(bench: FopBench) -> None:
     for number in range(20):
         await bench.file(b"stays-%02d" % number)
         await bench.file(b"goes-%02d" % number)
@@ -531,7 +531,7 @@ async def names_that_stay_are_listed_once_while_others_come_and_go(bench: FopBen
 
 
 @directories()
-async def a_listing_resumed_at_any_offset_gives_the_same_remainder(bench: FopBench) -> None:
+async def readdir_resumed_at_any_offset_returns_same_remainder(bench: FopBench) -> None:
     await bench.directory(b"d")
     for number in range(5):
         await bench.file(b"f%d" % number)
@@ -553,7 +553,7 @@ async def a_listing_resumed_at_any_offset_gives_the_same_remainder(bench: FopBen
 
 
 @directories()
-async def a_listing_can_be_begun_again(bench: FopBench) -> None:
+async def readdir_after_rewind_includes_new_entries(bench: FopBench) -> None:
     await bench.file(b"first")
     fd = await bench.opened_directory()
     same([entry.name for entry in await bench.listed_through(fd)], [b"first"], "names")
@@ -563,7 +563,7 @@ async def a_listing_can_be_begun_again(bench: FopBench) -> None:
 
 
 @directories()
-async def opendir_is_for_directories(bench: FopBench) -> None:
+async def opendir_rejects_file_and_missing_object(bench: FopBench) -> None:
     file = await bench.file()
     await bench.refuses(errno.ENOTDIR, bench.top.opendir, bench.call(), Loc(file), bench.new_fd(file))
     gone = bench.new_gfid()
@@ -571,14 +571,14 @@ async def opendir_is_for_directories(bench: FopBench) -> None:
 
 
 @directories()
-async def fsyncdir_answers(bench: FopBench) -> None:
+async def fsyncdir_succeeds_with_and_without_datasync(bench: FopBench) -> None:
     fd = await bench.opened_directory()
     await bench.top.fsyncdir(bench.call(), fd, 0)
     await bench.top.fsyncdir(bench.call(), fd, 1)
 
 
 @directories()
-async def a_directory_counts_its_subdirectories(bench: FopBench) -> None:
+async def directory_link_count_tracks_subdirectories(bench: FopBench) -> None:
     """Some file systems always report a link count of 1."""
     directory = await bench.directory(b"d")
     await bench.directory(b"one", directory)
@@ -589,7 +589,7 @@ async def a_directory_counts_its_subdirectories(bench: FopBench) -> None:
 
 
 @directories()
-async def a_directory_is_not_read_or_written_as_a_file(bench: FopBench) -> None:
+async def writable_open_or_truncate_of_directory_is_eisdir(bench: FopBench) -> None:
     directory = await bench.directory(b"d")
     fd = bench.new_fd(directory)
     await bench.refuses(errno.EISDIR, bench.top.open, bench.call(), Loc(directory), os.O_RDWR, fd)
@@ -598,7 +598,7 @@ async def a_directory_is_not_read_or_written_as_a_file(bench: FopBench) -> None:
 
 
 @directories()
-async def a_listing_may_be_asked_for_at_any_size_and_offset(bench: FopBench) -> None:
+async def readdir_tolerates_extreme_sizes_and_offsets(bench: FopBench) -> None:
     for name in (b"a", b"b", b"c"):
         await bench.file(name)
     for plus, piece in enumerate((bench.top.readdir, bench.top.readdirp)):

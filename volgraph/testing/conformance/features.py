@@ -42,7 +42,7 @@ async def resolve_never_contradicts_a_lookup(bench: FopBench) -> None:
 
 
 @fast_paths()
-async def a_path_hint_holds_until_a_directory_moves(bench: FopBench) -> None:
+async def path_hint_is_valid_until_directory_is_renamed(bench: FopBench) -> None:
     directory = await bench.directory(b"directory")
     file = await bench.file(b"file", b"0123", directory)
     lookup = partial(lookup_path, bench.top, bench.call())
@@ -55,7 +55,7 @@ async def a_path_hint_holds_until_a_directory_moves(bench: FopBench) -> None:
 
 
 @fast_paths(optional=True)
-async def inline_contents_are_those_of_a_written_file(bench: FopBench) -> None:
+async def inline_contents_match_plain_reads_and_writes(bench: FopBench) -> None:
     written = await bench.file(b"written", b"SMALL")
     if not features_of(bench.top).inline_contents:
         return

@@ -51,6 +51,7 @@ from volgraph.graph.types import Buffer
 from .._common import innermost, line_of
 from ..payloads import excerpts, mixed_payload
 from ..restart import rebuilt
+from .compat import RELEASED_NAMES
 
 # --- disk fault injection ---------------------------------------------------------------------------------------------
 # Faults are injected temporarily into all bricks of a graph, regardless of the translators above them.
@@ -434,8 +435,15 @@ class Contract:
     faults: bool = False
 
     @property
-    def name(self) -> str:
+    def title(self) -> str:
+        """The name that reports and the reference show."""
         return getattr(self.run, "__name__", "contract")
+
+    @property
+    def name(self) -> str:
+        """The identifier that stays the same in every release. `str` returns it, so pytest ids are stable."""
+        is_built_in = getattr(self.run, "__module__", "").startswith(f"{__package__}.")
+        return RELEASED_NAMES.get(self.title, self.title) if is_built_in else self.title
 
     def __str__(self) -> str:
         return self.name

@@ -49,7 +49,7 @@ async def written_zeros_replace_data_and_extend_the_file(bench: FopBench) -> Non
 
 
 @scale(needs=Capability.PARTIAL_WRITES)
-async def a_read_across_a_large_hole_returns_zeros(bench: FopBench) -> None:
+async def read_across_large_hole_returns_zeros(bench: FopBench) -> None:
     fd, hole = await bench.created(), 1 << 18
     await bench.top.writev(bench.call(), fd, DIGITS, hole)
     same(await read(bench, fd), bytes(hole) + DIGITS, "contents")
@@ -65,7 +65,7 @@ async def truncation_discards_every_part_of_a_large_file(bench: FopBench) -> Non
 
 
 @scale(needs=Capability.PARTIAL_WRITES)
-async def every_part_of_a_synced_file_survives_a_power_loss(bench: FopBench) -> None:
+async def large_synced_file_survives_power_loss(bench: FopBench) -> None:
     leaves = [node for node in children_first(bench.top) if not node.below]
     bricks = [node for node in leaves if isinstance(node, Memory)]
     if bricks != leaves:
@@ -127,7 +127,7 @@ async def _prepare(bench: FopBench, fop: str) -> tuple[Fd, Callable[[], Awaitabl
 
 
 @freshness()
-async def a_repeated_read_shows_each_change(bench: FopBench) -> None:
+async def repeated_read_reflects_every_data_fop(bench: FopBench) -> None:
     for fop, (_, expected) in CHANGES.items():
         reader, change = await _prepare(bench, fop)
         try:
@@ -140,7 +140,7 @@ async def a_repeated_read_shows_each_change(bench: FopBench) -> None:
 
 
 @freshness()
-async def a_repeated_read_shows_a_change_whose_reply_was_lost(bench: FopBench) -> None:
+async def repeated_read_reflects_change_whose_reply_was_lost(bench: FopBench) -> None:
     """The change may be applied in part, so the expected contents are those that a restart shows."""
     if any(node.remote for node in children_first(bench.top)):
         raise NotApplicable("a server cannot be restarted from its client")
@@ -176,7 +176,7 @@ async def _flip(position: int, readv: Fop, *args: Any, **kwargs: Any) -> Data:
 
 
 @freshness()
-async def data_that_cannot_be_decoded_is_ebadmsg_or_euclean(bench: FopBench) -> None:
+async def undecodable_data_is_ebadmsg_or_euclean(bench: FopBench) -> None:
     """A translator need not notice a flipped byte. If it does, only these errnos make a mirror repair the replica."""
     if any(map(is_exclusive, children_first(bench.top))):
         raise NotApplicable("a mirror in the stack handles damage itself")
@@ -217,7 +217,7 @@ async def _compare(objects: Objects, model: Mapping[str, bytes], paths: Iterable
 
 
 @stores()
-async def a_path_store_behaves_like_a_dictionary(bench: FopBench) -> None:
+async def path_store_behaves_like_dictionary(bench: FopBench) -> None:
     if (store := await _path_store(bench)) is None:
         return
     model: dict[str, bytes] = {}
@@ -243,7 +243,7 @@ async def a_path_store_behaves_like_a_dictionary(bench: FopBench) -> None:
 
 
 @stores()
-async def a_path_store_commits_each_change_before_it_returns(bench: FopBench) -> None:
+async def path_store_commits_each_change_before_returning(bench: FopBench) -> None:
     """A second instance with the same arguments must see it, although the first has not stopped, as after a kill."""
     if (store := await _path_store(bench)) is None:
         return

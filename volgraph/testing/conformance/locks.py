@@ -22,7 +22,7 @@ DOMAIN = "conformance"
 
 
 @locks(needs=Capability.LOCKS)
-async def an_inodelk_excludes_other_owners_until_it_is_given_back(bench: FopBench) -> None:
+async def inodelk_excludes_other_owners_until_released(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
@@ -34,7 +34,7 @@ async def an_inodelk_excludes_other_owners_until_it_is_given_back(bench: FopBenc
 
 
 @locks(needs=Capability.LOCKS)
-async def inodelks_on_ranges_that_do_not_meet_are_independent(bench: FopBench) -> None:
+async def inodelks_on_disjoint_ranges_do_not_conflict(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     fd = await bench.created()
     await bench.top.finodelk(mine, DOMAIN, fd, SET, Flock(WRITE, 0, 10))
@@ -44,7 +44,7 @@ async def inodelks_on_ranges_that_do_not_meet_are_independent(bench: FopBench) -
 
 
 @locks(needs=Capability.LOCKS)
-async def an_owner_may_lock_again_and_unlocks_as_often(bench: FopBench) -> None:
+async def inodelk_is_reentrant_and_needs_matching_unlocks(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
@@ -56,7 +56,7 @@ async def an_owner_may_lock_again_and_unlocks_as_often(bench: FopBench) -> None:
 
 
 @locks(needs=Capability.LOCKS)
-async def a_blocked_inodelk_is_granted_when_the_holder_lets_go(bench: FopBench) -> None:
+async def blocked_inodelk_is_granted_after_release(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
@@ -70,7 +70,7 @@ async def a_blocked_inodelk_is_granted_when_the_holder_lets_go(bench: FopBench) 
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def an_unlock_withdraws_a_request_that_waits(bench: FopBench) -> None:
+async def unlock_cancels_blocked_inodelk_request(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
@@ -94,7 +94,7 @@ async def counted(bench: FopBench, loc: Loc, key: str, count: int) -> None:
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def whoever_holds_and_waits_for_more_can_give_up_waiting_alone(bench: FopBench) -> None:
+async def cancelled_inodelk_upgrade_keeps_read_lock(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(READ))
@@ -112,14 +112,14 @@ async def whoever_holds_and_waits_for_more_can_give_up_waiting_alone(bench: FopB
 
 
 @locks(needs=Capability.LOCKS)
-async def a_lock_has_an_owner(bench: FopBench) -> None:
+async def fcntl_lock_without_owner_is_einval(bench: FopBench) -> None:
     fd = await bench.created()
     nobody = bench.call(bytes(8))
     await bench.refuses(errno.EINVAL, bench.top.lk, nobody, fd, SET, Flock(WRITE))
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def any_fd_can_take_any_lock_as_flock_may(bench: FopBench) -> None:
+async def fcntl_lock_ignores_access_mode_of_fd(bench: FopBench) -> None:
     gfid = await bench.file()
     reading, writing = await bench.opened(gfid, os.O_RDONLY), await bench.opened(gfid, os.O_WRONLY)
     await bench.top.lk(bench.call(), reading, SET, Flock(WRITE))
@@ -129,7 +129,7 @@ async def any_fd_can_take_any_lock_as_flock_may(bench: FopBench) -> None:
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def an_fd_that_is_released_gives_back_what_was_locked_through_it(bench: FopBench) -> None:
+async def releasing_fd_releases_its_fcntl_locks(bench: FopBench) -> None:
     fd = await bench.created()
     other = await bench.opened(fd.gfid)
     await bench.top.lk(bench.call(), fd, SET, Flock(WRITE))
@@ -143,7 +143,7 @@ async def an_fd_that_is_released_gives_back_what_was_locked_through_it(bench: Fo
 
 
 @locks(needs=Capability.LOCKS)
-async def an_entrylk_covers_one_name_or_all(bench: FopBench) -> None:
+async def entrylk_covers_one_entry_or_whole_directory(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     loc = Loc(await bench.directory())
     await bench.top.entrylk(mine, DOMAIN, loc, b"a", TRY, WRITE)
@@ -156,7 +156,7 @@ async def an_entrylk_covers_one_name_or_all(bench: FopBench) -> None:
 
 
 @locks(needs=Capability.LOCKS)
-async def a_blocked_entrylk_is_granted_when_the_holder_lets_go(bench: FopBench) -> None:
+async def blocked_entrylk_is_granted_after_release(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     fd = await bench.opened_directory()
     await bench.top.fentrylk(mine, DOMAIN, fd, b"n", TRY, WRITE)
@@ -169,7 +169,7 @@ async def a_blocked_entrylk_is_granted_when_the_holder_lets_go(bench: FopBench) 
 
 
 @locks(needs=Capability.LOCKS)
-async def the_lock_of_an_object_that_is_gone_can_be_given_back(bench: FopBench) -> None:
+async def entrylk_on_removed_directory_can_be_released(bench: FopBench) -> None:
     gfid = await bench.directory(b"d")
     await bench.top.entrylk(bench.call(), DOMAIN, Loc(gfid), None, TRY, WRITE)
     await bench.top.rmdir(bench.call(), at(ROOT_GFID, b"d"))
@@ -177,14 +177,14 @@ async def the_lock_of_an_object_that_is_gone_can_be_given_back(bench: FopBench) 
 
 
 @locks(needs=Capability.LOCKS)
-async def nothing_is_locked_where_there_is_no_object(bench: FopBench) -> None:
+async def locking_missing_object_is_estale(bench: FopBench) -> None:
     loc = Loc(bench.new_gfid())
     await bench.refuses(errno.ESTALE, bench.top.inodelk, bench.call(), DOMAIN, loc, SET, Flock(WRITE))
     await bench.refuses(errno.ESTALE, bench.top.entrylk, bench.call(), DOMAIN, loc, b"n", TRY, WRITE)
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def locks_are_counted_in_xdata(bench: FopBench) -> None:
+async def lookup_reports_lock_counts_in_xdata(bench: FopBench) -> None:
     gfid = await bench.file(b"f")
     await bench.top.inodelk(bench.call(), DOMAIN, Loc(gfid), SET, Flock(WRITE))
     await bench.top.entrylk(bench.call(), DOMAIN, Loc(ROOT_GFID), b"f", TRY, WRITE)
@@ -196,7 +196,7 @@ async def locks_are_counted_in_xdata(bench: FopBench) -> None:
 
 
 @locks(needs=Capability.LOCKS, brick=True)
-async def the_locks_of_a_client_that_goes_are_given_to_others(bench: FopBench) -> None:
+async def client_disconnect_releases_its_locks(bench: FopBench) -> None:
     loc = Loc(await bench.file())
     leaving = bench.call(client="leaving")
     await bench.top.inodelk(leaving, DOMAIN, loc, SET, Flock(WRITE))
@@ -207,7 +207,7 @@ async def the_locks_of_a_client_that_goes_are_given_to_others(bench: FopBench) -
 
 
 @locks(needs=Capability.LOCKS)
-async def an_fcntl_lock_excludes_other_owners_and_getlk_names_it(bench: FopBench) -> None:
+async def fcntl_lock_excludes_other_owners_and_getlk_reports_it(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     fd = await bench.created()
     await bench.top.lk(mine, fd, SET, Flock(WRITE, 5, 10, pid=9))
@@ -221,7 +221,7 @@ async def an_fcntl_lock_excludes_other_owners_and_getlk_names_it(bench: FopBench
 
 
 @locks(needs=Capability.LOCKS)
-async def fcntl_locks_are_given_back_when_the_file_is_closed(bench: FopBench) -> None:
+async def flush_releases_fcntl_locks_of_caller(bench: FopBench) -> None:
     mine, theirs = bench.call(), bench.call(OTHER)
     fd = await bench.created()
     await bench.top.lk(mine, fd, SET, Flock(WRITE))

@@ -83,7 +83,7 @@ async def iatt_of(bench: FopBench, gfid: Gfid) -> Iatt:
 
 @permissions()
 @among_many
-async def a_file_opens_for_those_whom_its_mode_lets(bench: FopBench) -> None:
+async def open_enforces_owner_group_and_other_permissions(bench: FopBench) -> None:
     gfid = await owned(bench, 0o640)
     for flags, allowed in ((os.O_RDONLY, (OWNER, MEMBER)), (os.O_WRONLY, (OWNER,)), (os.O_RDWR, (OWNER,))):
         for person in PEOPLE:
@@ -97,7 +97,7 @@ async def a_file_opens_for_those_whom_its_mode_lets(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def the_contents_of_a_file_are_kept_from_others_whatever_the_fop(bench: FopBench) -> None:
+async def data_fops_deny_caller_without_permission(bench: FopBench) -> None:
     gfid = await owned(bench, 0o600)
     refuses, top, fd = bench.refuses, bench.top, bench.new_fd(gfid)
     await refuses(errno.EACCES, top.readv, STRANGER, fd, 10, 0)
@@ -112,7 +112,7 @@ async def the_contents_of_a_file_are_kept_from_others_whatever_the_fop(bench: Fo
 
 @permissions()
 @among_many
-async def what_was_opened_stays_open_when_the_mode_changes(bench: FopBench) -> None:
+async def open_fd_keeps_access_after_chmod(bench: FopBench) -> None:
     gfid = await owned(bench, 0o666)
     fd = bench.new_fd(gfid)
     await bench.top.open(STRANGER, Loc(gfid), os.O_RDWR, fd)
@@ -125,7 +125,7 @@ async def what_was_opened_stays_open_when_the_mode_changes(bench: FopBench) -> N
 
 @permissions()
 @among_many
-async def a_read_only_file_is_written_by_whoever_makes_it(bench: FopBench) -> None:
+async def create_of_read_only_file_returns_writable_fd(bench: FopBench) -> None:
     fd = bench.new_fd()
     made = await bench.top.create(by(bench, OWNER), at(ROOT_GFID, b"f"), os.O_RDWR | os.O_EXCL, 0o444, 0, fd)
     fd.gfid = made.iatt.gfid
@@ -135,7 +135,7 @@ async def a_read_only_file_is_written_by_whoever_makes_it(bench: FopBench) -> No
 
 @permissions()
 @among_many
-async def names_are_made_and_removed_by_those_who_may_write_the_directory(bench: FopBench) -> None:
+async def entry_changes_require_directory_write_permission(bench: FopBench) -> None:
     parent = await owned_directory(bench, 0o755)
     await owned(bench, 0o644, b"there", parent)
     top, refuses, new, there = bench.top, bench.refuses, at(parent, b"new"), at(parent, b"there")
@@ -156,7 +156,7 @@ async def names_are_made_and_removed_by_those_who_may_write_the_directory(bench:
 
 @permissions()
 @among_many
-async def a_sticky_directory_keeps_what_is_others(bench: FopBench) -> None:
+async def sticky_directory_protects_entries_of_other_users(bench: FopBench) -> None:
     await bench.top.setattr(bench.call(), Loc(ROOT_GFID), NewAttributes(mode=0o1777))
     await owned(bench, 0o666, b"f")
     await bench.top.mkdir(by(bench, STRANGER), at(ROOT_GFID, b"mine"), 0o755, 0)
@@ -168,7 +168,7 @@ async def a_sticky_directory_keeps_what_is_others(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def a_directory_is_listed_by_readers_and_searched_by_those_who_may_execute(bench: FopBench) -> None:
+async def opendir_requires_read_and_lookup_requires_execute_permission(bench: FopBench) -> None:
     parent = await owned_directory(bench, 0o744)
     await owned(bench, 0o666, b"f", parent)
     await bench.refuses(errno.EACCES, bench.top.lookup, STRANGER, at(parent, b"f"))
@@ -185,7 +185,7 @@ async def a_directory_is_listed_by_readers_and_searched_by_those_who_may_execute
 
 @permissions()
 @among_many
-async def attributes_are_the_owners_to_change(bench: FopBench) -> None:
+async def setattr_by_non_owner_is_eperm(bench: FopBench) -> None:
     gfid = await owned(bench, 0o666)
     loc, setattr_ = Loc(gfid), bench.top.setattr
     changes = (
@@ -208,7 +208,7 @@ async def attributes_are_the_owners_to_change(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def whoever_may_write_may_set_the_present_time(bench: FopBench) -> None:
+async def write_permission_allows_setting_current_time(bench: FopBench) -> None:
     gfid = await owned(bench, 0o602)
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(atime_ns=5, mtime_ns=5))
     now = NewAttributes(atime_ns=NOW_NS, mtime_ns=NOW_NS)
@@ -219,7 +219,7 @@ async def whoever_may_write_may_set_the_present_time(bench: FopBench) -> None:
 
 @permissions(brick=True)
 @among_many
-async def writing_to_a_program_ends_that_it_runs_as_its_owner(bench: FopBench) -> None:
+async def write_by_non_owner_clears_setuid_and_setgid(bench: FopBench) -> None:
     gfid = await owned(bench, 0o6777)
     fd = bench.new_fd(gfid)
     await bench.top.open(STRANGER, Loc(gfid), os.O_RDWR, fd)
@@ -230,7 +230,7 @@ async def writing_to_a_program_ends_that_it_runs_as_its_owner(bench: FopBench) -
 
 @permissions(needs=Capability.XATTRS)
 @among_many
-async def xattrs_are_kept_from_those_whom_they_do_not_concern(bench: FopBench) -> None:
+async def xattr_fops_enforce_mode_and_namespace_permissions(bench: FopBench) -> None:
     gfid = await owned(bench, 0o600)
     loc, top, refuses = Loc(gfid), bench.top, bench.refuses
     await top.setxattr(OWNER, loc, {"user.a": b"1"})
@@ -248,7 +248,7 @@ async def xattrs_are_kept_from_those_whom_they_do_not_concern(bench: FopBench) -
 
 @permissions(needs=Capability.XATTRS, optional=True, brick=True)
 @among_many
-async def an_access_control_list_lets_in_whom_it_names(bench: FopBench) -> None:
+async def acl_grants_access_to_named_user(bench: FopBench) -> None:
     gfid = await owned(bench, 0o600)
     names = [(acls.USER_OBJ, 6), (acls.USER, 4, STRANGER.uid), (acls.GROUP_OBJ, 0), (acls.MASK, 6), (acls.OTHER, 0)]
     value = acls.packed([acls.AclEntry(*name) for name in names])
@@ -264,7 +264,7 @@ async def an_access_control_list_lets_in_whom_it_names(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def a_default_list_takes_the_place_of_the_umask(bench: FopBench) -> None:
+async def default_acl_overrides_umask(bench: FopBench) -> None:
     folder = (await bench.top.mkdir(by(bench, OWNER), at(ROOT_GFID, b"folder"), 0o755, 0)).iatt.gfid
     names = [(acls.USER_OBJ, 7), (acls.USER, 7, STRANGER.uid), (acls.GROUP_OBJ, 5), (acls.MASK, 7), (acls.OTHER, 0)]
     value = acls.packed([acls.AclEntry(*name) for name in names])
@@ -278,7 +278,7 @@ async def a_default_list_takes_the_place_of_the_umask(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def calls_of_the_system_itself_are_not_refused(bench: FopBench) -> None:
+async def internal_calls_bypass_permission_checks(bench: FopBench) -> None:
     gfid = await owned(bench, 0)
     healer = Call(STRANGER.uid, STRANGER.gid, pid=-6)
     same(await opens(bench, healer, gfid, os.O_RDWR), OPENED, "opened")
@@ -287,7 +287,7 @@ async def calls_of_the_system_itself_are_not_refused(bench: FopBench) -> None:
 
 @permissions()
 @among_many
-async def devices_are_made_by_root_alone(bench: FopBench) -> None:
+async def mknod_of_device_by_non_root_is_eperm(bench: FopBench) -> None:
     device = stat.S_IFCHR | 0o666
     call, loc = by(bench, OWNER), at(ROOT_GFID, b"null")
     await bench.refuses(errno.EPERM, bench.top.mknod, call, loc, device, os.makedev(1, 3), 0)

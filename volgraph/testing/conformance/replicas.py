@@ -103,7 +103,7 @@ async def fxattrop_journals_the_contents_of_a_file(bench: FopBench) -> None:
 
 
 @journal(needs=Capability.JOURNAL)
-async def the_first_journal_entry_for_a_name_is_kept(bench: FopBench) -> None:
+async def journal_keeps_first_entry_for_each_name(bench: FopBench) -> None:
     """The replica still has the object that was at the name before the first change that it missed."""
     directory = await bench.directory()
     await blame(bench.top, directory, REMOVED)
@@ -112,7 +112,7 @@ async def the_first_journal_entry_for_a_name_is_kept(bench: FopBench) -> None:
 
 
 @journal(needs=Capability.JOURNAL)
-async def the_journal_of_a_healed_replica_is_deleted(bench: FopBench) -> None:
+async def journal_of_healed_replica_is_deleted(bench: FopBench) -> None:
     """Either on request or when its counters return to zero. The entries of other replicas stay."""
     other = MissedChange(b"other", OTHER_TAG, NOTHING)
     requested, cleared = await bench.directory(b"requested"), await bench.directory(b"cleared")
@@ -134,7 +134,7 @@ async def removed_directory(bench: FopBench) -> Gfid:
 
 
 @journal(needs=Capability.JOURNAL)
-async def the_journal_outlives_its_directory(bench: FopBench) -> None:
+async def journal_survives_removal_of_its_directory(bench: FopBench) -> None:
     directory = await removed_directory(bench)
     await expect(bench.top, directory, [REMOVED], "the journal of a removed directory")
     await blame(bench.top, ROOT_GFID, addressed_to(directory, CREATED))
@@ -142,7 +142,7 @@ async def the_journal_outlives_its_directory(bench: FopBench) -> None:
 
 
 @journal(needs=Capability.JOURNAL)
-async def the_journal_and_the_counters_survive_a_restart(bench: FopBench) -> None:
+async def journal_and_pending_counters_survive_restart(bench: FopBench) -> None:
     if any(node.remote for node in children_first(bench.top)):
         raise NotApplicable("a server cannot be restarted from its client")
     gone, directory, file = await removed_directory(bench), await bench.directory(), await bench.file(data=b"DATA")
@@ -164,7 +164,7 @@ async def the_journal_and_the_counters_survive_a_restart(bench: FopBench) -> Non
 
 
 @journal(needs=Capability.JOURNAL)
-async def removals_and_renames_report_their_objects(bench: FopBench) -> None:
+async def unlink_rmdir_and_rename_return_pre_images(bench: FopBench) -> None:
     """Only gfids are compared, since a brick reports the size that it stores."""
 
     async def reported(reply: Awaitable[Any]) -> dict[bytes, Gfid]:
@@ -180,7 +180,7 @@ async def removals_and_renames_report_their_objects(bench: FopBench) -> None:
 
 
 @journal(needs=Capability.JOURNAL)
-async def an_object_that_the_caller_does_not_expect_is_not_removed(bench: FopBench) -> None:
+async def removing_or_replacing_unexpected_gfid_is_estale(bench: FopBench) -> None:
     """It may exist on this replica only."""
     file, other = await bench.file(b"file"), await bench.file(b"other")
     wrong, place = bench.new_gfid(), at(ROOT_GFID, b"file")
@@ -191,7 +191,7 @@ async def an_object_that_the_caller_does_not_expect_is_not_removed(bench: FopBen
 
 
 @journal()
-async def every_leg_of_a_mirror_keeps_the_journal(bench: FopBench) -> None:
+async def every_replica_of_mirror_stores_journal(bench: FopBench) -> None:
     """The other legs would hide the loss from the contracts above. A leg may declare that it `loses` the journal."""
     legs = [leg for node in children_first(bench.top) if is_exclusive(node) for leg in node.children]
     for leg in filter(keeps_journal, legs):
@@ -227,7 +227,7 @@ async def damage_is_reported_as_ebadmsg_or_euclean(bench: FopBench) -> None:
 
 
 @errnos()
-async def an_unreachable_brick_is_enotconn(bench: FopBench) -> None:
+async def lookup_on_unreachable_brick_is_enotconn(bench: FopBench) -> None:
     """ENOENT would make a mirror take the file for missing on this replica."""
     await bench.file()
     with bench.disks.failing(lookup=Refusal(errno.ENOTCONN)):
@@ -238,7 +238,7 @@ async def an_unreachable_brick_is_enotconn(bench: FopBench) -> None:
 
 
 @errnos()
-async def a_lost_reply_is_an_unknown_outcome(bench: FopBench) -> None:
+async def lost_reply_is_reported_as_unknown_outcome(bench: FopBench) -> None:
     """After any other error, a mirror assumes that the replica has not changed."""
 
     async def write() -> None:
@@ -252,7 +252,7 @@ async def a_lost_reply_is_an_unknown_outcome(bench: FopBench) -> None:
 
 
 @errnos()
-async def the_loss_and_the_return_of_the_bricks_are_announced(bench: FopBench) -> None:
+async def child_down_and_child_up_events_are_propagated(bench: FopBench) -> None:
     """A mirror heals a replica when it reports `ChildUp` again."""
     nodes = children_first(bench.top)
     if any(node.remote for node in nodes):

@@ -34,7 +34,7 @@ async def stored(bench: FopBench, gfid: Gfid) -> dict[str, bytes]:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def xattrs_are_kept_on_files_and_directories(bench: FopBench) -> None:
+async def files_and_directories_store_xattrs(bench: FopBench) -> None:
     wanted = {"user.colour": b"RED", "user.empty": b"", "trusted.binary": bytes(range(256)), "user.\udcff": b"NAME"}
     for gfid in (await bench.file(), await bench.directory()):
         await bench.top.setxattr(bench.call(), Loc(gfid), wanted)
@@ -45,14 +45,14 @@ async def xattrs_are_kept_on_files_and_directories(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def trusted_xattrs_are_kept_on_symlinks_too(bench: FopBench) -> None:
+async def symlinks_store_trusted_xattrs(bench: FopBench) -> None:
     gfid = await bench.symlink()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"trusted.mark": b"1"})
     same((await bench.top.getxattr(bench.call(), Loc(gfid), "trusted.mark")).values, {"trusted.mark": b"1"}, "value")
 
 
 @xattrs(needs=Capability.XATTRS)
-async def an_open_file_has_the_same_xattrs(bench: FopBench) -> None:
+async def xattrs_can_be_set_read_and_removed_by_fd(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.fsetxattr(bench.call(), fd, {"user.colour": b"RED"})
     same((await bench.top.fgetxattr(bench.call(), fd, "user.colour")).values, {"user.colour": b"RED"}, "by fd")
@@ -62,7 +62,7 @@ async def an_open_file_has_the_same_xattrs(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def what_is_not_set_is_enodata(bench: FopBench) -> None:
+async def reading_or_removing_missing_xattr_is_enodata(bench: FopBench) -> None:
     gfid = await bench.file()
     await bench.refuses(errno.ENODATA, bench.top.getxattr, bench.call(), Loc(gfid), "user.missing")
     await bench.refuses(errno.ENODATA, bench.top.removexattr, bench.call(), Loc(gfid), "user.missing")
@@ -70,7 +70,7 @@ async def what_is_not_set_is_enodata(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def setxattr_creates_or_replaces_only_where_told_so(bench: FopBench) -> None:
+async def setxattr_honours_create_and_replace_flags(bench: FopBench) -> None:
     gfid = await bench.file()
     loc = Loc(gfid)
     await bench.refuses(errno.ENODATA, bench.top.setxattr, bench.call(), loc, {"user.a": b"1"}, XATTR_REPLACE)
@@ -82,7 +82,7 @@ async def setxattr_creates_or_replaces_only_where_told_so(bench: FopBench) -> No
 
 
 @xattrs(needs=Capability.XATTRS)
-async def flags_that_setxattr_does_not_know_are_einval(bench: FopBench) -> None:
+async def setxattr_with_unknown_flags_is_einval(bench: FopBench) -> None:
     gfid = await bench.file()
     for flags in (4, 1 << 31, 1 << 40, -1):
         await bench.refuses(errno.EINVAL, bench.top.setxattr, bench.call(), Loc(gfid), {"user.a": b"1"}, flags)
@@ -90,7 +90,7 @@ async def flags_that_setxattr_does_not_know_are_einval(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def removexattr_removes(bench: FopBench) -> None:
+async def removexattr_removes_only_named_xattr(bench: FopBench) -> None:
     gfid = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.a": b"1", "user.b": b"2"})
     await bench.top.removexattr(bench.call(), Loc(gfid), "user.a")
@@ -99,14 +99,14 @@ async def removexattr_removes(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def an_unknown_namespace_is_refused(bench: FopBench) -> None:
+async def setxattr_in_unknown_namespace_is_eopnotsupp(bench: FopBench) -> None:
     gfid = await bench.file()
     for name in ("plain", "foo.bar"):
         await bench.refuses(errno.EOPNOTSUPP, bench.top.setxattr, bench.call(), Loc(gfid), {name: b"1"})
 
 
 @xattrs(needs=Capability.XATTRS)
-async def a_name_that_no_system_call_can_be_told_is_einval(bench: FopBench) -> None:
+async def xattr_name_with_nul_byte_is_einval(bench: FopBench) -> None:
     fd = await bench.created()
     loc, before = Loc(fd.gfid), await stored(bench, fd.gfid)
     for name in ("user.a\0b", "trusted.a\0b", "trusted.\0", "\0"):
@@ -120,7 +120,7 @@ async def a_name_that_no_system_call_can_be_told_is_einval(bench: FopBench) -> N
 
 
 @xattrs(needs=Capability.XATTRS)
-async def what_a_lookup_asks_by_an_impossible_name_is_not_there(bench: FopBench) -> None:
+async def lookup_ignores_or_rejects_xdata_keys_with_nul(bench: FopBench) -> None:
     """The lookup may instead fail with EINVAL, because such a name cannot be sent over the wire."""
     gfid = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED"})
@@ -134,7 +134,7 @@ async def what_a_lookup_asks_by_an_impossible_name_is_not_there(bench: FopBench)
 
 
 @xattrs(needs=Capability.XATTRS, brick=True)
-async def the_gfid_is_neither_listed_nor_changed(bench: FopBench) -> None:
+async def gfid_xattr_is_hidden_and_immutable(bench: FopBench) -> None:
     gfid = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"trusted.gfid": bytes(16)})
     same((await bench.top.lookup(bench.call(), at(ROOT_GFID, b"file"))).iatt.gfid, gfid, "gfid")
@@ -147,7 +147,7 @@ async def the_gfid_is_neither_listed_nor_changed(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTROP)
-async def xattrop_adds_and_answers_the_new_values(bench: FopBench) -> None:
+async def xattrop_adds_to_counters_and_returns_sums(bench: FopBench) -> None:
     fd = await bench.created()
     loc = Loc(fd.gfid)
     first = (await bench.top.xattrop(bench.call(), loc, ADD, {COUNTS: array(1, 0, 7)})).values
@@ -158,7 +158,7 @@ async def xattrop_adds_and_answers_the_new_values(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTROP)
-async def xattrop_with_zeros_reads_and_makes_nothing(bench: FopBench) -> None:
+async def xattrop_with_zeros_reads_counters_without_creating_them(bench: FopBench) -> None:
     gfid = await bench.file()
     zeros = {COUNTS: array(0, 0, 0)}
     same((await bench.top.xattrop(bench.call(), Loc(gfid), ADD, zeros)).values, zeros, "of what is not there")
@@ -168,7 +168,7 @@ async def xattrop_with_zeros_reads_and_makes_nothing(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTROP)
-async def a_counter_brought_back_to_zero_stays_stored(bench: FopBench) -> None:
+async def xattrop_keeps_xattr_when_counters_reach_zero(bench: FopBench) -> None:
     gfid = await bench.directory()
     await bench.top.xattrop(bench.call(), Loc(gfid), ADD, {COUNTS: array(4, 0, 1)})
     await bench.top.xattrop(bench.call(), Loc(gfid), ADD, {COUNTS: array(-4, 0, -1)})
@@ -176,7 +176,7 @@ async def a_counter_brought_back_to_zero_stays_stored(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTROP)
-async def a_counter_never_wraps(bench: FopBench) -> None:
+async def xattrop_counter_underflow_is_eoverflow(bench: FopBench) -> None:
     gfid = await bench.file()
     await bench.top.xattrop(bench.call(), Loc(gfid), ADD, {COUNTS: array(0, 1, 0)})
     await bench.refuses(errno.EOVERFLOW, bench.top.xattrop, bench.call(), Loc(gfid), ADD, {COUNTS: array(0, -2, 0)})
@@ -196,7 +196,7 @@ async def xattrop_changes_all_keys_or_none(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTROP)
-async def xattrop_knows_its_other_kinds(bench: FopBench) -> None:
+async def xattrop_supports_64_bit_swap_and_default_modes(bench: FopBench) -> None:
     gfid = await bench.file()
     loc = Loc(gfid)
     wide = bytes(7) + b"\x05"
@@ -217,7 +217,7 @@ async def xattrop_knows_its_other_kinds(bench: FopBench) -> None:
 
 
 @xattrs(needs=Capability.XATTRS)
-async def lookup_answers_the_xattrs_that_its_xdata_asks(bench: FopBench) -> None:
+async def lookup_and_stat_return_xattrs_requested_in_xdata(bench: FopBench) -> None:
     gfid = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED", "trusted.mark": b"1"})
     call = bench.asking("user.colour", "user.missing", "unknown-key")
@@ -230,7 +230,7 @@ async def lookup_answers_the_xattrs_that_its_xdata_asks(bench: FopBench) -> None
 
 
 @xattrs(needs=Capability.XATTRS, brick=True)
-async def a_pattern_in_xdata_asks_for_every_xattr_like_it(bench: FopBench) -> None:
+async def lookup_returns_xattrs_matching_xdata_wildcard(bench: FopBench) -> None:
     gfid = await bench.file()
     wanted = {"trusted.mark.a": b"1", "trusted.mark.b": b"2"}
     await bench.top.setxattr(bench.call(), Loc(gfid), {**wanted, "user.mark.c": b"3"})
@@ -238,7 +238,7 @@ async def a_pattern_in_xdata_asks_for_every_xattr_like_it(bench: FopBench) -> No
 
 
 @xattrs(brick=True)
-async def lookup_hands_over_small_contents(bench: FopBench) -> None:
+async def lookup_returns_small_file_contents_on_request(bench: FopBench) -> None:
     gfid = await bench.file(data=b"SMALL")
     for limit, wanted in ((5, b"SMALL"), (4, None)):
         call = bench.call(xdata={"glusterfs.content": limit})
@@ -247,7 +247,7 @@ async def lookup_hands_over_small_contents(bench: FopBench) -> None:
 
 
 @xattrs(brick=True)
-async def open_fds_are_counted(bench: FopBench) -> None:
+async def stat_reports_open_fd_count_in_xdata(bench: FopBench) -> None:
     gfid = await bench.file()
     key = "glusterfs.open-fd-count"
     same((await bench.top.stat(bench.asking(key), Loc(gfid))).xdata, {key: 0}, "none open")
@@ -270,7 +270,7 @@ async def indexed(bench: FopBench, which: str) -> list[bytes]:
 
 
 @xattrs(needs=Capability.XATTROP, brick=True)
-async def the_heal_index_lists_what_bears_marks_and_nothing_else(bench: FopBench) -> None:
+async def heal_index_lists_only_pending_or_dirty_objects(bench: FopBench) -> None:
     blaming, dirty, clean = await bench.file(b"b"), await bench.directory(b"d"), await bench.file(b"c")
     await bench.top.xattrop(bench.call(), Loc(blaming), ADD, {MARK: array(1, 0, 0)})
     await bench.top.xattrop(bench.call(), Loc(dirty), ADD, {DIRTY: array(0, 0, 1)})
@@ -285,14 +285,14 @@ async def the_heal_index_lists_what_bears_marks_and_nothing_else(bench: FopBench
 
 
 @xattrs(needs=Capability.XATTROP, brick=True)
-async def a_name_that_a_heal_index_does_not_list_is_missing_there(bench: FopBench) -> None:
+async def lookup_of_missing_heal_index_entry_is_enoent(bench: FopBench) -> None:
     for which in ("xattrop_index", "xattrop_entry_changes"):
         place = at(await index_gfid(bench, which), bench.new_gfid().text.encode())
         await bench.refuses(errno.ENOENT, bench.top.lookup, bench.call(), place)
 
 
 @xattrs(needs=Capability.XATTROP, brick=True)
-async def the_heal_index_follows_every_way_to_set_a_mark(bench: FopBench) -> None:
+async def heal_index_tracks_counters_changed_without_xattrop(bench: FopBench) -> None:
     await bench.top.mkdir(bench.making(xattrs={MARK: array(0, 1, 0)}), at(ROOT_GFID, b"d"), 0o755, 0)
     file = await bench.file()
     await bench.top.setxattr(bench.call(), Loc(file), {MARK: array(1, 0, 0)})
@@ -303,6 +303,6 @@ async def the_heal_index_follows_every_way_to_set_a_mark(bench: FopBench) -> Non
 
 
 @xattrs(needs=Capability.XATTRS, brick=True)
-async def an_afrs_identity_of_its_children_is_no_mark(bench: FopBench) -> None:
+async def heal_index_ignores_replica_identity_xattr(bench: FopBench) -> None:
     await bench.top.setxattr(bench.call(), ROOT_LOC, {"trusted.afr.mirror.volgraph-id": b"IDENTITY"})
     same(await indexed(bench, "xattrop_index"), [], "xattrop index")

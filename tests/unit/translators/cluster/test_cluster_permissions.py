@@ -22,7 +22,7 @@ def brick_only_contracts() -> Iterable[Contract]:
     return [contract for contract in permissions.contracts if contract not in for_clusters]
 
 
-@pytest.mark.parametrize("contract", brick_only_contracts(), ids=str)
+@pytest.mark.parametrize("contract", brick_only_contracts(), ids=lambda contract: contract.title)
 async def test_mirror_satisfies_brick_permission_contracts(contract: Contract) -> None:
     await contract.prove(Afr("mirror", [Memory("a"), Memory("b")]))
 

@@ -13,7 +13,7 @@ from volgraph.translators import Memory
 pytestmark = pytest.mark.anyio
 
 
-@pytest.mark.parametrize("contract", contracts(), ids=str)
+@pytest.mark.parametrize("contract", contracts(), ids=lambda contract: contract.title)
 async def test_served_brick_satisfies_contract(contract: Contract) -> None:
     await contract.prove(wired(Memory("brick")))
 
