@@ -154,40 +154,58 @@ Tree = dict[str, Item]
 
 def apply(tree: Tree, data: bytes, verb: str, path: str, *args: str) -> bool:
     """Apply a change to the model. Return False, and change nothing, if a file system would refuse it."""
-
-    def is_directory(path: str) -> bool:
-        return not path or (path in tree and tree[path].data is None)
-
-    item, has_parent = tree.get(path), is_directory(path.rpartition("/")[0])
-    old = None if item is None else item.data
-    inside = [each for each in tree if each.startswith(f"{path}/")]
-    if verb in ("write", "overwrite", "truncate") and item and not item.mode & stat.S_IWUSR:
-        return False
-    if verb == "mkdir" and has_parent and item is None:
-        tree[path] = Item(0o755)
-    elif verb == "write" and has_parent and not is_directory(path):
-        tree[path] = Item(item.mode if item else 0o644, data)
-    elif item is None:
-        return False
-    elif verb == "overwrite" and old is not None and data:
-        offset = int(args[0])
-        tree[path] = Item(item.mode, old[:offset].ljust(offset, b"\0") + data + old[offset + len(data) :])
-    elif verb == "truncate" and old is not None:
-        tree[path] = Item(item.mode, old[: len(data)].ljust(len(data), b"\0"))
-    elif verb == "chmod":
-        tree[path] = Item(int(args[0], 8) if args else item.mode ^ 0o040, old)
-    elif (verb == "unlink" and old is not None) or (verb == "rmdir" and old is None and not inside):
-        del tree[path]
-    elif verb == "rename":
-        (new,) = args
-        is_free = new not in tree or (old is not None and not is_directory(new))
-        if not is_free or not is_directory(new.rpartition("/")[0]) or f"{new}/".startswith(f"{path}/"):
+    item = tree.get(path)
+    if item is None:
+        if verb not in ("mkdir", "write") or not _has_parent(tree, path):
             return False
-        for each in (path, *inside):
-            tree[new + each.removeprefix(path)] = tree.pop(each)
+        tree[path] = Item(0o755) if verb == "mkdir" else Item(0o644, data)
+    elif verb == "rename":
+        return _rename(tree, path, *args)
+    elif verb == "chmod":
+        tree[path] = Item(int(args[0], 8) if args else item.mode ^ 0o040, item.data)
+    elif item.data is None:
+        if verb != "rmdir" or _descendants(tree, path):
+            return False
+        del tree[path]
+    elif verb == "unlink":
+        del tree[path]
     else:
-        return False
+        edited = _edited(item.data, data, verb, *args)
+        if edited is None or not item.mode & stat.S_IWUSR:
+            return False
+        tree[path] = Item(item.mode, edited)
     return True
+
+
+def _edited(old: bytes, data: bytes, verb: str, *args: str) -> bytes | None:
+    """Return a file's contents after a step, or None if the step is not a change of contents."""
+    if verb == "overwrite" and data:
+        offset = int(args[0])
+        return old[:offset].ljust(offset, b"\0") + data + old[offset + len(data) :]
+    if verb == "truncate":
+        return old[: len(data)].ljust(len(data), b"\0")
+    return data if verb == "write" else None
+
+
+def _rename(tree: Tree, old: str, new: str) -> bool:
+    is_blocked = new in tree and (_is_directory(tree, old) or _is_directory(tree, new))
+    if is_blocked or not _has_parent(tree, new) or f"{new}/".startswith(f"{old}/"):
+        return False
+    for each in (old, *_descendants(tree, old)):
+        tree[new + each.removeprefix(old)] = tree.pop(each)
+    return True
+
+
+def _is_directory(tree: Tree, path: str) -> bool:
+    return not path or (path in tree and tree[path].data is None)
+
+
+def _has_parent(tree: Tree, path: str) -> bool:
+    return _is_directory(tree, path.rpartition("/")[0])
+
+
+def _descendants(tree: Tree, path: str) -> list[str]:
+    return [each for each in tree if each.startswith(f"{path}/")]
 
 
 # --- running a scenario -----------------------------------------------------------------------------------------------
@@ -248,8 +266,9 @@ class Runner:
         if session:
             new_disks = {link.child: rebuilt(self.subject.brick(), f"-of-{link.name}") for link in lost}
             self.layout = self.layout.restarted(new_disks)
-        for link in self._links(self.offline) if self.offline else ():
-            link.reachable = False
+        if self.offline:
+            for link in self._links(self.offline):
+                link.reachable = False
         network, volumes = SimNetwork(self.seed), []
         async with AsyncExitStack() as running:
             for host, top in self.layout.servers.items():
@@ -484,6 +503,8 @@ def run_scenarios(subject: Subject, positions: Collection[str], search: _options
     """Implement `check_in_mirror`, for any of `POSITIONS`."""
     __tracebackhide__ = True
     stats = MirrorStats()
+    if search.skipped:
+        return stats
 
     def attempt(scenario: Scenario) -> Violation | None:
         runner = Runner(subject, POSITIONS[scenario.position].layout(subject), search.seed)
@@ -494,7 +515,7 @@ def run_scenarios(subject: Subject, positions: Collection[str], search: _options
         stats.changes += runner.changes
         return violation
 
-    for scenario in () if search.skipped else _scenarios(search, positions):
+    for scenario in _scenarios(search, positions):
         if violation := attempt(scenario):
             if not search.replay:
                 scenario, violation = _shrink(scenario, violation, attempt)
@@ -508,8 +529,9 @@ def _scenarios(search: _options.Search, positions: Collection[str]) -> Iterator[
         return
     for position in positions:
         yield from (Scenario.parse(f"{position}: {steps}") for steps in fixed_scenarios(position))
-        for number in range(search.examples if position in SEARCHED else 0):
-            yield random_scenario(position, random.Random(f"{search.seed}/{position}/{number}"))
+        if position in SEARCHED:
+            for number in range(search.examples):
+                yield random_scenario(position, random.Random(f"{search.seed}/{position}/{number}"))
 
 
 def _run(runner: Runner, scenario: Scenario) -> Violation | None:

@@ -316,12 +316,13 @@ class StackMachine(RuleBasedStateMachine):
             failed[0]._memory.restart()
             return
         await self._stop()
-        for absent in failed if was_healed and len(failed) > 1 else ():  # a good replica could hide a bad one
-            for each in failed:
-                each.online = each is not absent
-            await self._start()
-            await self._compare("fsync-durable", may_fail=True, when=f" with brick {absent.name} offline")
-            await self._stop()
+        if was_healed and len(failed) > 1:
+            for absent in failed:  # a good replica could hide a bad one
+                for each in failed:
+                    each.online = each is not absent
+                await self._start()
+                await self._compare("fsync-durable", may_fail=True, when=f" with brick {absent.name} offline")
+                await self._stop()
         await self._heal("fsync-durable")
 
     @step()
@@ -392,8 +393,9 @@ class StackMachine(RuleBasedStateMachine):
                 self.model.pop(path, None)
             return False
         finally:
-            for brick in self.bricks.values() if result else ():
-                brick._write_error = 0
+            if result:
+                for brick in self.bricks.values():
+                    brick._write_error = 0
         self.model.update(result)
         self.acknowledged.append(self.steps[-1])
         return True

@@ -99,7 +99,9 @@ def check_translator(
         subject = Subject(factory, brick, children, errnos_of(allowed_errors), str(scratch / "key"), own_paths(without))
         _refuse_unusable(subject)
         checks = _Checks(subject, without, scratch, search._replace(replay=case))
-        for stage in () if search.skipped else [replayed] if replayed else stages:
+        if search.skipped:
+            return TranslatorStats(passed, left_out)
+        for stage in [replayed] if replayed else stages:
             reason = without.get(stage, next(obstacles(subject, stage), None) if stage in POSITIONS else None)
             if reason is not None:
                 left_out[stage] = reason

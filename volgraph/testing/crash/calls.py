@@ -18,7 +18,7 @@ from .._common import innermost, line_of
 from .model import Log
 
 # --- detecting unobserved changes -------------------------------------------------------------------------------------
-# mtimes reveal changes that `survives` did not observe, even if the contents end up the same.
+# mtimes reveal changes that the recorder did not observe, even if the contents end up the same.
 
 
 class Stamps:
@@ -63,13 +63,22 @@ WATCHED = (
 class Call(NamedTuple):
     """One change that the program requested."""
 
-    text: str
+    verb: str
+    """The kind of change, such as `write` or `fsync`."""
+    operands: str
     subject: str
     """The file or directory whose fsync makes the change durable."""
     line: str
     """The call's location in the program, such as `journal.py:12`."""
     refused: int = 0
     """The injected errno, or 0."""
+
+    @property
+    def text(self) -> str:
+        return f"{self.verb} {self.operands}" if self.operands else self.verb
+
+    def is_fsync_of(self, subject: str) -> bool:
+        return self.verb in ("fsync", "fdatasync") and self.subject == subject
 
 
 @attrs.frozen
@@ -122,7 +131,7 @@ class WatchedFolder:
             self._objects = {}  # stop recording anything that the program still does
 
     @contextmanager
-    def _change(self, text: str, thing: int, path: Any = None, room: bool = False) -> Iterator[None]:
+    def _change(self, verb: str, operands: str, thing: int, path: Any = None, room: bool = False) -> Iterator[None]:
         """Record one numbered call, which an fsync of `thing` makes durable.
 
         `room` means that the call fails on a full disk. If the real call fails on its own, it has changed nothing and
@@ -134,7 +143,7 @@ class WatchedFolder:
             self.log.begin()
             number = self.log.calls
             error = self._error(number, room)
-            self.calls.append(Call(text, self._said(thing), _line_of_the_program(), error))
+            self.calls.append(Call(verb, operands, self._said(thing), _line_of_the_program(), error))
             if error:
                 raise OSError(error, os.strerror(error), path)
             try:

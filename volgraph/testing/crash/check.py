@@ -312,7 +312,7 @@ class _Trial:
         expected = contents_of_image(run.log.image(range(len(run.log.effects))))
         strange = differences(expected, there) or sorted(self.watch.unseen)
         if strange:
-            names = ", ".join(strange[:5]) + " and others" * (len(strange) > 5)
+            names = ", ".join(strange[:5]) + (" and others" if len(strange) > 5 else "")
             error = ValueError(
                 f"{names}: changed without Python's file functions (by sqlite3, mmap, a child process, io.FileIO or a"
                 " C library), so a power loss cannot be simulated\n"

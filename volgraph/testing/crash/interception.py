@@ -169,7 +169,7 @@ class Watch(WatchedFolder):
             at = self._place(path if dir_fd is not None else os.path.realpath(path), dir_fd)
             if at is None or not flags & os.O_CREAT:
                 return real()
-            with self._change(f"create {self._path(at)}", at[0], path, room=True):
+            with self._change("create", self._path(at), at[0], path, room=True):
                 fd = real()
                 self._made(at, os.fstat(fd))
                 self._stamps.stamp(fd)
@@ -180,7 +180,7 @@ class Watch(WatchedFolder):
         if not st.st_size:
             with self._touching(path, dir_fd):
                 return real()
-        with self._change(f"empty {self._said(thing)}", thing, path), self._touching(path, dir_fd):
+        with self._change("empty", self._said(thing), thing, path), self._touching(path, dir_fd):
             fd = real()
             self.log.add({("size", thing): 0})
         return fd
@@ -228,7 +228,7 @@ class Watch(WatchedFolder):
         if at is None:
             real()
             return
-        with self._change(f"{call} {self._path(at)}", at[0], path, room=True):
+        with self._change(call, self._path(at), at[0], path, room=True):
             real()
             st = os.stat(path, dir_fd=dir_fd, follow_symlinks=False)
             self._made(at, st, target)
@@ -260,7 +260,7 @@ class Watch(WatchedFolder):
             self._stays_on_its_disk(src, src_dir_fd, dst, dst_dir_fd)
             real()
             return
-        with self._change(f"link {self._said(thing)} as {self._path(at)}", at[0], dst, room=True):
+        with self._change("link", f"{self._said(thing)} as {self._path(at)}", at[0], dst, room=True):
             real()
             linked = self._at(dst, dst_dir_fd, follow_symlinks=False)  # newer Pythons follow a symlink at `src`
             self.log.add({("name", *at): thing if linked is None else linked})
@@ -278,7 +278,7 @@ class Watch(WatchedFolder):
             self._stays_on_its_disk(src, src_dir_fd, dst, dst_dir_fd)
             real()
             return
-        with self._change(f"rename {self._path(one)} -> {self._path(other)}", other[0], dst):
+        with self._change("rename", f"{self._path(one)} -> {self._path(other)}", other[0], dst):
             old, new = found(src, src_dir_fd), found(dst, dst_dir_fd)
             real()
             self.look_at(self._path(other), old)
@@ -314,7 +314,7 @@ class Watch(WatchedFolder):
         if at is None:
             self._real[call](path, dir_fd=dir_fd)
             return
-        with self._change(f"{call} {self._path(at)}", at[0], path):
+        with self._change(call, self._path(at), at[0], path):
             st = found(path, dir_fd)
             self._real[call](path, dir_fd=dir_fd)
             if self.log.named(("name", *at)) is not None:
@@ -362,8 +362,8 @@ class Watch(WatchedFolder):
             fills_up = len(data) > 1 and self._fills_up()
             if fills_up:
                 data = data[: len(data) // 2]  # a short write; only the next call fails
-            what = f"write {self._said(thing)}, {_bytes(len(data))} at {at}{', then the disk is full' * fills_up}"
-            with self._change(what, thing, room=not fills_up), self._touching(fd):
+            what = f"{self._said(thing)}, {_bytes(len(data))} at {at}{', then the disk is full' if fills_up else ''}"
+            with self._change("write", what, thing, room=not fills_up), self._touching(fd):
                 count = self._real[call](fd, data, *offset)
                 if at + count > size:
                     self.log.add({("size", thing): at + count})
@@ -389,7 +389,7 @@ class Watch(WatchedFolder):
             if thing is None:
                 real()
                 return
-            with self._change(f"truncate {self._said(thing)} to {_bytes(length)}", thing, room=room):
+            with self._change("truncate", f"{self._said(thing)} to {_bytes(length)}", thing, room=room):
                 real()
                 self.log.add({("size", thing): length})
 
@@ -439,7 +439,7 @@ class Watch(WatchedFolder):
         if thing is None:
             real()
             return
-        with self._change(f"chmod {self._said(thing)} to {mode & 0o7777:o}", thing):
+        with self._change("chmod", f"{self._said(thing)} to {mode & 0o7777:o}", thing):
             real()
             kind = stat.S_IFMT(self.log.base.objects[thing].mode)
             self.log.add({("attribute", thing, "mode"): kind | mode & 0o7777})
@@ -462,7 +462,7 @@ class Watch(WatchedFolder):
             real()
             return
         name = os.fsdecode(attribute)
-        with self._change(f"{'set' if value is not None else 'remove'} {name} of {self._said(thing)}", thing):
+        with self._change("remove" if value is None else "set", f"{name} of {self._said(thing)}", thing):
             real()
             self.log.add({("attribute", thing, name): value})
 
@@ -481,7 +481,7 @@ class Watch(WatchedFolder):
             return
         with self._lock:
             try:
-                with self._change(f"{call} {self._said(thing)}", thing):
+                with self._change(call, self._said(thing), thing):
                     self.log.sync(thing, data_only=call == "fdatasync")
             except OSError:
                 self.log.sync_failed(thing)
@@ -491,7 +491,7 @@ class Watch(WatchedFolder):
         if not self._objects:
             self._real["sync"]()
             return
-        with self._change("sync", ROOT):
+        with self._change("sync", "", ROOT):
             self.log.sync_all()
 
 
@@ -500,7 +500,7 @@ def _read(fd: int, count: int, offset: int | None) -> bytes:
 
 
 def _bytes(count: int) -> str:
-    return f"{count} byte{'s' * (count != 1)}"
+    return "1 byte" if count == 1 else f"{count} bytes"
 
 
 # --- detecting unobserved syncs ---------------------------------------------------------------------------------------

@@ -459,7 +459,7 @@ def read(text: str, log: Log, names: Sequence[str]) -> Loss:
         raise ValueError(f"{text!r}: copy it from a failure, such as 'power 15 without 10 12' or 'kill 15'")
     calls = int(found[1] or found[2])
     if not 0 < calls <= log.calls:
-        made = f"{log.calls} call{'s' * (log.calls != 1)}"
+        made = "1 call" if log.calls == 1 else f"{log.calls} calls"
         raise ValueError(f"{text!r}: this time the program made only {made}: run without the replay")
     lost: set[int] = set()
     half, page = False, None

@@ -78,8 +78,8 @@ def deadline(seconds: float) -> Iterator[None]:
 
 MOST = 24
 """If there are more calls than this, the table shows only some of them."""
-IN_PLACE = ("create ", "empty ", "write ", "truncate ")
-"""Prefixes of the calls that can leave a file partially written."""
+IN_PLACE = ("create", "empty", "write", "truncate")
+"""The verbs of the calls that can leave a file partially written."""
 DIRECTORY_FSYNC = "to fsync a directory: fd = os.open(directory, os.O_RDONLY); os.fsync(fd); os.close(fd)"
 MORE_TIME = "if it is only slow: shorten its pauses for the test, or pass timeout=60"
 
@@ -114,7 +114,7 @@ def failure_report(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bo
         f"check() {error}" if isinstance(error, Overdue) else describe_error(error),
         f"when {_when(run, loss)}:",
         *_table(run, loss),
-        f"after the restart: {'; '.join(there[:10]) or 'nothing'}{'; ...' * (len(there) > 10)}",
+        f"after the restart: {'; '.join(there[:10]) or 'nothing'}{'; ...' if len(there) > 10 else ''}",
         *_advice(run, loss),
     ]
     if isinstance(error, Overdue):
@@ -155,13 +155,15 @@ def _when(run: Run, loss: Loss) -> str:
 
 def _table(run: Run, loss: Loss) -> list[str]:
     durable = run.log.pinned(loss.calls)
-    fates = {number: _fate(run, loss, number, durable) for number in range(1, loss.calls + 1)}
-    bad = [number for number, fate in fates.items() if fate.isupper()]
-    shown = {*bad[: MOST // 2], *range(loss.calls - MOST // 2, loss.calls + 1)} if loss.calls > MOST else fates
+    failures = {number: _failure(run, loss, number) for number in range(1, loss.calls + 1)}
+    bad = [number for number, failure in failures.items() if failure]
+    shown = {*bad[: MOST // 2], *range(loss.calls - MOST // 2, loss.calls + 1)} if loss.calls > MOST else failures
     rows = []
-    for number, fate in fates.items():
+    for number, failure in failures.items():
         call = run.calls[number - 1]
         if number in shown:
+            effects = _effects(run, number)
+            fate = failure or ("on the disk" if effects and effects <= durable else "")
             rows.append((f"{number}", call.text, fate, call.line))
             rows += [("", _promise(promise), "", "") for before, promise in run.promises if before == number]
         elif rows[-1:] != [("", "...", "", "")]:
@@ -177,8 +179,8 @@ def _promise(promise: Any) -> str:
     return "    promised" if promise is None else f"    promised: {promise!r}"
 
 
-def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
-    """Describe what happened to a call. Failures and losses are in upper case, which `_table` relies on."""
+def _failure(run: Run, loss: Loss, number: int) -> str:
+    """Describe how a call failed or what was lost of it. Return "" if it is intact."""
     effects = _effects(run, number)
     if error := run.calls[number - 1].refused:
         return f"FAILS: {os.strerror(error)}".upper()
@@ -190,7 +192,7 @@ def _fate(run: Run, loss: Loss, number: int, durable: set[int]) -> str:
         return "LOST"
     if effects & loss.lost:
         return "BYTES LOST"
-    return "on the disk" if effects and effects <= durable else ""
+    return ""
 
 
 def _advice(run: Run, loss: Loss) -> list[str]:
@@ -220,7 +222,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
 
 def _writes_in_place(run: Run, number: int) -> bool:
     """Return whether the call modifies a file in place, meaning one that is not renamed or linked later."""
-    if not run.calls[number - 1].text.startswith(IN_PLACE):
+    if run.calls[number - 1].verb not in IN_PLACE:
         return False
     effects = run.log.effects
     changes = [change for at in _effects(run, number) for change in effects[at].changes.items()]
@@ -240,9 +242,9 @@ def _fsync_in_vain(run: Run, number: int) -> int:
         return 0
     named = [call for call, (key, value) in changes if call < number and key[0] == "name" and value == file]
     written = [call for call, (key, _) in changes if call < number and key[:2] == ("data", file)]
-    fsync = f"sync {run.calls[number - 1].subject}"
+    subject = run.calls[number - 1].subject
     since = range(max([*named, *written], default=0) + 1, number)
-    syncs = [call for call in since if run.calls[call - 1].text.endswith(fsync)]
+    syncs = [call for call in since if run.calls[call - 1].is_fsync_of(subject)]
     return syncs[-1] if len(syncs) > bool(written) else 0
 
 

@@ -14,7 +14,7 @@ import os
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
@@ -239,7 +239,7 @@ class Machine:
         """Return a step's outcome without the parts that are excluded from comparison."""
         if not self.left_out.reasons:
             return Outcome(value)
-        if step[0] in ("listdir", "scandir") and os.path.realpath(self.plain.at(step[1])) == self._real_root:
+        if step[0] in ("listdir", "scandir") and self._is_root(step[1]):
             value = self.left_out.of_the_root(value)
         return Outcome(self.left_out.compared(value))
 
@@ -258,15 +258,22 @@ class Machine:
             return True
         if any(components(path)[:1] == [RESERVED_IN_ROOT] for path in paths):
             return True
-        if step[0] == "chmod" and not step[2] & 0o100 and os.path.realpath(self.plain.at(step[1])) == self._real_root:
+        if step[0] == "chmod" and not step[2] & 0o100 and self._is_root(step[1]):
             return os.geteuid() != 0
         if step[0] == "listxattr" and os.path.exists(at := self.plain.at(step[1])) and not os.access(at, os.R_OK):
             return True
+        return self._any_escapes(paths)
+
+    def _is_root(self, path: bytes) -> bool:
+        return os.path.realpath(self.plain.at(path)) == self._real_root
+
+    def _any_escapes(self, paths: Sequence[bytes]) -> bool:
+        """Return whether a path resolves to a place outside the directory, or among a brick's internal files."""
         if not self._lead_out and not any(b"/../" in path or RESERVED_IN_ROOT in path for path in paths):
             return False
         inside, reserved = self._real_root + b"/", self._real_root + b"/" + RESERVED_IN_ROOT + b"/"
-        meant = [os.path.realpath(self.plain.at(path)) + b"/" for path in paths]
-        return any(not path.startswith(inside) or path.startswith(reserved) for path in meant)
+        resolved = [os.path.realpath(self.plain.at(path)) + b"/" for path in paths]
+        return any(not path.startswith(inside) or path.startswith(reserved) for path in resolved)
 
     # --- comparing ----------------------------------------------------------------------------------------------------
 

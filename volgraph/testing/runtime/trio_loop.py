@@ -53,14 +53,14 @@ def seeded(seed: int) -> Iterator[None]:
     """
     module: Any = trio_run
     shuffler: random.Random = module._r
-    before = shuffler.getstate(), module._ALLOW_DETERMINISTIC_SCHEDULING
+    state, was_allowed = shuffler.getstate(), module._ALLOW_DETERMINISTIC_SCHEDULING
     shuffler.seed(seed)
     module._ALLOW_DETERMINISTIC_SCHEDULING = True
     try:
         yield
     finally:
-        shuffler.setstate(before[0])
-        module._ALLOW_DETERMINISTIC_SCHEDULING = before[1]
+        shuffler.setstate(state)
+        module._ALLOW_DETERMINISTIC_SCHEDULING = was_allowed
 
 
 class _Simulation(trio.abc.Clock, trio.abc.Instrument):

@@ -154,12 +154,7 @@ class _Names:
             if fop.do in (Do.LIST, Do.READ, Do.WRITE) and (fop.do is Do.LIST) != (fop.gfid in self._directories):
                 yield "ENOTDIR" if fop.do is Do.LIST else "EISDIR"
         elif fop.do in (Do.CREATE, Do.MKDIR, Do.LINK):
-            if found:
-                yield "EEXIST"
-            if fop.do is Do.LINK and fop.gfid in self._directories:
-                yield "EPERM"
-            if fop.do is Do.LINK and fop.gfid not in state.values():
-                yield "ENOENT"
+            yield from self._creation_errors(fop, state)
         elif found is None:
             yield "ENOENT"
         elif fop.do in (Do.UNLINK, Do.RMDIR):
@@ -169,6 +164,14 @@ class _Names:
                 yield "EINVAL"
             if (victim := state.get(fop.target, found)) != found:
                 yield from self._removal_errors(state, victim, found in self._directories)
+
+    def _creation_errors(self, fop: FopRecord, state: State) -> Iterator[str]:
+        if state.get(fop.entry):
+            yield "EEXIST"
+        if fop.do is Do.LINK and fop.gfid in self._directories:
+            yield "EPERM"
+        if fop.do is Do.LINK and fop.gfid not in state.values():
+            yield "ENOENT"
 
     def _removal_errors(self, state: State, victim: bytes, expects_directory: bool) -> Iterator[str]:
         if expects_directory != (victim in self._directories):

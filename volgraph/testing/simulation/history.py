@@ -271,15 +271,28 @@ class History:
         return "\n".join([*lines, *map(str, sorted(self.events, key=lambda event: event.called)), *map(str, self.fops)])
 
 
+@attrs.frozen
+class Violation:
+    invariant: str
+    message: str
+
+    def __str__(self) -> str:
+        return f"{self.invariant}: {self.message}"
+
+
 def failure_report(history: History) -> str:
     """Return the violations of a run with its seed, its plan and all its operations, or "" if there are none."""
-    found = violations(history)
-    meanings = explained(wrong.partition(":")[0] for wrong in found)
-    return "\n".join([*found, *meanings, "", str(history)]) if found else ""
+    found = find_violations(history)
+    meanings = explained(each.invariant for each in found)
+    return "\n".join([*map(str, found), *meanings, "", str(history)]) if found else ""
 
 
 def violations(history: History) -> list[str]:
     """Return every invariant violation of a run, each in the form "invariant: message"."""
+    return [*map(str, find_violations(history))]
+
+
+def find_violations(history: History) -> list[Violation]:
     checks = {
         "no-stale-reads": (blocks_are_linearizable, names_are_current, fops_are_linearizable),
         "sound-blame": (no_brick_blames_itself,),
@@ -292,7 +305,7 @@ def violations(history: History) -> list[str]:
         "bounded-time": (everything_ends,),
         "no-leaked-fds": (no_fd_is_left,),
     }
-    return [f"{name}: {wrong}" for name, each in checks.items() for check in each for wrong in check(history)]
+    return [Violation(name, text) for name, each in checks.items() for check in each for text in check(history)]
 
 
 # --- what clients observed -------------------------------------------------------------------------------------------
@@ -334,25 +347,36 @@ def registers(history: History) -> Iterator[tuple[str, list[Operation]]]:
             blocks.setdefault((event.gfid, event.block), []).append(event)
     written = {event.value for event in history.events if event.do is Do.WRITE and event.tried}
     for (gfid, block), events in blocks.items():
-        writes = [event for event in events if event.do is Do.WRITE and event.tried]
-        if all(event.do is Do.READ and event.value in written for event in events):
-            continue  # the file is a conflict copy saved by a heal
-        failed = {event.value for event in writes if not event.acked and not history.tree.reads_strictly}
-        reads = [event for event in events if event.do is Do.READ and _tells(event, failed)]
-        ends = sorted({history.undo_from(event) for event in writes} - {math.inf})
-        for since, until in pairwise([-math.inf, *ends, math.inf]):
-            operations = [
-                linearizability.write(event.value, event.called, _surely_by(history, event, since))
-                for event in writes
-                if event.called < until
-            ]
-            torn = [event for event in writes if history.undo_from(event) <= since or _cut_short(history, event)]
-            operations += [
-                linearizability.read(event.value, event.called, event.returned)
-                for event in reads
-                if since <= event.called and event.returned < until and not _torn(event, writes, torn)
-            ]
-            yield f"block {block} of {gfid.text}", operations
+        is_conflict_copy = all(event.do is Do.READ and event.value in written for event in events)
+        if not is_conflict_copy:
+            for operations in _segments(history, events):
+                yield f"block {block} of {gfid.text}", operations
+
+
+def _segments(history: History, events: Sequence[Event]) -> Iterator[list[Operation]]:
+    """Yield the operations on one block for each interval between the power losses that may undo a write."""
+    writes = [event for event in events if event.do is Do.WRITE and event.tried]
+    failed = {event.value for event in writes if not event.acked and not history.tree.reads_strictly}
+    reads = [event for event in events if event.do is Do.READ and _tells(event, failed)]
+    ends = sorted({history.undo_from(event) for event in writes} - {math.inf})
+    for since, until in pairwise([-math.inf, *ends, math.inf]):
+        yield _segment(history, writes, reads, since, until)
+
+
+def _segment(
+    history: History, writes: Sequence[Event], reads: Sequence[Event], since: float, until: float
+) -> list[Operation]:
+    operations = [
+        linearizability.write(event.value, event.called, _surely_by(history, event, since))
+        for event in writes
+        if event.called < until
+    ]
+    torn = [event for event in writes if history.undo_from(event) <= since or _cut_short(history, event)]
+    return operations + [
+        linearizability.read(event.value, event.called, event.returned)
+        for event in reads
+        if since <= event.called and event.returned < until and not _torn(event, writes, torn)
+    ]
 
 
 def _tells(read: Event, failed: Collection[bytes | None]) -> bool:

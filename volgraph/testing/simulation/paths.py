@@ -8,7 +8,7 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from posixpath import dirname, join, split
-from typing import Any
+from typing import Any, NamedTuple
 
 import anyio
 import attrs
@@ -57,20 +57,33 @@ def draw_path_workload(seed: int) -> Workload:
     return workload
 
 
-def draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[bytes]) -> tuple[Do, bytes, bytes]:
+class PathOperation(NamedTuple):
+    do: Do
+    path: bytes
+    target: bytes = b""
+
+
+def draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[bytes]) -> PathOperation:
     """Choose the path and the target of a step, and update `paths` as if it succeeded."""
     files = sorted(path for path in paths if path.endswith(NAMES))
     directories = sorted(paths.difference(files))
     if do in (Do.LIST, Do.HEAL):
-        return do, rng.choice(directories) if do is Do.LIST else b"", b""
+        return PathOperation(do, rng.choice(directories) if do is Do.LIST else b"")
     takes_either = do in (Do.RENAME, Do.CHMOD, Do.STAT, Do.LOOKUP) and Do.MKDIR in mix
     is_dir = do in (Do.MKDIR, Do.RMDIR) or (takes_either and rng.random() < 0.7)
     existing = directories[1:] if is_dir else files
     new = join(rng.choice(directories), rng.choice(DIRECTORY_NAMES if is_dir else NAMES))
     if do in (Do.CREATE, Do.MKDIR) or not existing:
         paths.add(new)
-        return Do.MKDIR if is_dir else Do.CREATE, new, b""
-    path, parents = rng.choice(existing), set(map(dirname, paths))
+        return PathOperation(Do.MKDIR if is_dir else Do.CREATE, new)
+    path = rng.choice(existing)
+    _update_paths(paths, do, path, new)
+    return PathOperation(do, path, new if do in (Do.LINK, Do.RENAME) else b"")
+
+
+def _update_paths(paths: set[bytes], do: Do, path: bytes, new: bytes) -> None:
+    """Apply an operation on an existing path, unless a file system would refuse it."""
+    parents = set(map(dirname, paths))
     if do is Do.LINK:
         paths.add(new)
     elif do in (Do.UNLINK, Do.RMDIR) and path not in parents:
@@ -79,7 +92,6 @@ def draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[b
         moved = {each for each in paths if each.startswith(path)}
         paths -= moved
         paths |= {new + each.removeprefix(path) for each in moved}
-    return do, path, new if do in (Do.LINK, Do.RENAME) else b""
 
 
 def draw_outages(seed: int, tree: Tree, interrupt: bool = True) -> list[Fault]:
@@ -145,8 +157,9 @@ class PathWorker:
     async def make(self, step: Step) -> None:
         with suppress(OSError):  # the record has the error
             changed = await self._execute(step)
-            for gfid in dict.fromkeys(changed if step.sync or step.do is Do.SYNC else ()):
-                await self._sync(gfid)
+            if step.sync or step.do is Do.SYNC:
+                for gfid in dict.fromkeys(changed):
+                    await self._sync(gfid)
 
     async def read_tree(self, directory: Gfid = ROOT_GFID, ancestors: tuple[Gfid, ...] = ()) -> None:
         """Read every entry, mode and block below a directory."""

@@ -152,24 +152,35 @@ def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> W
 
 def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
     for each in done:
-        if each.fault:
-            asked = f"{each.does} {each.value or each.key}"
-            yield Wrong(each.error, f"{asked} of {each.client} raised {describe_error(each.fault)}")
-        if each.returned == math.inf and not each.error:
-            yield Wrong("silence", f"{each.client} got no reply to {each.does} {each.value or each.key}")
-        if each.client == LAST and each.error:
-            yield Wrong("unreadable", f"{each.key} cannot be read although all disks are back: {each.error}")
+        yield from _reply_violations(each)
     for key in sorted({each.key for each in done}):
-        puts = [each for each in done if each.key == key and each.does == "put"]
-        failed = set() if strict else {put.value for put in puts if not put.acked}
-        reads = [each for each in done if each.key == key and each.does == "get" and each.acked]
-        reads = [read for read in reads if read.client == LAST or read.value not in failed]
-        writes = [linearizability.write(put.value, put.called, put.returned if put.acked else NEVER) for put in puts]
-        for binding in _between_losses(puts, reads, losses):
-            yield from _stale(puts, binding)
-            seen = [linearizability.read(read.value, read.called, read.returned) for read in binding]
-            if conflict := linearizability.zones([*writes, *seen]):
-                yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
+        yield from _register_violations(key, done, strict, losses)
+
+
+def _reply_violations(done: Done) -> Iterator[Wrong]:
+    """Check that an operation returned, and failed only in a permitted way."""
+    if done.fault:
+        asked = f"{done.does} {done.value or done.key}"
+        yield Wrong(done.error, f"{asked} of {done.client} raised {describe_error(done.fault)}")
+    if done.returned == math.inf and not done.error:
+        yield Wrong("silence", f"{done.client} got no reply to {done.does} {done.value or done.key}")
+    if done.client == LAST and done.error:
+        yield Wrong("unreadable", f"{done.key} cannot be read although all disks are back: {done.error}")
+
+
+def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
+    """Check that the operations on one key are linearizable."""
+    on_key = [each for each in done if each.key == key]
+    puts = [each for each in on_key if each.does == "put"]
+    failed = set() if strict else {put.value for put in puts if not put.acked}
+    reads = [each for each in on_key if each.does == "get" and each.acked]
+    reads = [read for read in reads if read.client == LAST or read.value not in failed]
+    writes = [linearizability.write(put.value, put.called, put.returned if put.acked else NEVER) for put in puts]
+    for binding in _between_losses(puts, reads, losses):
+        yield from _stale(puts, binding)
+        seen = [linearizability.read(read.value, read.called, read.returned) for read in binding]
+        if conflict := linearizability.zones([*writes, *seen]):
+            yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
 
 
 def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:

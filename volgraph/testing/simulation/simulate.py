@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 from zlib import crc32
 
 import anyio
@@ -33,7 +33,18 @@ from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import as_if_whole
 from .cluster import Cluster
-from .history import HEALER, KILLED, SECONDS_MAX, Event, History, LeftBehind, failure_report, same, violations
+from .history import (
+    HEALER,
+    KILLED,
+    SECONDS_MAX,
+    Event,
+    History,
+    LeftBehind,
+    failure_report,
+    find_violations,
+    same,
+    violations,
+)
 from .paths import PathWorker, draw_outages, draw_path_workload
 from .plan import (
     AFR,
@@ -383,13 +394,18 @@ RUNS_MAX = 2000
 """The maximum number of simulations to run while shrinking."""
 
 Fails: TypeAlias = Callable[[History], bool]
-Timed: TypeAlias = tuple[int, float, Step]
-"""A client number, the step's start time assuming that steps take no time, and the step."""
+
+
+class TimedStep(NamedTuple):
+    client: int
+    start: float
+    """The start time, assuming that steps take no time."""
+    step: Step
 
 
 def broken(history: History) -> frozenset[str]:
     """Return the names of the invariants that a run violated."""
-    return frozenset(wrong.partition(":")[0] for wrong in violations(history))
+    return frozenset(each.invariant for each in find_violations(history))
 
 
 def shrunk_report(history: History) -> str:
@@ -471,15 +487,15 @@ def _with_what_undoes_it(faults: Iterable[Fault]) -> list[tuple[Fault, ...]]:
     return found
 
 
-def _timed(history: History) -> Iterator[Timed]:
+def _timed(history: History) -> Iterator[TimedStep]:
     for client, steps in enumerate(history.workload):
         when = 0.0
         for step in steps:
             when += step.pause
-            yield client, when, step
+            yield TimedStep(client, when, step)
 
 
-def _workload(steps: Iterable[Timed]) -> list[list[Step]]:
+def _workload(steps: Iterable[TimedStep]) -> list[list[Step]]:
     """Rebuild a workload from timed steps. Each step keeps its time, so its pause absorbs those of removed steps."""
     workload: dict[int, list[Step]] = {}
     now: dict[int, float] = {}

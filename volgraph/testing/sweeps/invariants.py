@@ -16,7 +16,7 @@ from volgraph.graph import Gfid
 from volgraph.translators.storage.memory import Item
 
 from ..payloads import ALPHABET, as_source, excerpts
-from .injection import Fate, Moment, Phase
+from .injection import Moment, Phase
 
 Image: TypeAlias = Mapping[str, Item]
 Marks: TypeAlias = Mapping[Gfid, Mapping[str, tuple[int, ...]]]
@@ -112,10 +112,6 @@ class Trial:
         self.readings = [*self.readings, *other.readings[1:]]
         self.heal_error, self.healed_value = other.heal_error, other.healed_value
         self.healed_images, self.healed_marks = other.healed_images, other.healed_marks
-
-    @property
-    def faults(self) -> list[tuple[str, Phase, int, Fate]]:
-        return [(each.child, each.phase, each.ordinal, each.fate) for each in self.moments if str(each.fate) != "ok"]
 
     @property
     def blame(self) -> dict[int, set[int]]:
