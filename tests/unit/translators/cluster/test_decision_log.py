@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from tests.support.cluster.distribute_bench import distributed
-from tests.support.cluster.unify_bench import Disks, filled, unified
+from tests.support.cluster.unify_bench import Disks, populate_disks, unified
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes
 from volgraph.graph.admin import Checkable, find
 from volgraph.translators.cluster.unify import membership
@@ -23,17 +23,17 @@ def logged(caplog):
 
 @pytest.fixture
 async def disks():
-    await filled(disks := Disks.blank(2))
+    await populate_disks(disks := Disks.blank(2))
     return disks
 
 
 async def test_unify_logs_outage_and_replayed_removal_with_escaped_path(disks, logged):
     async with unified(disks=disks) as bench:
         await bench.rename("d/on1", "d/two\nlines")
-        bench.gates[1].turn(False)
+        bench.children[1].go_down()
         await bench.unlink("d/two\nlines")
-        bench.gates[1].turn(True)
-        await bench.settled()
+        bench.children[1].come_up()
+        await bench.refresh_members()
     assert logged("offline") == logged("c1", "offline") == logged("c1", "online") == 1
     assert logged("removed") == logged("removed", "/d/two\\nlines", "c1", "missed") == 1
 
@@ -51,8 +51,10 @@ async def test_unify_logs_start_and_end_of_quarantine_once(disks, logged):
 async def test_unify_logs_removed_duplicate_without_its_contents(disks, logged):
     async with unified(disks=disks) as bench:
         gfid = (await bench.find("on0")).gfid
-        await bench.gates[1].mknod(Call(xdata={"gfid-req": gfid}), Loc(parent=ROOT_GFID, name=b"on0"), 0o100600, 0, 0)
-        await bench.gates[1].writev(Call(), Fd(gfid), b"secret", 0)
+        await bench.children[1].mknod(
+            Call(xdata={"gfid-req": gfid}), Loc(parent=ROOT_GFID, name=b"on0"), 0o100600, 0, 0
+        )
+        await bench.children[1].writev(Call(), Fd(gfid), b"secret", 0)
         await find(bench.top, Checkable).check(keep="c0")
     assert logged("removed /on0 on c1", "operator", "c0") == 1
     assert not logged("secret")
@@ -64,7 +66,7 @@ async def test_distribute_logs_outage_and_overwritten_directory_mode(logged):
         await bench.mkdir(name, 0o700)
         gfid = (await bench.find(name)).gfid
         assert not logged(name, "layout")
-        await bench.gates[2].setattr(Call(), Loc(gfid), NewAttributes(0o777))
+        await bench.children[2].setattr(Call(), Loc(gfid), NewAttributes(0o777))
         await bench.find(name)
-        bench.gates[2].turn(False)
+        bench.children[2].go_down()
     assert logged("mode", f"/{name} on c2", "c0") == logged("c2", "offline") == 1

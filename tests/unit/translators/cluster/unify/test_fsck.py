@@ -344,9 +344,9 @@ def test_findings_beyond_limit_are_summarized_as_count() -> None:
 @pytest.mark.parametrize(("code", "findings"), [(errno.EIO, [("failed", b"/on0")]), (errno.ENOENT, [])])
 async def test_unreadable_duplicate_fails_check_unless_it_was_removed(code: int, findings: list[object]) -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate_disks(disks)
     async with unified(disks=disks) as bench:
-        await write_on(bench.gates[1], ROOT_GFID, "on0", b"new", (await bench.find("on0")).gfid)
-        bench.gates[1].readv = Mock(side_effect=OSError(code, "injected"))
+        await write_on(bench.children[1], ROOT_GFID, "on0", b"new", (await bench.find("on0")).gfid)
+        bench.children[1].readv = Mock(side_effect=OSError(code, "injected"))
         assert [(each.kind, each.path) for each in await run_check(bench)] == findings
         assert bench.holders("on0") == [0, 1]
