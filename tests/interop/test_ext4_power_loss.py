@@ -14,9 +14,9 @@ import pytest
 
 from tests.support.gluster.disk_images import mounted
 from tests.support.kit import recipes
-from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
-from volgraph.testing.crash.interception import Watch, standing_in
-from volgraph.testing.crash.model import ROOT, Born, Ext4Log, Image, losses
+from volgraph.testing.crash.images import contents_of_directory, contents_of_image, differences
+from volgraph.testing.crash.interception import Watch, patched_globally
+from volgraph.testing.crash.model import ROOT, Ext4Log, Image, InitialState, losses
 
 
 class SnapshottingWatch(Watch):
@@ -54,11 +54,11 @@ def test_real_ext4_crash_states_are_allowed_by_model(recipe, tmp_path):
         directory.mkdir()
         os.sync()
         st = os.stat(directory)
-        log = Ext4Log(Image({ROOT: Born(st.st_mode)}))
-        with standing_in(watch.stand_ins()), watch.following(str(directory), log, {st.st_ino: ROOT}):
+        log = Ext4Log(Image({ROOT: InitialState(st.st_mode)}))
+        with patched_globally(watch.replacements()), watch.following(str(directory), log, {st.st_ino: ROOT}):
             list(recipes.saving(recipes.RECIPES[recipe])(directory))
     for calls in range(1, log.calls + 1):
         with mounted(f"{watch.image}.{calls}", disk):
-            kept = contents_of_folder(str(directory))
+            kept = contents_of_directory(str(directory))
         legal = (contents_of_image(loss.image(log)) for loss in losses(log, [calls], random.Random(0)))
         assert any(not differences(state, kept) for state in legal), f"after {watch.calls[calls - 1].text}: {kept}"

@@ -22,7 +22,7 @@ _PACKAGES = sysconfig.get_path("purelib")
 _INSTALLED = {"site-packages", "dist-packages"}
 
 
-def is_of_the_program(frame: FrameType) -> bool:
+def is_user_frame(frame: FrameType) -> bool:
     """Return whether the frame is outside both the standard library and volgraph."""
     file = frame.f_code.co_filename
     if file.startswith("<") or str(frame.f_globals.get("__name__")).partition(".")[0] == "volgraph":
@@ -38,7 +38,7 @@ def innermost(frames: Iterable[FrameType]) -> FrameType | None:
     """
     installed = None
     for frame in frames:
-        if is_of_the_program(frame):
+        if is_user_frame(frame):
             if not _INSTALLED.intersection(frame.f_code.co_filename.split(os.sep)):
                 return frame
             installed = installed or frame
@@ -116,14 +116,14 @@ def quiet() -> Iterator[None]:
 Piece = TypeVar("Piece")
 
 
-def spare(pieces: list[Piece], still: Callable[[list[Piece]], bool]) -> None:
-    """Remove as many pieces as possible while `still` reports that the remainder fails."""
+def shrink(pieces: list[Piece], still_fails: Callable[[list[Piece]], bool]) -> None:
+    """Remove as many pieces as possible while `still_fails` reports that the remainder fails."""
     length = len(pieces)
     while length:
         at = 0
         while at < len(pieces):
             left = pieces[:at] + pieces[at + length :]
-            if still(left):
+            if still_fails(left):
                 pieces = left
             else:
                 at += length

@@ -158,7 +158,7 @@ def play(
     """Like `check_consistency(replay=scene)`, but return the `Story`, whose `wrong` describes any violation."""
     if factory is None and store is None:
         raise ValueError("nothing to play: pass a factory for a translator, or store=...")
-    stage.refuse_others(factory, disks_of(copies))
+    stage.validate_factory(factory, disks_of(copies))
     story = perform(read(scene, copies), factory, store or stage.Files, copies, seed, backend)
     if story.wrong:
         _options.found = story

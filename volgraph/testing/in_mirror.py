@@ -38,7 +38,7 @@ from ._common import (
     quiet,
     refusal_hints,
     replay_call,
-    spare,
+    shrink,
 )
 from .payloads import excerpts, mixed_payload
 from .positions import AS_REPLICA, IN_MIRROR, POSITIONS, REPLICAS, WITH_FOLLOWER, WITH_TRASH, Layout, Link, Subject
@@ -568,7 +568,7 @@ def _shrink(
     length = 0
     while length != len(best[0].steps):
         length = len(best[0].steps)
-        spare(list(best[0].steps), still_fails)
+        shrink(list(best[0].steps), still_fails)
     return best
 
 

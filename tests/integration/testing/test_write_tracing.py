@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.kit import write_patterns
 from volgraph.testing import check_crash_safety
-from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
-from volgraph.testing.crash.interception import Watch, standing_in
-from volgraph.testing.crash.model import ROOT, Born, Image, Log
+from volgraph.testing.crash.images import contents_of_directory, contents_of_image, differences
+from volgraph.testing.crash.interception import Watch, patched_globally
+from volgraph.testing.crash.model import ROOT, Image, InitialState, Log
 
 
 class SelfKillingWatch(Watch):
@@ -48,7 +48,7 @@ def run_until_killed(watch, way, directory, last):
         try:
             watch.last, watch.pipe = last, writer
             st = os.stat(directory)
-            with watch.following(str(directory), Log(Image({ROOT: Born(st.st_mode)})), {st.st_ino: ROOT}):
+            with watch.following(str(directory), Log(Image({ROOT: InitialState(st.st_mode)})), {st.st_ino: ROOT}):
                 way(directory)
                 watch.die(at_the_end=True)
         finally:
@@ -65,12 +65,12 @@ def run_until_killed(watch, way, directory, last):
 @pytest.mark.parametrize("way", write_patterns.INTERCEPTED, ids=lambda way: way.__name__)
 def test_call_log_predicts_disk_state_after_each_kill(way, tmp_path):
     watch = SelfKillingWatch()
-    with standing_in(watch.stand_ins()):
+    with patched_globally(watch.replacements()):
         for last in itertools.count(1):
             directory = tmp_path / str(last)
             directory.mkdir()
             expected, at_the_end = run_until_killed(watch, way, directory, last)
-            assert differences(expected, contents_of_folder(str(directory))) == []
+            assert differences(expected, contents_of_directory(str(directory))) == []
             if at_the_end:
                 break
     assert last > 2

@@ -19,7 +19,7 @@ from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Image, Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.harness import opened_by_hand
+from volgraph.testing.sweeps.harness import opened_inline
 from volgraph.translators.storage.posix import Posix
 
 BOOT = "first boot"
@@ -37,7 +37,7 @@ def seams_on(disk: Disk) -> Seams:
 @contextmanager
 def opened(directory: str, mode: str, disk: Disk) -> Iterator[Posix]:
     brick = Posix("brick", directory=directory, metadata=mode, reserve="0")  # type: ignore[arg-type]
-    with opened_by_hand(brick, seams_on(disk)):
+    with opened_inline(brick, seams_on(disk)):
         yield brick
 
 

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
-from volgraph.testing.sweeps.harness import answer, by_hand
+from volgraph.testing.sweeps.harness import as_coroutine, run_inline
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix import Posix
 
@@ -19,7 +19,7 @@ CONTENT_MAX = 4096
 
 def done(reply: Any) -> Any:
     """The answer to a fop that does not wait."""
-    return by_hand(answer(reply))
+    return run_inline(as_coroutine(reply))
 
 
 @attrs.define

@@ -13,9 +13,9 @@ from tests.proofs.power_loss.workloads import recordings, starts, words
 from tests.support.cases import soak
 from tests.support.storage.bricks import in_both_modes, needs_xattrs
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
-from volgraph.testing.crash.model import ROOT, Born, Image, Log
+from volgraph.testing.crash.model import ROOT, Image, InitialState, Log
 
-FILE, DIRECTORY = Born(mode_bits.S_IFREG | 0o600), Born(mode_bits.S_IFDIR | 0o755)
+FILE, DIRECTORY = InitialState(mode_bits.S_IFREG | 0o600), InitialState(mode_bits.S_IFDIR | 0o755)
 SEED = 1
 RecordProperty = Callable[[str, object], None]
 
@@ -110,7 +110,7 @@ def log() -> Log:
     return Log(Image({ROOT: DIRECTORY}))
 
 
-def made(log: Log, name: bytes, born: Born = FILE, above: int = ROOT) -> int:
+def made(log: Log, name: bytes, born: InitialState = FILE, above: int = ROOT) -> int:
     log.begin()
     inode = log.born(born)
     log.add({("name", above, name): inode})

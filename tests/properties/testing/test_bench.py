@@ -7,7 +7,7 @@ import pytest
 
 from tests.proofs.mutants.hunts import impatient, majority, mirror
 from volgraph.graph import Fd
-from volgraph.testing.sweeps.harness import Bench, Replicate, answer, by_hand, opened_by_hand, rest_by_hand
+from volgraph.testing.sweeps.harness import Bench, Replicate, as_coroutine, opened_inline, run_delayed_work, run_inline
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, Moment, Phase
 from volgraph.testing.sweeps.invariants import any_child
 from volgraph.testing.sweeps.operations import (
@@ -80,9 +80,9 @@ def test_faults_are_injected_after_change_is_acknowledged() -> None:
 @pytest.mark.parametrize(("seconds", "done"), [(4.0, False), (6.0, True)])
 def test_idle_graph_runs_post_op_only_after_its_delay(seconds: float, done: bool) -> None:
     bricks = [Memory("a"), Memory("b")]
-    with opened_by_hand(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=5.0)) as graph:
-        fd: Fd = by_hand(a_file(graph.top))
-        by_hand(answer(graph.top.writev(CALL, fd, NEW, 0)))
-        rest_by_hand(graph, seconds)
+    with opened_inline(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=5.0)) as graph:
+        fd: Fd = run_inline(a_file(graph.top))
+        run_inline(as_coroutine(graph.top.writev(CALL, fd, NEW, 0)))
+        run_delayed_work(graph, seconds)
 
         assert [bool(brick.marks()) for brick in bricks] == [not done] * 2

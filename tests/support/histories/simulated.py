@@ -13,7 +13,8 @@ from tests.support.histories.plans import Heal, Step
 from tests.support.histories.runner import PING_TIMEOUT, RECONNECT_INTERVAL, Runner
 from volgraph import Volume
 from volgraph.testing import Tree, run
-from volgraph.testing._common import innermost_error, spare
+from volgraph.testing._common import innermost_error
+from volgraph.testing._common import shrink as shrink_list
 from volgraph.testing.simulation.cluster import Cluster, to_brick
 
 CLIENT = "client"
@@ -82,6 +83,6 @@ def shrink(tree: Tree, plan: Sequence[Step], seed: int) -> list[Step]:
 
     while True:
         before = len(best)
-        spare(best, fails)
+        shrink_list(best, fails)
         if len(best) == before:
             return [*best, Heal()]

@@ -120,8 +120,8 @@ class ScheduledCluster(Cluster):
         self.network.partition(self.active, name)
         self.network.cut(self.active, name)
 
-    async def suffer(self, faults):
-        happened = await super().suffer(faults)
+    async def inject_faults(self, faults):
+        happened = await super().inject_faults(faults)
         for number, line in enumerate(self.lines, 1):
             if ":" in line:
                 self._connect(*parse(line))

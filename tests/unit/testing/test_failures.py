@@ -95,5 +95,5 @@ class RetriesShielded(RetriesForever):
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("cls", [Completes, Buffers, RetriesForever, RetriesShielded])
 def test_translator_that_handles_brick_faults_passes(cls, backend, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.conformance.harness.PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr("volgraph.testing.conformance.harness.FAULT_SECONDS_MAX", 0.01)
     check_conformance(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)

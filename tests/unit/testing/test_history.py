@@ -5,7 +5,7 @@ import pytest
 
 from tests.support.kit.events import MIRROR, G, H, completed_event
 from volgraph.graph import Gfid
-from volgraph.testing.simulation.history import HEALER, Event, History, LeftBehind, violations
+from volgraph.testing.simulation.history import HEALER, BrickState, Event, History, violations
 from volgraph.testing.simulation.plan import Do, Fault, Go, Tree, brick, unify
 from volgraph.translators.storage.memory import Item
 
@@ -112,16 +112,16 @@ def test_slow_or_unfinished_operation_is_reported() -> None:
 
 
 def test_leaked_lock_is_reported() -> None:
-    assert violated(left={"a": LeftBehind(locks=1), "b": LeftBehind()}) == ["sound-locks"]
+    assert violated(left={"a": BrickState(locks=1), "b": BrickState()}) == ["sound-locks"]
 
 
 def test_leaked_fd_is_reported() -> None:
-    assert violated(left={"a": LeftBehind(open_fds=1), "b": LeftBehind()}) == ["no-leaked-fds"]
+    assert violated(left={"a": BrickState(open_fds=1), "b": BrickState()}) == ["no-leaked-fds"]
 
 
 def test_brick_that_blames_itself_is_reported() -> None:
-    assert not violated(left={"a": LeftBehind(marks={G: {"trusted.afr.b": (1, 0, 0)}}), "b": LeftBehind()})
-    assert violated(left={"a": LeftBehind(marks={G: {"trusted.afr.a": (1, 0, 0)}}), "b": LeftBehind()}) == [
+    assert not violated(left={"a": BrickState(marks={G: {"trusted.afr.b": (1, 0, 0)}}), "b": BrickState()})
+    assert violated(left={"a": BrickState(marks={G: {"trusted.afr.a": (1, 0, 0)}}), "b": BrickState()}) == [
         "sound-blame"
     ]
 
@@ -130,12 +130,12 @@ def test_difference_missing_from_changelog_or_index_is_reported() -> None:
     here, there = {"/": ROOT, "/x": FILE}, {"/": ROOT, "/x": ENTRY}
     blame = {G: {"trusted.afr.b": (1, 0, 0)}}
 
-    assert violated(left={"a": LeftBehind(image=here), "b": LeftBehind(image=there)}) == ["differences-recorded"]
-    assert not violated(left={"a": LeftBehind(image=here, marks=blame), "b": LeftBehind(image=there)})
-    unlisted = LeftBehind(image=here, marks=blame, unlisted=frozenset([G]))
-    assert violated(left={"a": unlisted, "b": LeftBehind(image=there)}) == ["differences-recorded"]
+    assert violated(left={"a": BrickState(image=here), "b": BrickState(image=there)}) == ["differences-recorded"]
+    assert not violated(left={"a": BrickState(image=here, marks=blame), "b": BrickState(image=there)})
+    unlisted = BrickState(image=here, marks=blame, unlisted=frozenset([G]))
+    assert violated(left={"a": unlisted, "b": BrickState(image=there)}) == ["differences-recorded"]
     lost = [Fault(1.0, Go.KILL, "b", keep="synced")]
-    assert not violated(left={"a": LeftBehind(image=here), "b": LeftBehind(image=there)}, faults=lost)
+    assert not violated(left={"a": BrickState(image=here), "b": BrickState(image=there)}, faults=lost)
 
 
 def test_differences_and_pending_counters_after_heal_are_reported() -> None:

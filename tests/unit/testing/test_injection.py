@@ -25,7 +25,7 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.harness import Suspended, by_hand, opened_by_hand
+from volgraph.testing.sweeps.harness import Suspended, opened_inline, run_inline
 from volgraph.testing.sweeps.injection import (
     LATE,
     OK,
@@ -52,8 +52,8 @@ COUNTERS = {"trusted.afr.b": bytes(11) + b"\1"}
 def injector() -> Iterator[FaultInjector]:
     """An injector over a brick with one file."""
     top = FaultInjector("a", [Memory("disk")])
-    with opened_by_hand(top):
-        by_hand(a_file(top))
+    with opened_inline(top):
+        run_inline(a_file(top))
         yield top
 
 
@@ -79,21 +79,21 @@ def test_lost_request_never_reaches_child(injector: FaultInjector) -> None:
     injector.fates = {Where("writev"): REQUEST_LOST}
 
     assert errno_of(lambda: write(injector)) == errno.ENOTCONN
-    assert by_hand(contents(injector.child)) == OLD
+    assert run_inline(contents(injector.child)) == OLD
 
 
 def test_lost_reply_fails_although_child_executed_fop(injector: FaultInjector) -> None:
     injector.fates = {Where("writev"): REPLY_LOST}
 
     assert errno_of(lambda: write(injector)) == errno.ENOTCONN
-    assert by_hand(contents(injector.child)) == b"new!" + OLD[4:]
+    assert run_inline(contents(injector.child)) == b"new!" + OLD[4:]
 
 
 def test_injected_error_leaves_brick_unchanged(injector: FaultInjector) -> None:
     injector.fates = {Where("writev"): failing(errno.ENOSPC)}
 
     assert errno_of(lambda: write(injector)) == errno.ENOSPC
-    assert by_hand(contents(injector.child)) == OLD
+    assert run_inline(contents(injector.child)) == OLD
 
 
 def late(injector: FaultInjector, fate: Fate) -> ReplyFuture[object]:
@@ -108,11 +108,11 @@ def late(injector: FaultInjector, fate: Fate) -> ReplyFuture[object]:
 @pytest.mark.parametrize("fate", [LATE, REPLY_LATE])
 def test_late_reply_arrives_on_catch_up(injector: FaultInjector, fate: Fate) -> None:
     reply = late(injector, fate)
-    before = by_hand(contents(injector.child)) or b""
+    before = run_inline(contents(injector.child)) or b""
     injector.catch_up()
 
     assert before[:4] == (b"new!" if fate is REPLY_LATE else OLD[:4])
-    assert (by_hand(contents(injector.child)) or b"")[:4] == b"new!"
+    assert (run_inline(contents(injector.child)) or b"")[:4] == b"new!"
     assert reply.settled
     assert not injector.owing
 
@@ -122,7 +122,7 @@ def test_late_error_leaves_brick_unchanged(injector: FaultInjector) -> None:
     injector.catch_up()
 
     assert errno_of(reply.result) == errno.ENOSPC
-    assert (by_hand(contents(injector.child)) or b"")[:4] == OLD[:4]
+    assert (run_inline(contents(injector.child)) or b"")[:4] == OLD[:4]
 
 
 def test_disconnect_discards_delayed_fop(injector: FaultInjector) -> None:
@@ -131,7 +131,7 @@ def test_disconnect_discards_delayed_fop(injector: FaultInjector) -> None:
     injector.catch_up()
 
     assert errno_of(reply.result) == errno.ENOTCONN
-    assert (by_hand(contents(injector.child)) or b"")[:4] == OLD[:4]
+    assert (run_inline(contents(injector.child)) or b"")[:4] == OLD[:4]
 
 
 def test_moments_record_outstanding_late_reply(injector: FaultInjector) -> None:
@@ -150,7 +150,7 @@ def test_short_write_returns_actual_count(injector: FaultInjector) -> None:
 
     assert isinstance(reply, ReadyReply)
     assert reply.value.count == 1
-    assert by_hand(contents(injector.child)) == b"n" + OLD[1:]
+    assert run_inline(contents(injector.child)) == b"n" + OLD[1:]
 
 
 def test_lost_connection_releases_locks_but_error_does_not(injector: FaultInjector) -> None:
@@ -241,7 +241,7 @@ def test_go_down_fails_fops_and_releases_locks(injector: FaultInjector) -> None:
 def test_initially_unreachable_injector_is_down() -> None:
     top = FaultInjector("a", [Memory("disk")], reachable=False)
 
-    with opened_by_hand(top):
+    with opened_inline(top):
         assert top.state is State.DOWN
 
 
@@ -288,7 +288,7 @@ def test_manual_stepping_raises_if_coroutine_suspends() -> None:
 
     async def main() -> None:
         with pytest.raises(Suspended, match="work"):
-            by_hand(work())
+            run_inline(work())
 
     anyio.run(main)
 

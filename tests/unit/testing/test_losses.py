@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from volgraph.testing.simulation.history import Losses, Trouble, holds, troubles
+from volgraph.testing.simulation.history import Losses, Outage, holds, outages
 from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 
 TWO = afr("two", brick("a"), brick("b"))
@@ -67,7 +67,7 @@ def test_faulted_brick_is_unreliable_until_all_have_recovered() -> None:
         Fault(100.0, Go.SICK, "c"),
     ]
 
-    assert troubles(faults) == [Trouble("a", 10.0, 40.0), Trouble("b", 15.0, 40.0), Trouble("c", 100.0, inf)]
+    assert outages(faults) == [Outage("a", 10.0, 40.0), Outage("b", 15.0, 40.0), Outage("c", 100.0, inf)]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES
 from volgraph.graph import FOPS, Fd, FopKind, Translator
-from volgraph.testing.sweeps.harness import answer, by_hand, opened_by_hand
+from volgraph.testing.sweeps.harness import as_coroutine, opened_inline, run_inline
 from volgraph.testing.sweeps.operations import CALL, CHANGES_OF_CONTENTS, CHANGES_OF_NAMES, Operation, a_file
 from volgraph.translators import Afr, Memory
 
@@ -30,19 +30,19 @@ class FopRecorder(Translator):
 def fops_of(operation: Operation) -> set[str]:
     """Run `operation` on one brick, assert its declared effect, and return the fops that it sent after its setup."""
     top = FopRecorder("top", [Memory("disk")])
-    with opened_by_hand(top):
-        fd: Fd = by_hand(operation.prepare(top))
-        assert by_hand(operation.look(top)) == operation.before
+    with opened_inline(top):
+        fd: Fd = run_inline(operation.prepare(top))
+        assert run_inline(operation.look(top)) == operation.before
         top.seen = set()
         if operation.refusal:
             with pytest.raises(OSError) as refused:
-                by_hand(operation.perform(top, fd))
+                run_inline(operation.perform(top, fd))
             assert refused.value.errno == operation.refusal
         else:
-            by_hand(operation.perform(top, fd))
+            run_inline(operation.perform(top, fd))
         seen: set[str] = top.seen
         if "O_TRUNC" not in operation.name:  # a brick leaves truncation to the translators above it
-            assert by_hand(operation.look(top)) == operation.after
+            assert run_inline(operation.look(top)) == operation.after
     return seen
 
 
@@ -66,8 +66,8 @@ def test_afr_refuses_copy_file_range_the_only_unswept_change() -> None:
     changing = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 
     assert {name for name, kind in FOPS.items() if kind in changing} == REPLICATED | {"copy_file_range"}
-    with opened_by_hand(Afr("mirror", [Memory("a"), Memory("b")], self_heal_daemon=False)) as graph:
-        fd = by_hand(a_file(graph.top))
+    with opened_inline(Afr("mirror", [Memory("a"), Memory("b")], self_heal_daemon=False)) as graph:
+        fd = run_inline(a_file(graph.top))
         with pytest.raises(OSError) as refused:
-            by_hand(answer(graph.top.copy_file_range(CALL, fd, 0, fd, 8, 4, 0)))
+            run_inline(as_coroutine(graph.top.copy_file_range(CALL, fd, 0, fd, 8, 4, 0)))
         assert refused.value.errno == errno.EOPNOTSUPP

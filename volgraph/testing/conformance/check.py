@@ -182,7 +182,7 @@ def run_contracts(
                 else:
                     violated[contract.title] = error
 
-    with _same_orders_each_time(backend), quiet():
+    with _deterministic_scheduling(backend), quiet():
         anyio.run(test_all, backend=backend)
     tested = len(chosen) - len(inapplicable)
     if violated:
@@ -220,7 +220,7 @@ def _skipped(classes: Iterable[type], without: Mapping[str, str], asked: Sequenc
     return skipped
 
 
-def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
+def _deterministic_scheduling(backend: str) -> AbstractContextManager[None]:
     """Seed trio's random scheduler. Otherwise a violated contract would pass intermittently."""
     if backend != "trio":
         return nullcontext()

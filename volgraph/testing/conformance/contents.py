@@ -33,9 +33,9 @@ contents = Chapter()
 
 DIGITS = b"0123456789"
 FAR = (1 << 32) + 5
-LAST = (1 << 63) - 1
+OFFSET_MAX = (1 << 63) - 1
 """The largest offset."""
-BEYOND = (errno.EINVAL, errno.EFBIG, errno.EOVERFLOW)
+RANGE_ERRNOS = (errno.EINVAL, errno.EFBIG, errno.EOVERFLOW)
 """The acceptable errnos for an offset or range that no file can have."""
 
 
@@ -109,8 +109,8 @@ async def write_to_full_disk_is_stored_or_fails(bench: FopBench) -> None:
         brick.size_limit = limit
     if acknowledged:
         found = await read(bench, fd, len(acknowledged), len(DIGITS))
-        told = f"the disk was full, but writev counted {len(acknowledged)} bytes, and no fop raised ENOSPC"
-        holds(found == acknowledged, f"{told}: they cannot be read")
+        problem = f"the disk was full, but writev counted {len(acknowledged)} bytes, and no fop raised ENOSPC"
+        holds(found == acknowledged, f"{problem}: they cannot be read")
 
 
 @contents(needs=Capability.PARTIAL_WRITES, brick=True)
@@ -127,8 +127,8 @@ async def write_or_truncate_past_maximum_offset_is_einval(bench: FopBench) -> No
     """Every brick must return the same errno. Otherwise afr concludes that one replica has diverged."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    await bench.refuses(errno.EINVAL, bench.top.writev, bench.call(), fd, b"12", LAST - 1)
-    for size in (LAST + 1, LAST + 2):
+    await bench.refuses(errno.EINVAL, bench.top.writev, bench.call(), fd, b"12", OFFSET_MAX - 1)
+    for size in (OFFSET_MAX + 1, OFFSET_MAX + 2):
         await bench.refuses(errno.EINVAL, bench.top.ftruncate, bench.call(), fd, size)
         await bench.refuses(errno.EINVAL, bench.top.truncate, bench.call(), Loc(fd.gfid), size)
     same(await read(bench, fd), DIGITS, "contents")
@@ -394,9 +394,9 @@ async def discard_and_zerofill_reject_empty_or_negative_ranges(bench: FopBench) 
 async def oversized_read_returns_available_data(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for size in ((1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 32, LAST):
+    for size in ((1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 32, OFFSET_MAX):
         same(await read(bench, fd, size), DIGITS, f"contents, {size} bytes wanted")
-        same(await read(bench, fd, size, LAST), b"", f"contents at the last offset, {size} bytes wanted")
+        same(await read(bench, fd, size, OFFSET_MAX), b"", f"contents at the last offset, {size} bytes wanted")
     await bench.refuses(errno.EINVAL, bench.top.readv, bench.call(), fd, -1, 0)
 
 
@@ -404,12 +404,12 @@ async def oversized_read_returns_available_data(bench: FopBench) -> None:
 async def offsets_beyond_63_bits_are_refused(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for offset in (LAST + 1, -1, -LAST - 1, 1 << 64):
-        await bench.refuses(BEYOND, bench.top.readv, bench.call(), fd, 5, offset)
-        await bench.refuses(BEYOND, bench.top.writev, bench.call(), fd, b"X", offset)
-        await bench.refuses(BEYOND, bench.top.truncate, bench.call(), Loc(fd.gfid), offset)
-        await bench.refuses(BEYOND, bench.top.ftruncate, bench.call(), fd, offset)
-    await bench.refuses(BEYOND, bench.top.writev, bench.call(), fd, b"XYZ", LAST)
+    for offset in (OFFSET_MAX + 1, -1, -OFFSET_MAX - 1, 1 << 64):
+        await bench.refuses(RANGE_ERRNOS, bench.top.readv, bench.call(), fd, 5, offset)
+        await bench.refuses(RANGE_ERRNOS, bench.top.writev, bench.call(), fd, b"X", offset)
+        await bench.refuses(RANGE_ERRNOS, bench.top.truncate, bench.call(), Loc(fd.gfid), offset)
+        await bench.refuses(RANGE_ERRNOS, bench.top.ftruncate, bench.call(), fd, offset)
+    await bench.refuses(RANGE_ERRNOS, bench.top.writev, bench.call(), fd, b"XYZ", OFFSET_MAX)
     same(await read(bench, fd), DIGITS, "contents")
 
 
@@ -417,7 +417,7 @@ async def offsets_beyond_63_bits_are_refused(bench: FopBench) -> None:
 async def truncate_near_maximum_size_succeeds_or_changes_nothing(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for size in (LAST, LAST - 4096, 1 << 62):
+    for size in (OFFSET_MAX, OFFSET_MAX - 4096, 1 << 62):
         try:
             await bench.top.ftruncate(bench.call(), fd, size)
         except OSError as error:
@@ -432,10 +432,18 @@ async def truncate_near_maximum_size_succeeds_or_changes_nothing(bench: FopBench
 async def allocation_fops_reject_ranges_beyond_63_bits(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for offset, length in ((0, LAST + 1), (LAST, LAST), (1, LAST), (LAST + 1, 1), (-1, LAST), (0, -LAST), (0, 1 << 64)):
-        await bench.refuses(BEYOND, bench.top.fallocate, bench.call(), fd, 0, offset, length)
-        await bench.refuses(BEYOND, bench.top.zerofill, bench.call(), fd, offset, length)
-        await bench.refuses(BEYOND, bench.top.discard, bench.call(), fd, offset, length)
+    for offset, length in (
+        (0, OFFSET_MAX + 1),
+        (OFFSET_MAX, OFFSET_MAX),
+        (1, OFFSET_MAX),
+        (OFFSET_MAX + 1, 1),
+        (-1, OFFSET_MAX),
+        (0, -OFFSET_MAX),
+        (0, 1 << 64),
+    ):
+        await bench.refuses(RANGE_ERRNOS, bench.top.fallocate, bench.call(), fd, 0, offset, length)
+        await bench.refuses(RANGE_ERRNOS, bench.top.zerofill, bench.call(), fd, offset, length)
+        await bench.refuses(RANGE_ERRNOS, bench.top.discard, bench.call(), fd, offset, length)
     same((await bench.top.fstat(bench.call(), fd)).iatt.size, 10, "size")
     same(await read(bench, fd), DIGITS, "contents")
 
@@ -444,26 +452,28 @@ async def allocation_fops_reject_ranges_beyond_63_bits(bench: FopBench) -> None:
 async def seek_and_rchecksum_reject_out_of_range_offsets(bench: FopBench) -> None:
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for offset in (LAST, LAST + 1, -1, 1 << 64):
+    for offset in (OFFSET_MAX, OFFSET_MAX + 1, -1, 1 << 64):
         for what in (SEEK_DATA, SEEK_HOLE):
-            await bench.refuses((*BEYOND, errno.ENXIO), bench.top.seek, bench.call(), fd, offset, what)
-    for offset, length in ((-1, 5), (0, -1), (LAST + 1, 5), (1 << 64, 5), (0, LAST + 1)):
-        await bench.refuses(BEYOND, bench.top.rchecksum, bench.call(), fd, offset, length)
+            await bench.refuses((*RANGE_ERRNOS, errno.ENXIO), bench.top.seek, bench.call(), fd, offset, what)
+    for offset, length in ((-1, 5), (0, -1), (OFFSET_MAX + 1, 5), (1 << 64, 5), (0, OFFSET_MAX + 1)):
+        await bench.refuses(RANGE_ERRNOS, bench.top.rchecksum, bench.call(), fd, offset, length)
 
 
 @sizes(optional=True, brick=True)
 async def copy_file_range_refuses_ranges_beyond_63_bits(bench: FopBench) -> None:
     fd, target = await bench.created(), await bench.created(b"target")
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
-    for start, goal, length in (
+    for start, destination, length in (
         (-1, 0, 5),
         (0, -1, 5),
         (0, 0, -1),
-        (LAST + 1, 0, 1),
-        (0, LAST + 1, 1),
+        (OFFSET_MAX + 1, 0, 1),
+        (0, OFFSET_MAX + 1, 1),
         (0, 0, 1 << 64),
     ):
-        await bench.refuses(BEYOND, bench.top.copy_file_range, bench.call(), fd, start, target, goal, length)
+        await bench.refuses(
+            RANGE_ERRNOS, bench.top.copy_file_range, bench.call(), fd, start, target, destination, length
+        )
     same((await bench.top.fstat(bench.call(), target)).iatt.size, 0, "size of the target")
 
 
@@ -482,10 +492,13 @@ async def out_of_band_edit_is_never_reported_as_unchanged(bench: FopBench) -> No
         await bench.top.lookup(bench.asking("trusted.afr.dirty"), ROOT_LOC)  # as a mirror identifies itself
     bricks = [node for node in children_first(bench.top) if not node.below]
     gfid = await bench.file(b"first", DATA)
-    if UNCHANGED not in await _answers(bench, gfid, b"first") or any(node.remote for node in bricks):
+    if UNCHANGED not in await _drift_replies(bench, gfid, b"first") or any(node.remote for node in bricks):
         return
     if await _append(bricks, gfid):
-        holds(UNCHANGED not in await _answers(bench, gfid, b"first"), f"{DRIFT_KEY} is 'no' after an edit on the brick")
+        holds(
+            UNCHANGED not in await _drift_replies(bench, gfid, b"first"),
+            f"{DRIFT_KEY} is 'no' after an edit on the brick",
+        )
 
     before = await _sizes(bricks)
     gfid = await bench.file(b"second", DATA)
@@ -493,12 +506,12 @@ async def out_of_band_edit_is_never_reported_as_unchanged(bench: FopBench) -> No
     if pieces.pop(gfid, 0) < len(DATA) and pieces:
         await _append(bricks, max(pieces, key=pieces.__getitem__))
         holds(
-            UNCHANGED not in await _answers(bench, gfid, b"second"),
+            UNCHANGED not in await _drift_replies(bench, gfid, b"second"),
             f"{DRIFT_KEY} is 'no' after an edit of one piece of the file: remove this key from the replies",
         )
 
 
-async def _answers(bench: FopBench, gfid: Gfid, name: bytes) -> list[object]:
+async def _drift_replies(bench: FopBench, gfid: Gfid, name: bytes) -> list[object]:
     """Ask by stat, fstat and lookup. An error counts as no answer, since a translator may refuse an edited file."""
     top, call, answers = bench.top, bench.asking(DRIFT_KEY), list[object]()
     for fop in (
@@ -586,5 +599,5 @@ async def short_brick_write_is_completed_or_reported(bench: FopBench) -> None:
         await bench.top.flush(bench.call(), fd)
         acknowledged = bench.large[:10_000]
     if acknowledged:
-        told = f"the disks wrote a part and said so, but writev counted all {len(acknowledged)} bytes"
-        holds(await bench.contents(fd.gfid) == acknowledged, f"{told}: they cannot be read")
+        problem = f"the disks wrote a part and said so, but writev counted all {len(acknowledged)} bytes"
+        holds(await bench.contents(fd.gfid) == acknowledged, f"{problem}: they cannot be read")

@@ -62,9 +62,9 @@ Fault = Callable[..., Awaitable[Any]]
 
 DATA_FOPS = ("writev", "truncate", "ftruncate", "fallocate", "discard", "zerofill", "copy_file_range")
 FOPS_THAT_FAIL = ("lookup", "readv", "fsync", "readdir", "readdirp", *DATA_FOPS)
-PATIENCE_SECONDS = 0.5
+FAULT_SECONDS_MAX = 0.5
 """How long a fault lasts at most. The limit is for translators that retry or wait for their bricks to recover."""
-AT_ONCE = 1024
+SHORT_WRITE_MIN = 1024
 """Writes of up to this many bytes are never shortened."""
 
 
@@ -86,7 +86,7 @@ class Refusal:
 
 def half_written(writev: Fop, call: Call, fd: Fd, data: Buffer, *args: Any, **kwargs: Any) -> Awaitable[Any]:
     """A fault that turns a large write into a short write, which returns the correct count."""
-    return writev(call, fd, data[: max(AT_ONCE, len(data) // 2)], *args, **kwargs)
+    return writev(call, fd, data[: max(SHORT_WRITE_MIN, len(data) // 2)], *args, **kwargs)
 
 
 async def reply_lost(fop: Fop, *args: Any, **kwargs: Any) -> None:
@@ -100,9 +100,9 @@ class FailingDisks:
 
     def __init__(self) -> None:
         self._faults: Mapping[str, Fault] = {}
-        self._patience: anyio.CancelScope | None = None
+        self._timeout: anyio.CancelScope | None = None
 
-    def plant_below(self, top: Translator) -> None:
+    def install_below(self, top: Translator) -> None:
         """Install the fault hooks. Call this before entering the graph, when nodes bind their children's fops."""
         for node in children_first(top):
             if not node.below:
@@ -112,25 +112,25 @@ class FailingDisks:
     def failing(self, **faults: Fault) -> Iterator[None]:
         """Inject the given faults, keyed by fop name, for the duration of the block.
 
-        The block ends silently on an `OSError` or after `PATIENCE_SECONDS`, since neither is a wrong result. Assertions
-        about its results must therefore be inside the block.
+        The block ends silently on an `OSError` or after `FAULT_SECONDS_MAX`, since neither is a wrong result.
+        Assertions about its results must therefore be inside the block.
         """
-        with anyio.move_on_after(PATIENCE_SECONDS) as patience, suppress(OSError):
-            self._faults, self._patience = faults, patience
+        with anyio.move_on_after(FAULT_SECONDS_MAX) as timeout, suppress(OSError):
+            self._faults, self._timeout = faults, timeout
             try:
                 yield
             finally:
-                self._patience = None
+                self._timeout = None
 
     @property
     def still_failing(self) -> bool:
         """Whether faults are active. False after the timeout, so that a shielded retry loop terminates."""
-        return self._patience is not None and not self._patience.cancel_called
+        return self._timeout is not None and not self._timeout.cancel_called
 
     def _wrap_fops(self, fops: FopTable) -> FopTable:
-        return {name: partial(self._answer, name, fops[name]) for name in FOPS_THAT_FAIL}
+        return {name: partial(self._dispatch, name, fops[name]) for name in FOPS_THAT_FAIL}
 
-    def _answer(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+    def _dispatch(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if self.still_failing and name in self._faults:
             return self._faults[name](fop, *args, **kwargs)
         return fop(*args, **kwargs)
@@ -330,14 +330,14 @@ class FopBench:
                 await self.top.graph.next_change()
         holds(self.top.state is state, f"{self.top.name} {otherwise}")
 
-    def start(self, answer: Awaitable[R]) -> ReplyFuture[R]:
+    def start(self, pending: Awaitable[R]) -> ReplyFuture[R]:
         """Start a fop without waiting for its reply."""
-        under_way = started(answer, self.top.tasks)
-        if isinstance(under_way, ReplyFuture):
-            return under_way
+        in_flight = started(pending, self.top.tasks)
+        if isinstance(in_flight, ReplyFuture):
+            return in_flight
 
         async def wait() -> R:
-            return await under_way
+            return await in_flight
 
         return self.top.tasks.start(wait())
 
@@ -350,12 +350,12 @@ def at(parent: Gfid, name: bytes) -> Loc:
 # On a timeout, the report shows which fop is blocked at which line of the plugin.
 
 
-class NoAnswer(Broken, TimeoutError):
+class ContractTimeout(Broken, TimeoutError):
     """A contract timed out."""
 
 
 async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) -> None:
-    """Await `work`, or raise `NoAnswer` after `seconds`. `tasks` belongs to the graph that `work` calls."""
+    """Await `work`, or raise `ContractTimeout` after `seconds`. `tasks` belongs to the graph that `work` calls."""
     older = [task.coro for task in anyio.get_running_tasks()]
     message = ""
 
@@ -371,7 +371,7 @@ async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) 
         tasks.start_daemon(watch())
         await work
     if limit.cancelled_caught:
-        raise NoAnswer(message)
+        raise ContractTimeout(message)
 
 
 def _timeout_message(stacks: Sequence[Sequence[FrameType]], seconds: float) -> str:
@@ -380,10 +380,10 @@ def _timeout_message(stacks: Sequence[Sequence[FrameType]], seconds: float) -> s
     The first stack is the contract's. The others belong to tasks started since then, in which its fops may be blocked.
     """
     in_fops = [(fop, stack) for stack in stacks if (fop := _fop_of(stack))]
-    said = f"{in_fops[0][0] if in_fops else 'a fop'} did not return in {seconds:g} seconds"
+    summary = f"{in_fops[0][0] if in_fops else 'a fop'} did not return in {seconds:g} seconds"
     frames = [innermost(reversed(stack)) for _, stack in in_fops]
     places = {f"{frame.f_code.co_qualname} ({line_of(frame)})": None for frame in frames if frame}
-    return f"{said}: blocked in {' and in '.join(places)}" if places else said
+    return f"{summary}: blocked in {' and in '.join(places)}" if places else summary
 
 
 def _frames(coroutine: Any) -> Iterator[FrameType]:
@@ -464,7 +464,7 @@ class Contract:
         if self.needs is Capability.JOURNAL and not keeps_journal(top):
             raise NotApplicable("the stack declares that it does not keep the journal")
         if self.faults:
-            bench.disks.plant_below(top)
+            bench.disks.install_below(top)
         graph = Graph(top)
         graph.options.disabled_features |= fast_paths(disable)
         async with graph:

@@ -75,7 +75,7 @@ async def unlock_cancels_blocked_inodelk_request(bench: FopBench) -> None:
     loc = Loc(await bench.file())
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
     waiting = bench.start(bench.top.inodelk(theirs, DOMAIN, loc, WAIT, Flock(WRITE)))
-    await counted(bench, loc, "glusterfs.inodelk-count", 2)
+    await wait_for_lock_count(bench, loc, "glusterfs.inodelk-count", 2)
     await bench.top.inodelk(theirs, DOMAIN, loc, SET, Flock(UNLOCK))
     try:
         await waiting
@@ -87,7 +87,7 @@ async def unlock_cancels_blocked_inodelk_request(bench: FopBench) -> None:
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
 
 
-async def counted(bench: FopBench, loc: Loc, key: str, count: int) -> None:
+async def wait_for_lock_count(bench: FopBench, loc: Loc, key: str, count: int) -> None:
     """Wait until `count` locks are granted or queued, which shows that the earlier lock fops have arrived."""
     while ((await bench.top.lookup(bench.asking(key), loc)).xdata or {}).get(key) != count:
         await anyio.lowlevel.checkpoint()
@@ -100,7 +100,7 @@ async def cancelled_inodelk_upgrade_keeps_read_lock(bench: FopBench) -> None:
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(READ))
     await bench.top.inodelk(theirs, DOMAIN, loc, SET, Flock(READ))
     waiting = bench.start(bench.top.inodelk(theirs, DOMAIN, loc, WAIT, Flock(WRITE)))
-    await counted(bench, loc, "glusterfs.inodelk-count", 3)
+    await wait_for_lock_count(bench, loc, "glusterfs.inodelk-count", 3)
     await bench.top.inodelk(bench.call(OTHER, xdata={WITHDRAW_KEY: 1}), DOMAIN, loc, SET, Flock(UNLOCK))
     try:
         await waiting
@@ -114,8 +114,8 @@ async def cancelled_inodelk_upgrade_keeps_read_lock(bench: FopBench) -> None:
 @locks(needs=Capability.LOCKS)
 async def fcntl_lock_without_owner_is_einval(bench: FopBench) -> None:
     fd = await bench.created()
-    nobody = bench.call(bytes(8))
-    await bench.refuses(errno.EINVAL, bench.top.lk, nobody, fd, SET, Flock(WRITE))
+    ownerless = bench.call(bytes(8))
+    await bench.refuses(errno.EINVAL, bench.top.lk, ownerless, fd, SET, Flock(WRITE))
 
 
 @locks(needs=Capability.LOCKS, brick=True)
@@ -134,7 +134,7 @@ async def releasing_fd_releases_its_fcntl_locks(bench: FopBench) -> None:
     other = await bench.opened(fd.gfid)
     await bench.top.lk(bench.call(), fd, SET, Flock(WRITE))
     waiting = bench.start(bench.top.lk(bench.call(OTHER), other, WAIT, Flock(WRITE)))
-    await counted(bench, Loc(fd.gfid), "glusterfs.posixlk-count", 2)
+    await wait_for_lock_count(bench, Loc(fd.gfid), "glusterfs.posixlk-count", 2)
     bench.close(fd)
     await waiting
     asked = {"glusterfs.posixlk-count": 1, f"glusterfs.inodelk-dom-prefix:{DOMAIN}": 1}

@@ -45,14 +45,14 @@ from volgraph.translators.common.missed_changes import (
 
 from .contents import read
 from .harness import Broken, Chapter, FopBench, NotApplicable, Refusal, at, holds, keeps_journal, reply_lost, same
-from .xattrs import ADD, MARK, array, stored
+from .xattrs import ADD, PENDING_KEY, array, stored
 
 # --- the journal ------------------------------------------------------------------------------------------------------
 
 journal = Chapter()
 
-OTHER_MARK = "trusted.afr.conformance-client-2"
-TAG, OTHER_TAG = replica_tag(MARK), replica_tag(OTHER_MARK)
+OTHER_PENDING_KEY = "trusted.afr.conformance-client-2"
+TAG, OTHER_TAG = replica_tag(PENDING_KEY), replica_tag(OTHER_PENDING_KEY)
 MISSED_ENTRY, MISSED_DATA, NO_CHANGE = array(0, 0, 1), array(1, 0, 0), array(0, 0, 0)
 REMOVED = MissedChange(b"removed", TAG, PreImage(Gfid(b"a removed object"), 5, 7_000_000_000))
 CREATED = MissedChange(b"created \xff", TAG, NOTHING)
@@ -65,8 +65,8 @@ def internal(key: str, value: object) -> Call:
 
 
 async def blame(node: Translator, gfid: Gfid, *entries: MissedChange, **counters: bytes) -> None:
-    """Add to the counters of an object, by default one missed entry of `MARK`, and journal the entries."""
-    await node.xattrop(internal(MISSED_KEY, pack(entries)), Loc(gfid), ADD, counters or {MARK: MISSED_ENTRY})
+    """Add to the counters of an object, by default one missed entry of `PENDING_KEY`, and journal the entries."""
+    await node.xattrop(internal(MISSED_KEY, pack(entries)), Loc(gfid), ADD, counters or {PENDING_KEY: MISSED_ENTRY})
 
 
 async def journaled(node: Translator, gfid: Gfid, after: MissedChange | None = None) -> list[MissedChange]:
@@ -98,7 +98,7 @@ async def xattrop_journals_the_entries_of_a_directory(bench: FopBench) -> None:
 async def fxattrop_journals_the_contents_of_a_file(bench: FopBench) -> None:
     fd = await bench.created()
     entry = MissedChange(b"", TAG, PreImage(fd.gfid, 0, 7_000_000_000))
-    await bench.top.fxattrop(internal(MISSED_KEY, pack([entry])), fd, ADD, {MARK: MISSED_DATA})
+    await bench.top.fxattrop(internal(MISSED_KEY, pack([entry])), fd, ADD, {PENDING_KEY: MISSED_DATA})
     await expect(bench.top, fd.gfid, [entry], "the journal of the file")
 
 
@@ -117,11 +117,17 @@ async def journal_of_healed_replica_is_deleted(bench: FopBench) -> None:
     other = MissedChange(b"other", OTHER_TAG, NOTHING)
     requested, cleared = await bench.directory(b"requested"), await bench.directory(b"cleared")
     for directory in (requested, cleared):
-        await blame(bench.top, directory, REMOVED, other, **{MARK: MISSED_ENTRY, OTHER_MARK: MISSED_ENTRY})
+        await blame(
+            bench.top, directory, REMOVED, other, **{PENDING_KEY: MISSED_ENTRY, OTHER_PENDING_KEY: MISSED_ENTRY}
+        )
     await bench.top.removexattr(internal(MISSED_KEY, part_of(requested, TAG)), ROOT_LOC, MISSED_KEY)
     await expect(bench.top, requested, [other], "the journal after removexattr")
-    counters = struct.unpack(">III", (await stored(bench, cleared))[MARK])  # a server may have raised more than one
-    await bench.top.xattrop(Call(pid=INTERNAL_PID), Loc(cleared), ADD, {MARK: array(*(-each for each in counters))})
+    counters = struct.unpack(
+        ">III", (await stored(bench, cleared))[PENDING_KEY]
+    )  # a server may have raised more than one
+    await bench.top.xattrop(
+        Call(pid=INTERNAL_PID), Loc(cleared), ADD, {PENDING_KEY: array(*(-each for each in counters))}
+    )
     await expect(bench.top, cleared, [other], "the journal after the counters were cleared")
 
 
@@ -148,14 +154,14 @@ async def journal_and_pending_counters_survive_restart(bench: FopBench) -> None:
     gone, directory, file = await removed_directory(bench), await bench.directory(), await bench.file(data=b"DATA")
     contents = MissedChange(b"", TAG, PreImage(file, 0, 7_000_000_000))
     await blame(bench.top, directory, REMOVED, CREATED)
-    await blame(bench.top, file, contents, **{MARK: MISSED_DATA})
+    await blame(bench.top, file, contents, **{PENDING_KEY: MISSED_DATA})
 
     async def after_restart(bench: FopBench) -> None:
         if not {b"directory", b"file"}.intersection(await bench.names()):
             raise NotApplicable("the stack is empty when it is constructed again with the same arguments")
         same([await bench.found(b"directory"), await bench.found(b"file")], [directory, file], "gfids after a restart")
         for gfid, counters in ((directory, MISSED_ENTRY), (file, MISSED_DATA)):
-            same((await stored(bench, gfid)).get(MARK), counters, "counters after a restart")
+            same((await stored(bench, gfid)).get(PENDING_KEY), counters, "counters after a restart")
         await expect(bench.top, directory, [REMOVED, CREATED], "the journal of a directory after a restart")
         await expect(bench.top, file, [contents], "the journal of a file after a restart")
         await expect(bench.top, gone, [REMOVED], "the journal of a removed directory after a restart")
@@ -196,7 +202,7 @@ async def every_replica_of_mirror_stores_journal(bench: FopBench) -> None:
     legs = [leg for node in children_first(bench.top) if is_exclusive(node) for leg in node.children]
     for leg in filter(keeps_journal, legs):
         directory = bench.new_gfid()
-        await blame(leg, ROOT_GFID, addressed_to(directory, REMOVED), **{MARK: NO_CHANGE})
+        await blame(leg, ROOT_GFID, addressed_to(directory, REMOVED), **{PENDING_KEY: NO_CHANGE})
         await expect(leg, directory, [REMOVED], "the journal of a leg")
 
 

@@ -15,7 +15,7 @@ XATTR_REPLACE = 2
 
 ADD = XattropKind.ADD_ARRAY
 COUNTS = "trusted.conformance.counts"
-MARK = "trusted.afr.conformance-client-1"
+PENDING_KEY = "trusted.afr.conformance-client-1"
 DIRTY = "trusted.afr.dirty"
 
 
@@ -126,11 +126,11 @@ async def lookup_ignores_or_rejects_xdata_keys_with_nul(bench: FopBench) -> None
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED"})
     call = bench.asking("user.colour", "user.a\0b", "trusted.a\0b")
     try:
-        told = (await bench.top.lookup(call, Loc(gfid))).xdata
+        xdata = (await bench.top.lookup(call, Loc(gfid))).xdata
     except OSError as error:
         same(error.errno, errno.EINVAL, "errno")
     else:
-        same(dict(told or {}), {"user.colour": b"RED"}, "xdata")
+        same(dict(xdata or {}), {"user.colour": b"RED"}, "xdata")
 
 
 @xattrs(needs=Capability.XATTRS, brick=True)
@@ -272,14 +272,14 @@ async def indexed(bench: FopBench, which: str) -> list[bytes]:
 @xattrs(needs=Capability.XATTROP, brick=True)
 async def heal_index_lists_only_pending_or_dirty_objects(bench: FopBench) -> None:
     blaming, dirty, clean = await bench.file(b"b"), await bench.directory(b"d"), await bench.file(b"c")
-    await bench.top.xattrop(bench.call(), Loc(blaming), ADD, {MARK: array(1, 0, 0)})
+    await bench.top.xattrop(bench.call(), Loc(blaming), ADD, {PENDING_KEY: array(1, 0, 0)})
     await bench.top.xattrop(bench.call(), Loc(dirty), ADD, {DIRTY: array(0, 0, 1)})
     await bench.top.xattrop(bench.call(), Loc(clean), ADD, {COUNTS: array(1, 0, 0), DIRTY: array(0, 0, 0)})
     same(await indexed(bench, "xattrop_index"), [blaming.text.encode()], "xattrop index")
     same(await indexed(bench, "xattrop_dirty"), [dirty.text.encode()], "dirty index")
     call = bench.call(xdata={"link-count": "glusterfs.xattrop_index_count"})
     same((await bench.top.lookup(call, ROOT_LOC)).xdata, {"link-count": 1}, "number of objects pending")
-    await bench.top.xattrop(bench.call(), Loc(blaming), ADD, {MARK: array(-1, 0, 0)})
+    await bench.top.xattrop(bench.call(), Loc(blaming), ADD, {PENDING_KEY: array(-1, 0, 0)})
     await bench.top.xattrop(bench.call(), Loc(dirty), ADD, {DIRTY: array(0, 0, -1)})
     same([await indexed(bench, "xattrop_index"), await indexed(bench, "xattrop_dirty")], [[], []], "once cleared")
 
@@ -293,11 +293,11 @@ async def lookup_of_missing_heal_index_entry_is_enoent(bench: FopBench) -> None:
 
 @xattrs(needs=Capability.XATTROP, brick=True)
 async def heal_index_tracks_counters_changed_without_xattrop(bench: FopBench) -> None:
-    await bench.top.mkdir(bench.making(xattrs={MARK: array(0, 1, 0)}), at(ROOT_GFID, b"d"), 0o755, 0)
+    await bench.top.mkdir(bench.making(xattrs={PENDING_KEY: array(0, 1, 0)}), at(ROOT_GFID, b"d"), 0o755, 0)
     file = await bench.file()
-    await bench.top.setxattr(bench.call(), Loc(file), {MARK: array(1, 0, 0)})
+    await bench.top.setxattr(bench.call(), Loc(file), {PENDING_KEY: array(1, 0, 0)})
     same(len(await indexed(bench, "xattrop_index")), 2, "objects listed")
-    await bench.top.removexattr(bench.call(), Loc(file), MARK)
+    await bench.top.removexattr(bench.call(), Loc(file), PENDING_KEY)
     await bench.top.rmdir(bench.call(), at(ROOT_GFID, b"d"))
     same(await indexed(bench, "xattrop_index"), [], "listed after one mark was removed, and one object")
 

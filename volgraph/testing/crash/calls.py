@@ -28,14 +28,14 @@ class Stamps:
         self._utime = utime
         self._times: dict[int, int] = {}
 
-    def stamp(self, path: Any, dir_fd: int | None = None, as_it_is: bool = False) -> None:
+    def stamp(self, path: Any, dir_fd: int | None = None, keep_mtime: bool = False) -> None:
         """Set the file's mtime back by one nanosecond, and remember it.
 
         A file system's clock may not advance for milliseconds, so the next change could otherwise get the same mtime.
-        `as_it_is` leaves the mtime alone, for one that the program set itself.
+        `keep_mtime` leaves the mtime alone, for one that the program set itself.
         """
         st = os.stat(path, dir_fd=dir_fd)
-        if not as_it_is:
+        if not keep_mtime:
             self._utime(path, ns=(st.st_atime_ns, st.st_mtime_ns - 1), dir_fd=dir_fd)
             st = os.stat(path, dir_fd=dir_fd)
         self._times[st.st_ino] = st.st_mtime_ns
@@ -89,11 +89,11 @@ class Refusal:
     error: int
 
 
-class GoesOnForever(BaseException):
+class EndlessRetry(BaseException):
     """Aborts a program that retries a failed call forever."""
 
 
-class WatchedFolder:
+class WatchedDirectory:
     """Tracks the objects below a directory by inode number, and counts the calls that modify them."""
 
     def __init__(self) -> None:
@@ -105,7 +105,7 @@ class WatchedFolder:
         self._places: dict[int, Place] = {}
         self._refusal: Refusal | None = None
         self._is_full = False
-        self._most = 0
+        self._calls_max = 0
         self.log: Log
         self.calls: list[Call] = []
         self._stamps = Stamps(self._real["utime"])
@@ -114,14 +114,19 @@ class WatchedFolder:
 
     @contextmanager
     def following(
-        self, folder: str, log: Log, objects: dict[int, int], refusal: Refusal | None = None, most: int = sys.maxsize
+        self,
+        directory: str,
+        log: Log,
+        objects: dict[int, int],
+        refusal: Refusal | None = None,
+        calls_max: int = sys.maxsize,
     ) -> Iterator[None]:
-        """Record changes below `folder` in `log` for the duration of the block.
+        """Record changes below `directory` in `log` for the duration of the block.
 
-        `objects` maps each inode number to the log's object. The program is aborted after `most` calls.
+        `objects` maps each inode number to the log's object. The program is aborted after `calls_max` calls.
         """
-        self._device = os.stat(folder).st_dev
-        self._refusal, self._is_full, self._most = refusal, False, most
+        self._device = os.stat(directory).st_dev
+        self._refusal, self._is_full, self._calls_max = refusal, False, calls_max
         self.log, self.calls, self._places = log, [], {}
         self._stamps, self.unseen = Stamps(self._real["utime"]), set()
         self._objects = objects
@@ -131,19 +136,21 @@ class WatchedFolder:
             self._objects = {}  # stop recording anything that the program still does
 
     @contextmanager
-    def _change(self, verb: str, operands: str, thing: int, path: Any = None, room: bool = False) -> Iterator[None]:
-        """Record one numbered call, which an fsync of `thing` makes durable.
+    def _change(
+        self, verb: str, operands: str, obj: int, path: Any = None, needs_space: bool = False
+    ) -> Iterator[None]:
+        """Record one numbered call, which an fsync of `obj` makes durable.
 
-        `room` means that the call fails on a full disk. If the real call fails on its own, it has changed nothing and
-        is not counted.
+        `needs_space` means that the call fails on a full disk. If the real call fails on its own, it has changed
+        nothing and is not counted.
         """
         with self._lock:
-            if self.log.calls == self._most:
-                raise GoesOnForever
+            if self.log.calls == self._calls_max:
+                raise EndlessRetry
             self.log.begin()
             number = self.log.calls
-            error = self._error(number, room)
-            self.calls.append(Call(verb, operands, self._said(thing), _line_of_the_program(), error))
+            error = self._error(number, needs_space)
+            self.calls.append(Call(verb, operands, self._display_name(obj), _user_line(), error))
             if error:
                 raise OSError(error, os.strerror(error), path)
             try:
@@ -154,20 +161,20 @@ class WatchedFolder:
                 raise
 
     @contextmanager
-    def _touching(self, path: Any, dir_fd: int | None = None, as_it_is: bool = False) -> Iterator[None]:
+    def _touching(self, path: Any, dir_fd: int | None = None, keep_mtime: bool = False) -> Iterator[None]:
         """Wrap a real call that may update a file's mtime, which would hide an earlier unobserved change."""
         st = found(path, dir_fd, follow_symlinks=True)
-        thing = self._known(st) if st and stat.S_ISREG(st.st_mode) else None
-        if thing is None:
+        obj = self._known(st) if st and stat.S_ISREG(st.st_mode) else None
+        if obj is None:
             yield
             return
         with self._lock:
-            self.look_at(self._said(thing), found(path, dir_fd, follow_symlinks=True))
+            self.check_stamp(self._display_name(obj), found(path, dir_fd, follow_symlinks=True))
             yield
             with suppress(OSError):  # another process removed the file
-                self._stamps.stamp(path, dir_fd, as_it_is)
+                self._stamps.stamp(path, dir_fd, keep_mtime)
 
-    def look_at(self, name: str, st: os.stat_result | None) -> None:
+    def check_stamp(self, name: str, st: os.stat_result | None) -> None:
         """Add the file to `unseen` if it was created or modified unobserved.
 
         Unlinked files are ignored, since they do not survive a crash.
@@ -175,17 +182,17 @@ class WatchedFolder:
         if st and stat.S_ISREG(st.st_mode) and st.st_nlink and not self._stamps.has(st):
             self.unseen.add(name)
 
-    def _error(self, number: int, room: bool) -> int:
+    def _error(self, number: int, needs_space: bool) -> int:
         refusal = self._refusal
         if refusal is None:
             return 0
         if refusal.error == errno.ENOSPC:
-            return errno.ENOSPC if room and number >= refusal.call else 0
+            return errno.ENOSPC if needs_space and number >= refusal.call else 0
         return refusal.error if number == refusal.call else 0
 
     def _fills_up(self) -> bool:
         """Return whether the next write is the first to run out of space, and if so mark the disk as full."""
-        first = self._error(self.log.calls + 1, room=True) == errno.ENOSPC and not self._is_full
+        first = self._error(self.log.calls + 1, needs_space=True) == errno.ENOSPC and not self._is_full
         self._is_full = self._is_full or first
         return first
 
@@ -212,10 +219,10 @@ class WatchedFolder:
 
     def _path(self, at: Place) -> str:
         directory, name = at
-        return os.path.join(self._said(directory) if directory in self._places else "", os.fsdecode(name))
+        return os.path.join(self._display_name(directory) if directory in self._places else "", os.fsdecode(name))
 
-    def _said(self, thing: int) -> str:
-        return self._path(self._places[thing]) if thing in self._places else "the folder"
+    def _display_name(self, obj: int) -> str:
+        return self._path(self._places[obj]) if obj in self._places else "the folder"
 
 
 def found(path: Any, dir_fd: int | None, follow_symlinks: bool = False) -> os.stat_result | None:
@@ -227,6 +234,6 @@ def found(path: Any, dir_fd: int | None, follow_symlinks: bool = False) -> os.st
         return None
 
 
-def _line_of_the_program() -> str:
+def _user_line() -> str:
     here = sys._getframe(2)
     return line_of(innermost(frame for frame, _ in walk_stack(here)) or here)

@@ -29,10 +29,10 @@ import attrs
 
 from .. import _options
 from .._common import CheckFailed, replay_call
-from .calls import GoesOnForever, Refusal
-from .images import contents_of_folder, contents_of_image, differences, rebuild
-from .interception import UnseenSyncs, Watch, standing_in
-from .model import ROOT, Born, Ext4Log, Image, Log, Loss, PosixLog, is_legal, losses, read
+from .calls import EndlessRetry, Refusal
+from .images import contents_of_directory, contents_of_image, differences, rebuild
+from .interception import UnseenSyncs, Watch, patched_globally
+from .model import ROOT, Ext4Log, Image, InitialState, Log, Loss, PosixLog, is_legal, losses, read
 from .report import Overdue, Run, deadline, failure_report, overdue_report, replay_of
 
 # --- snapshotting a promise at the time it is made --------------------------------------------------------------------
@@ -84,11 +84,11 @@ class _Pickler(pickle.Pickler):
         return id(obj) if isinstance(obj, type | FunctionType) else None
 
 
-def _state(thing: Any) -> bytes | None:
+def _state(obj: Any) -> bytes | None:
     """Return a fingerprint that changes when the object is mutated, or None if the object cannot be pickled."""
     state = io.BytesIO()
     try:
-        _Pickler(state).dump(thing)
+        _Pickler(state).dump(obj)
     except Exception:
         return None
     return state.getvalue()
@@ -183,11 +183,11 @@ def check_crash_safety(
     watch, syncs = Watch(), UnseenSyncs()
     try:
         with (
-            tempfile.TemporaryDirectory(prefix="survives-", dir=_quick(), ignore_cleanup_errors=True) as above,
-            standing_in(watch.stand_ins() | syncs.stand_ins()),
+            tempfile.TemporaryDirectory(prefix="survives-", dir=_fast_temp_dir(), ignore_cleanup_errors=True) as above,
+            patched_globally(watch.replacements() | syncs.replacements()),
         ):
-            folder = os.path.join(os.path.realpath(above), "folder")
-            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], search.examples, timeout)
+            directory = os.path.join(os.path.realpath(above), "folder")
+            trial = _Trial(work, check, watch, syncs, directory, LOGS[disk], search.examples, timeout)
             if search.replay:
                 return trial.again(search.replay)
             stats = trial.all(random.Random(search.seed))
@@ -198,7 +198,7 @@ def check_crash_safety(
         _only_one.release()
 
 
-def _quick() -> str | None:
+def _fast_temp_dir() -> str | None:
     """Return the fastest place for thousands of small temporary directories, or None for the default.
 
     This is /dev/shm, unless TMPDIR is set or /dev/shm is unwritable or short of space.
@@ -215,9 +215,9 @@ class _Trial:
     check: Check
     watch: Watch
     syncs: UnseenSyncs
-    folder: str
+    directory: str
     kind: type[Log]
-    most: int
+    calls_max: int
     seconds: float
     """The time limit for `work` or `check` after a fault."""
     _met: set[Any] = attrs.field(factory=set)
@@ -240,11 +240,11 @@ class _Trial:
             raise error
         self.seconds += 4 * (time.monotonic() - began)  # do not mistake a slow program for a hung one
         self._met.add(self._key(whole, end))
-        power = self._try(whole, losses(whole.log, every, rng), self.most // 2)
+        power = self._try(whole, losses(whole.log, every, rng), self.calls_max // 2)
         refusals = [(kind, number) for number in every for kind in REFUSALS]
-        cut_short = power == self.most // 2 or len(refusals) > self.most // 8
-        if len(refusals) > self.most // 8:
-            refusals = sorted(rng.sample(refusals, self.most // 8))
+        cut_short = power == self.calls_max // 2 or len(refusals) > self.calls_max // 8
+        if len(refusals) > self.calls_max // 8:
+            refusals = sorted(rng.sample(refusals, self.calls_max // 8))
         for refusal in refusals:
             run = self.run(*refusal)
             self._try(run, losses(run.log, [run.log.calls], rng), 4)
@@ -266,13 +266,13 @@ class _Trial:
         """Run the program in an empty directory. If `refused` is given, inject that fault at call `number`."""
         __tracebackhide__ = True
         self._empty()
-        st = os.stat(self.folder)
-        log = self.kind(Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))}))
+        st = os.stat(self.directory)
+        log = self.kind(Image({ROOT: InitialState(st.st_mode, (st.st_uid, st.st_gid))}))
         refusal = Refusal(number, REFUSALS[refused]) if refused else None
         run = Run(log, (refused, number) if refused else ())
-        most = 10 * number + 1000 if refused else sys.maxsize
+        calls_max = 10 * number + 1000 if refused else sys.maxsize
         with (
-            self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
+            self.watch.following(self.directory, log, {st.st_ino: ROOT}, refusal, calls_max),
             self.syncs.noted_in(run.unseen_syncs),
             _errors_expected() if refused else nullcontext(),
             chdir(os.getcwd()),  # restores the working directory on exit
@@ -289,12 +289,12 @@ class _Trial:
         promises = []
         try:
             with deadline(self.seconds if run.refusal else math.inf):
-                for promise in _promises(self.work(Path(self.folder))):
+                for promise in _promises(self.work(Path(self.directory))):
                     promises.append((run.log.calls, Promise(promise)))
         except Overdue as error:
             end = Loss(len(run.calls))
             raise self._failure(overdue_report(run, end, error), run, end) from None
-        except GoesOnForever:
+        except EndlessRetry:
             run.end = "retries forever"
         except (Exception, SystemExit) as error:
             if not run.refusal:
@@ -305,14 +305,14 @@ class _Trial:
     def _compare(self, run: Run) -> None:
         """Raise `ValueError` if the directory does not match the log."""
         __tracebackhide__ = True
-        with self._undisturbed():
-            there = contents_of_folder(self.folder)
-            for path in there:
-                self.watch.look_at(path, os.lstat(os.path.join(self.folder, path)))
+        with self._blaming_running_threads():
+            contents = contents_of_directory(self.directory)
+            for path in contents:
+                self.watch.check_stamp(path, os.lstat(os.path.join(self.directory, path)))
         expected = contents_of_image(run.log.image(range(len(run.log.effects))))
-        strange = differences(expected, there) or sorted(self.watch.unseen)
-        if strange:
-            names = ", ".join(strange[:5]) + (" and others" if len(strange) > 5 else "")
+        unobserved = differences(expected, contents) or sorted(self.watch.unseen)
+        if unobserved:
+            names = ", ".join(unobserved[:5]) + (" and others" if len(unobserved) > 5 else "")
             error = ValueError(
                 f"{names}: changed without Python's file functions (by sqlite3, mmap, a child process, io.FileIO or a"
                 " C library), so a power loss cannot be simulated\n"
@@ -320,42 +320,42 @@ class _Trial:
                 "hint: if that is bypassed too, as by numpy.save, pass an io.BytesIO and write its bytes yourself\n"
                 "hint: otherwise keep those files out of the directory, and test the rest"
             )
-            if self._goes_on():
+            if self._has_running_threads():
                 error.add_note("or a thread that work() started is still writing")
             raise error
 
     def _empty(self) -> None:
-        if os.path.lexists(self.folder):
-            with self._undisturbed():
-                shutil.rmtree(self.folder)
-        os.mkdir(self.folder)
+        if os.path.lexists(self.directory):
+            with self._blaming_running_threads():
+                shutil.rmtree(self.directory)
+        os.mkdir(self.directory)
 
     @contextmanager
-    def _undisturbed(self) -> Iterator[None]:
+    def _blaming_running_threads(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            if self._goes_on():
+            if self._has_running_threads():
                 raise RuntimeError(STILL_WRITING) from error
             raise
 
-    def _goes_on(self) -> bool:
+    def _has_running_threads(self) -> bool:
         """Return whether the program has left a thread running."""
         return any(thread not in self._threads for thread in threading.enumerate())
 
     # --- checking -----------------------------------------------------------------------------------------------------
 
-    def _try(self, run: Run, every: Iterator[Loss], most: int) -> int:
-        """Check up to `most` cases that have not been seen before, and return how many were checked."""
+    def _try(self, run: Run, every: Iterator[Loss], calls_max: int) -> int:
+        """Check up to `calls_max` cases that have not been seen before, and return how many were checked."""
         __tracebackhide__ = True
         tried = 0
-        for loss in islice(every, 20 * most):
+        for loss in islice(every, 20 * calls_max):
             key = self._key(run, loss)
             if key not in self._met:
                 self._met.add(key)
                 self._judge(run, loss)
                 tried += 1
-                if tried == most:
+                if tried == calls_max:
                     break
         return tried
 
@@ -368,12 +368,12 @@ class _Trial:
         error = self._fault(run, loss)
         if error is None:
             return
-        loss, error = self._smaller(run, loss, error)
+        loss, error = self._shrink(run, loss, error)
         raise self._failure(failure_report(run, loss, error, self._does_ext4_keep_it(run, loss)), run, loss) from error
 
     def _failure(self, report: str, run: Run, loss: Loss) -> CheckFailed:
         replay = replay_of(run, loss)
-        return CheckFailed(report.replace(f"{self.folder}/", ""), replay, replay_call("check_crash_safety", replay))
+        return CheckFailed(report.replace(f"{self.directory}/", ""), replay, replay_call("check_crash_safety", replay))
 
     def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
         """Return whether ext4 rules out this loss. Finding out requires running the program again."""
@@ -391,13 +391,13 @@ class _Trial:
         __tracebackhide__ = True
         image = loss.image(run.log)
         self._empty()
-        with self._undisturbed():
-            objects = rebuild(image, self.folder)
+        with self._blaming_running_threads():
+            objects = rebuild(image, self.directory)
         log = Log(attrs.evolve(image, objects=dict(image.objects)))
-        with self.watch.following(self.folder, log, objects), chdir(os.getcwd()):
+        with self.watch.following(self.directory, log, objects), chdir(os.getcwd()):
             try:
                 with deadline(math.inf if is_first else self.seconds):
-                    answer = self.check(Path(self.folder), run.promised(loss.calls))
+                    answer = self.check(Path(self.directory), run.promised(loss.calls))
             except BaseException as error:
                 # `Failed` is raised by pytest.fail and pytest.raises.
                 if isinstance(error, (Exception, SystemExit)) or type(error).__name__ == "Failed":
@@ -411,7 +411,7 @@ class _Trial:
             raise TypeError(f"check() must raise an error, such as by `assert`; it returned {answer!r}")
         return None
 
-    def _smaller(self, run: Run, loss: Loss, error: BaseException) -> tuple[Loss, BaseException]:
+    def _shrink(self, run: Run, loss: Loss, error: BaseException) -> tuple[Loss, BaseException]:
         """Shrink the loss to the effects that must be lost for the check to fail."""
         for number in sorted(loss.lost):  # in ascending order, so that dependencies are restored first
             less = attrs.evolve(loss, lost=loss.lost - {number})

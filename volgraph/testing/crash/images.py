@@ -37,30 +37,30 @@ Contents: TypeAlias = dict[str, Found]
 def contents_of_image(image: Image) -> Contents:
     paths = {ROOT: ""}
     found: Contents = {}
-    for above, name, thing in image.tree():
+    for above, name, obj in image.tree():
         path = os.path.join(paths[above], os.fsdecode(name))
-        first = paths.setdefault(thing, path)
-        born = image.objects[thing]
-        data = born.target if stat.S_ISLNK(born.mode) else image.data.get(thing, b"")
-        xattrs = frozenset((name, value) for (_, name), value in image.xattrs(thing).items())
-        found[path] = Found(image.attributes.get((thing, "mode"), born.mode), data, first, xattrs)
+        first = paths.setdefault(obj, path)
+        born = image.objects[obj]
+        data = born.target if stat.S_ISLNK(born.mode) else image.data.get(obj, b"")
+        xattrs = frozenset((name, value) for (_, name), value in image.xattrs(obj).items())
+        found[path] = Found(image.attributes.get((obj, "mode"), born.mode), data, first, xattrs)
     return found
 
 
-def contents_of_folder(folder: str) -> Contents:
+def contents_of_directory(directory: str) -> Contents:
     """Read a real directory tree. Sockets are skipped, because they hold no data."""
     firsts: dict[int, str] = {}
     found: Contents = {}
-    for path in _below(folder):
+    for path in _below(directory):
         st = os.lstat(path)
         if not stat.S_ISSOCK(st.st_mode):
-            relative = os.path.relpath(path, folder)
+            relative = os.path.relpath(path, directory)
             found[relative] = Found(st.st_mode, _data(path, st.st_mode), firsts.setdefault(st.st_ino, relative))
     return found
 
 
-def _below(folder: str) -> Iterator[str]:
-    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+def _below(directory: str) -> Iterator[str]:
+    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
         yield entry.path
         if entry.is_dir(follow_symlinks=False):
             yield from _below(entry.path)
@@ -96,56 +96,56 @@ def rebuild(image: Image, directory: str) -> dict[int, int]:
     `image.database` is replaced by a database whose rows refer to the new inodes.
     """
     paths = {ROOT: os.fsencode(directory)}
-    for above, name, thing in image.tree():
+    for above, name, obj in image.tree():
         path = paths[above] + b"/" + name
-        if thing in paths:
-            os.link(paths[thing], path, follow_symlinks=False)
+        if obj in paths:
+            os.link(paths[obj], path, follow_symlinks=False)
         else:
-            paths[thing] = path
-            _make(image, thing, path)
-    for thing, path in paths.items():
-        _dress(image, thing, path)
-    found = {os.lstat(path).st_ino: thing for thing, path in paths.items()}
+            paths[obj] = path
+            _make(image, obj, path)
+    for obj, path in paths.items():
+        _apply_attributes(image, obj, path)
+    found = {os.lstat(path).st_ino: obj for obj, path in paths.items()}
     if (ROOT, b".glusterfs") not in image.entries:
         image.database = None
     if image.database is not None:
-        image.database = _moved(image.database, found)
+        image.database = _remap_inodes(image.database, found)
         with open(paths[ROOT] + b"/" + DATABASE, "wb") as file:
             file.write(image.database.data)
     return found
 
 
-def _make(image: Image, thing: int, path: bytes) -> None:
-    born = image.objects[thing]
+def _make(image: Image, obj: int, path: bytes) -> None:
+    born = image.objects[obj]
     if born.is_dir:
         os.mkdir(path)
     elif mode_bits.S_ISLNK(born.mode):
         os.symlink(born.target, path)
     elif mode_bits.S_ISREG(born.mode):
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
-        os.write(fd, image.data.get(thing, b""))
+        os.write(fd, image.data.get(obj, b""))
         os.close(fd)
     else:
         os.mknod(path, born.mode, born.device)
 
 
-def _dress(image: Image, thing: int, path: bytes) -> None:
-    born = image.objects[thing]
-    owner = image.attributes.get((thing, "owner"), born.owner)
+def _apply_attributes(image: Image, obj: int, path: bytes) -> None:
+    born = image.objects[obj]
+    owner = image.attributes.get((obj, "owner"), born.owner)
     if owner != (os.geteuid(), os.getegid()):
         os.chown(path, *owner, follow_symlinks=False)
     if not mode_bits.S_ISLNK(born.mode):
-        os.chmod(path, mode_bits.S_IMODE(image.attributes.get((thing, "mode"), born.mode)))
-    for (_, key), value in image.xattrs(thing).items():
+        os.chmod(path, mode_bits.S_IMODE(image.attributes.get((obj, "mode"), born.mode)))
+    for (_, key), value in image.xattrs(obj).items():
         os.setxattr(path, key, value, follow_symlinks=False)
 
 
-def _moved(snapshot: Snapshot, now: dict[int, int]) -> Snapshot:
+def _remap_inodes(snapshot: Snapshot, now: dict[int, int]) -> Snapshot:
     """Return the database with its rows updated to the new inode numbers.
 
     The row of an object that no longer exists gets an unused inode number.
     """
-    inode_of = {thing: inode for inode, thing in now.items()}
+    inode_of = {obj: inode for inode, obj in now.items()}
     plain = bytearray(snapshot.data)
     plain[18] = plain[19] = 1  # turn off WAL mode, which an in-memory database does not support
     database = sqlite3.connect(":memory:", isolation_level=None)

@@ -21,8 +21,8 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, Protocol, TypeAlias
 
-from .calls import Place, WatchedFolder, found
-from .model import ROOT, Born
+from .calls import Place, WatchedDirectory, found
+from .model import ROOT, InitialState
 
 # --- temporary monkeypatching -----------------------------------------------------------------------------------------
 
@@ -30,7 +30,7 @@ Function: TypeAlias = Callable[..., Any]
 
 
 @contextmanager
-def standing_in(others: Mapping[Function, Function]) -> Iterator[None]:
+def patched_globally(others: Mapping[Function, Function]) -> Iterator[None]:
     """Replace each key of `others` by its value in every loaded module, for the duration of the block.
 
     All modules are patched because `from os import fsync` creates a separate binding. On exit the originals are
@@ -144,7 +144,7 @@ RWF_SYNCS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
 RWF_APPEND = getattr(os, "RWF_APPEND", 0)
 
 
-class Watch(WatchedFolder):
+class Watch(WatchedDirectory):
     """Provides replacements for the built-in `open` and for functions of `os`, the latter under the same names.
 
     Each change below the watched directory becomes a numbered call in `log`. Everything else is passed through to the
@@ -152,7 +152,7 @@ class Watch(WatchedFolder):
     time.
     """
 
-    def stand_ins(self) -> dict[Function, Function]:
+    def replacements(self) -> dict[Function, Function]:
         return {self._open_file: self.open_file, **{real: getattr(self, name) for name, real in self._real.items()}}
 
     # --- directory entries --------------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ class Watch(WatchedFolder):
     def open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         real: Callable[[], int] = partial(self._real["open"], path, flags, mode, dir_fd=dir_fd)
         if flags & os.O_TMPFILE == os.O_TMPFILE:
-            return self._nameless(self._at(path, dir_fd), real())
+            return self._register_tmpfile(self._at(path, dir_fd), real())
         if not flags & (os.O_CREAT | os.O_TRUNC):
             return real()
         try:
@@ -169,28 +169,28 @@ class Watch(WatchedFolder):
             at = self._place(path if dir_fd is not None else os.path.realpath(path), dir_fd)
             if at is None or not flags & os.O_CREAT:
                 return real()
-            with self._change("create", self._path(at), at[0], path, room=True):
+            with self._change("create", self._path(at), at[0], path, needs_space=True):
                 fd = real()
                 self._made(at, os.fstat(fd))
                 self._stamps.stamp(fd)
             return fd
-        thing = self._known(st)
-        if thing is None or not flags & os.O_TRUNC or flags & os.O_EXCL:
+        obj = self._known(st)
+        if obj is None or not flags & os.O_TRUNC or flags & os.O_EXCL:
             return real()
         if not st.st_size:
             with self._touching(path, dir_fd):
                 return real()
-        with self._change("empty", self._said(thing), thing, path), self._touching(path, dir_fd):
+        with self._change("empty", self._display_name(obj), obj, path), self._touching(path, dir_fd):
             fd = real()
-            self.log.add({("size", thing): 0})
+            self.log.add({("size", obj): 0})
         return fd
 
-    def _nameless(self, directory: int | None, fd: int) -> int:
+    def _register_tmpfile(self, directory: int | None, fd: int) -> int:
         """Register an O_TMPFILE file, which `link` may give a name later."""
         if directory is not None:
             st = os.fstat(fd)
-            thing = self._objects[st.st_ino] = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid)))
-            self._places[thing] = directory, b"(no name)"
+            obj = self._objects[st.st_ino] = self.log.born(InitialState(st.st_mode, (st.st_uid, st.st_gid)))
+            self._places[obj] = directory, b"(no name)"
             self._stamps.stamp(fd)
         return fd
 
@@ -228,7 +228,7 @@ class Watch(WatchedFolder):
         if at is None:
             real()
             return
-        with self._change(call, self._path(at), at[0], path, room=True):
+        with self._change(call, self._path(at), at[0], path, needs_space=True):
             real()
             st = os.stat(path, dir_fd=dir_fd, follow_symlinks=False)
             self._made(at, st, target)
@@ -236,10 +236,10 @@ class Watch(WatchedFolder):
                 self._stamps.stamp(path, dir_fd)
 
     def _made(self, at: Place, st: os.stat_result, target: bytes = b"") -> None:
-        thing = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid), target, st.st_rdev))
-        self._objects[st.st_ino] = thing
-        self._places[thing] = at
-        self.log.add({("name", *at): thing})
+        obj = self.log.born(InitialState(st.st_mode, (st.st_uid, st.st_gid), target, st.st_rdev))
+        self._objects[st.st_ino] = obj
+        self._places[obj] = at
+        self.log.add({("name", *at): obj})
 
     def link(
         self,
@@ -253,17 +253,17 @@ class Watch(WatchedFolder):
         more = {"src_dir_fd": src_dir_fd, "dst_dir_fd": dst_dir_fd, "follow_symlinks": follow_symlinks}
         real = partial(self._real["link"], src, dst, **more)
         at = self._place(dst, dst_dir_fd)
-        thing = self._at(src, src_dir_fd, follow_symlinks=False)
-        if thing is None:
-            thing = self._at(src, src_dir_fd)  # follow a path like /proc/self/fd/3 to a file without a name
-        if at is None or thing is None:
-            self._stays_on_its_disk(src, src_dir_fd, dst, dst_dir_fd)
+        obj = self._at(src, src_dir_fd, follow_symlinks=False)
+        if obj is None:
+            obj = self._at(src, src_dir_fd)  # follow a path like /proc/self/fd/3 to a file without a name
+        if at is None or obj is None:
+            self._reject_cross_device(src, src_dir_fd, dst, dst_dir_fd)
             real()
             return
-        with self._change("link", f"{self._said(thing)} as {self._path(at)}", at[0], dst, room=True):
+        with self._change("link", f"{self._display_name(obj)} as {self._path(at)}", at[0], dst, needs_space=True):
             real()
             linked = self._at(dst, dst_dir_fd, follow_symlinks=False)  # newer Pythons follow a symlink at `src`
-            self.log.add({("name", *at): thing if linked is None else linked})
+            self.log.add({("name", *at): obj if linked is None else linked})
 
     def rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
         self._rename("rename", src, dst, src_dir_fd, dst_dir_fd)
@@ -275,21 +275,21 @@ class Watch(WatchedFolder):
         real = partial(self._real[call], src, dst, src_dir_fd=src_dir_fd, dst_dir_fd=dst_dir_fd)
         one, other = self._place(src, src_dir_fd), self._place(dst, dst_dir_fd)
         if one is None or other is None:
-            self._stays_on_its_disk(src, src_dir_fd, dst, dst_dir_fd)
+            self._reject_cross_device(src, src_dir_fd, dst, dst_dir_fd)
             real()
             return
         with self._change("rename", f"{self._path(one)} -> {self._path(other)}", other[0], dst):
             old, new = found(src, src_dir_fd), found(dst, dst_dir_fd)
             real()
-            self.look_at(self._path(other), old)
-            self.look_at(self._path(other), new)
-            thing = old and self._known(old)
-            if old and thing is not None and (new is None or new.st_ino != old.st_ino):  # else rename(2) does nothing
-                self.log.add({("name", *one): None, ("name", *other): thing})
-                self._places[thing] = other
-                self._gone(new)
+            self.check_stamp(self._path(other), old)
+            self.check_stamp(self._path(other), new)
+            obj = old and self._known(old)
+            if old and obj is not None and (new is None or new.st_ino != old.st_ino):  # else rename(2) does nothing
+                self.log.add({("name", *one): None, ("name", *other): obj})
+                self._places[obj] = other
+                self._forget_unlinked(new)
 
-    def _stays_on_its_disk(self, src: Any, src_dir_fd: int | None, dst: Any, dst_dir_fd: int | None) -> None:
+    def _reject_cross_device(self, src: Any, src_dir_fd: int | None, dst: Any, dst_dir_fd: int | None) -> None:
         """Fail with EXDEV if a link or rename crosses the watched directory's boundary, as for a separate disk."""
         sides = {self._place(path, dir_fd) is None for path, dir_fd in ((src, src_dir_fd), (dst, dst_dir_fd))}
         if len(sides) == 2 and found(src, src_dir_fd):
@@ -318,11 +318,11 @@ class Watch(WatchedFolder):
             st = found(path, dir_fd)
             self._real[call](path, dir_fd=dir_fd)
             if self.log.named(("name", *at)) is not None:
-                self.look_at(self._path(at), st)
+                self.check_stamp(self._path(at), st)
                 self.log.add({("name", *at): None})
-            self._gone(st)
+            self._forget_unlinked(st)
 
-    def _gone(self, st: os.stat_result | None) -> None:
+    def _forget_unlinked(self, st: os.stat_result | None) -> None:
         """Forget an object whose last link was removed: it does not survive a crash, and its inode may be reused."""
         if st and (st.st_nlink == 1 or stat.S_ISDIR(st.st_mode)):
             self._objects.pop(st.st_ino, None)
@@ -351,9 +351,9 @@ class Watch(WatchedFolder):
             return self._write("pwrite", fd, data, os.fstat(fd).st_size if flags & RWF_APPEND else offset, syncs=syncs)
 
     def _write(self, call: str, fd: int, data: Any, *offset: int, syncs: bool = False) -> int:
-        thing = self._of(fd)
+        obj = self._of(fd)
         count: int
-        if thing is None or not len(data):
+        if obj is None or not len(data):
             count = self._real[call](fd, data, *offset)
             return count
         with self._lock:
@@ -362,36 +362,44 @@ class Watch(WatchedFolder):
             fills_up = len(data) > 1 and self._fills_up()
             if fills_up:
                 data = data[: len(data) // 2]  # a short write; only the next call fails
-            what = f"{self._said(thing)}, {_bytes(len(data))} at {at}{', then the disk is full' if fills_up else ''}"
-            with self._change("write", what, thing, room=not fills_up), self._touching(fd):
+            what = (
+                f"{self._display_name(obj)}, {_bytes(len(data))} at {at}{', then the disk is full' if fills_up else ''}"
+            )
+            with self._change("write", what, obj, needs_space=not fills_up), self._touching(fd):
                 count = self._real[call](fd, data, *offset)
                 if at + count > size:
-                    self.log.add({("size", thing): at + count})
-                self.log.add({("data", thing, at): data[:count]})
+                    self.log.add({("size", obj): at + count})
+                self.log.add({("data", obj, at): data[:count]})
                 if syncs or flags & os.O_DSYNC:
-                    self.log.sync_write(thing)
+                    self.log.sync_write(obj)
         return count
 
     def truncate(self, path: Any, length: int) -> None:
-        thing = self._at(path)
-        self._resize(path, thing, length, partial(self._real["truncate"], path, length))
+        obj = self._at(path)
+        self._resize(path, obj, length, partial(self._real["truncate"], path, length))
 
     def ftruncate(self, fd: int, length: int) -> None:
         self._resize(fd, self._of(fd), length, partial(self._real["ftruncate"], fd, length))
 
     def posix_fallocate(self, fd: int, offset: int, length: int) -> None:
         """Preallocate space. This counts as a call only if the file grows."""
-        thing = self._of(fd) if os.fstat(fd).st_size < offset + length else None
-        self._resize(fd, thing, offset + length, partial(self._real["posix_fallocate"], fd, offset, length), room=True)
+        obj = self._of(fd) if os.fstat(fd).st_size < offset + length else None
+        self._resize(
+            fd, obj, offset + length, partial(self._real["posix_fallocate"], fd, offset, length), needs_space=True
+        )
 
-    def _resize(self, path: Any, thing: int | None, length: int, real: Callable[[], None], room: bool = False) -> None:
+    def _resize(
+        self, path: Any, obj: int | None, length: int, real: Callable[[], None], needs_space: bool = False
+    ) -> None:
         with self._touching(path):
-            if thing is None:
+            if obj is None:
                 real()
                 return
-            with self._change("truncate", f"{self._said(thing)} to {_bytes(length)}", thing, room=room):
+            with self._change(
+                "truncate", f"{self._display_name(obj)} to {_bytes(length)}", obj, needs_space=needs_space
+            ):
                 real()
-                self.log.add({("size", thing): length})
+                self.log.add({("size", obj): length})
 
     # In-kernel copies are emulated by a read and a write, so that the log sees the bytes.
 
@@ -435,18 +443,18 @@ class Watch(WatchedFolder):
     def fchmod(self, fd: int, mode: int) -> None:
         self._chmod(self._of(fd), mode, partial(self._real["fchmod"], fd, mode))
 
-    def _chmod(self, thing: int | None, mode: int, real: Callable[[], None]) -> None:
-        if thing is None:
+    def _chmod(self, obj: int | None, mode: int, real: Callable[[], None]) -> None:
+        if obj is None:
             real()
             return
-        with self._change("chmod", f"{self._said(thing)} to {mode & 0o7777:o}", thing):
+        with self._change("chmod", f"{self._display_name(obj)} to {mode & 0o7777:o}", obj):
             real()
-            kind = stat.S_IFMT(self.log.base.objects[thing].mode)
-            self.log.add({("attribute", thing, "mode"): kind | mode & 0o7777})
+            kind = stat.S_IFMT(self.log.base.objects[obj].mode)
+            self.log.add({("attribute", obj, "mode"): kind | mode & 0o7777})
 
     def utime(self, path: Any, *times: Any, dir_fd: int | None = None, **more: Any) -> None:
         """Set timestamps. This is not a numbered call, because every file gets new ones after a power loss."""
-        with self._touching(path, dir_fd, as_it_is=True):
+        with self._touching(path, dir_fd, keep_mtime=True):
             self._real["utime"](path, *times, dir_fd=dir_fd, **more)
 
     def setxattr(self, path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
@@ -457,14 +465,14 @@ class Watch(WatchedFolder):
         real = partial(self._real["removexattr"], path, attribute, follow_symlinks=follow_symlinks)
         self._xattr(self._at(path, None, follow_symlinks), attribute, None, real)
 
-    def _xattr(self, thing: int | None, attribute: Any, value: bytes | None, real: Callable[[], None]) -> None:
-        if thing is None:
+    def _xattr(self, obj: int | None, attribute: Any, value: bytes | None, real: Callable[[], None]) -> None:
+        if obj is None:
             real()
             return
         name = os.fsdecode(attribute)
-        with self._change("remove" if value is None else "set", f"{name} of {self._said(thing)}", thing):
+        with self._change("remove" if value is None else "set", f"{name} of {self._display_name(obj)}", obj):
             real()
-            self.log.add({("attribute", thing, name): value})
+            self.log.add({("attribute", obj, name): value})
 
     # --- syncing ------------------------------------------------------------------------------------------------------
 
@@ -475,16 +483,16 @@ class Watch(WatchedFolder):
         self._sync("fdatasync", fd)
 
     def _sync(self, call: str, fd: Any) -> None:
-        thing = self._of(fd if isinstance(fd, int) else fd.fileno())
-        if thing is None:
+        obj = self._of(fd if isinstance(fd, int) else fd.fileno())
+        if obj is None:
             self._real[call](fd)
             return
         with self._lock:
             try:
-                with self._change(call, self._said(thing), thing):
-                    self.log.sync(thing, data_only=call == "fdatasync")
+                with self._change(call, self._display_name(obj), obj):
+                    self.log.sync(obj, data_only=call == "fdatasync")
             except OSError:
-                self.log.sync_failed(thing)
+                self.log.sync_failed(obj)
                 raise
 
     def sync(self) -> None:
@@ -515,7 +523,7 @@ class UnseenSyncs:
     def __init__(self) -> None:
         self._means: set[str] = set()
 
-    def stand_ins(self) -> dict[Function, Function]:
+    def replacements(self) -> dict[Function, Function]:
         syncs = self
 
         class Map(mmap.mmap):

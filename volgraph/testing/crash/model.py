@@ -45,7 +45,7 @@ One of ("name", directory, name), ("attribute", object, which), ("size", object)
 
 
 @attrs.frozen
-class Born:
+class InitialState:
     """An object's initial state, right after the call that created it. `mode` includes the file type bits."""
 
     mode: int
@@ -73,7 +73,7 @@ class Snapshot:
 class Image:
     """The contents of a disk."""
 
-    objects: dict[int, Born]
+    objects: dict[int, InitialState]
     entries: dict[tuple[int, bytes], int] = attrs.field(factory=dict)
     attributes: dict[tuple[int, str], Any] = attrs.field(factory=dict)
     data: dict[int, bytes] = attrs.field(factory=dict)
@@ -100,32 +100,32 @@ class Image:
             else:
                 self.database = value
 
-    def _overwrite(self, thing: int, offset: int, value: bytes) -> None:
-        known = self.data.get(thing, b"")
-        self.data[thing] = (known[:offset] + value + known[offset + len(value) :])[: len(known)]
+    def _overwrite(self, obj: int, offset: int, value: bytes) -> None:
+        known = self.data.get(obj, b"")
+        self.data[obj] = (known[:offset] + value + known[offset + len(value) :])[: len(known)]
 
-    def xattrs(self, thing: int) -> dict[tuple[int, str], bytes]:
+    def xattrs(self, obj: int) -> dict[tuple[int, str], bytes]:
         return {
             key: value
             for key, value in self.attributes.items()
-            if key[0] == thing and key[1] not in ("mode", "owner") and value is not None
+            if key[0] == obj and key[1] not in ("mode", "owner") and value is not None
         }
 
     def tree(self) -> list[tuple[int, bytes, int]]:
         """Return every entry below the root as (directory, name, object). A directory precedes its own entries."""
         inside = defaultdict(list)
-        for (directory, name), thing in self.entries.items():
-            inside[directory].append((directory, name, thing))
+        for (directory, name), obj in self.entries.items():
+            inside[directory].append((directory, name, obj))
         found = list(inside[ROOT])
-        for _, _, thing in found:  # the list grows during the loop
-            if self.objects[thing].is_dir:
-                found += inside.pop(thing, ())
+        for _, _, obj in found:  # the list grows during the loop
+            if self.objects[obj].is_dir:
+                found += inside.pop(obj, ())
         return found
 
     def key(self) -> Key:
         """Return a key that is equal for two states if a brick started on them could not distinguish them."""
         tree = self.tree()
-        alive = {ROOT, *(thing for _, _, thing in tree)}
+        alive = {ROOT, *(obj for _, _, obj in tree)}
         return (
             frozenset(tree),
             frozenset(item for item in self.attributes.items() if item[0][0] in alive and item[1] is not None),
@@ -165,7 +165,7 @@ class Log:
         """Start a new call. The effects added from now on belong to it."""
         self.calls += 1
 
-    def born(self, born: Born) -> int:
+    def born(self, born: InitialState) -> int:
         number = len(self.base.objects)
         self.base.objects[number] = born
         return number
@@ -210,28 +210,28 @@ class Log:
         last = self._last.get(key)
         return self.base.entries.get(key[1:]) if last is None else self.effects[last].changes[key]
 
-    def sync(self, thing: int, data_only: bool = False) -> None:
-        kept = set(self._about[thing]) - self.forgotten
+    def sync(self, obj: int, data_only: bool = False) -> None:
+        kept = set(self._about[obj]) - self.forgotten
         if data_only:
             kept = {n for n in kept if any(k[0] in ("size", "data") for k in self.effects[n].changes)}
         self.syncs.append((self.calls, kept))
 
-    def sync_write(self, thing: int) -> None:
+    def sync_write(self, obj: int) -> None:
         """Record that the current call is a synchronous write, as with O_DSYNC.
 
         It makes its own data durable, but not the data of earlier writes.
         """
-        self.sync(thing)
-        self.syncs[-1][1].difference_update(n for n in self._data(thing) if self.effects[n].call < self.calls)
+        self.sync(obj)
+        self.syncs[-1][1].difference_update(n for n in self._data(obj) if self.effects[n].call < self.calls)
 
     def sync_all(self) -> None:
         self.syncs.append((self.calls, set(range(len(self.effects))) - self.forgotten))
 
-    def sync_failed(self, thing: int) -> None:
-        self.forgotten |= self._data(thing) - self.pinned(self.calls)
+    def sync_failed(self, obj: int) -> None:
+        self.forgotten |= self._data(obj) - self.pinned(self.calls)
 
-    def _data(self, thing: int) -> set[int]:
-        return {n for n in self._about[thing] if any(key[0] == "data" for key in self.effects[n].changes)}
+    def _data(self, obj: int) -> set[int]:
+        return {n for n in self._about[obj] if any(key[0] == "data" for key in self.effects[n].changes)}
 
     def sync_database(self) -> None:
         last = self._last.get(("database",))
@@ -275,30 +275,30 @@ class Log:
         random ones. Some states are yielded more than once.
         """
         pinned = self.pinned(calls)
-        loose = [number for number in range(self.made(calls)) if number not in pinned]
-        yield {*pinned, *loose}, None
+        unsynced = [number for number in range(self.made(calls)) if number not in pinned]
+        yield {*pinned, *unsynced}, None
         yield set(pinned), None
-        for count in range(1, len(loose)):
-            yield {*pinned, *loose[:count]}, None
-        for one in loose:
+        for count in range(1, len(unsynced)):
+            yield {*pinned, *unsynced[:count]}, None
+        for one in unsynced:
             yield pinned | self.closed((one,)), None
-            yield self._without(pinned, loose, {one}), None
-        writes = [number for number in loose if any(key[0] == "data" for key in self.effects[number].changes)]
+            yield self._without(pinned, unsynced, {one}), None
+        writes = [number for number in unsynced if any(key[0] == "data" for key in self.effects[number].changes)]
         if writes:
-            yield {*pinned, *loose}, writes[-1]
+            yield {*pinned, *unsynced}, writes[-1]
             yield pinned | self.closed(writes[-1:]), writes[-1]
-        if 1 << len(loose) <= every_max:
-            for bits in range(1 << len(loose)):
-                lost = {number for at, number in enumerate(loose) if bits >> at & 1}
-                yield self._without(pinned, loose, lost), None
+        if 1 << len(unsynced) <= every_max:
+            for bits in range(1 << len(unsynced)):
+                lost = {number for at, number in enumerate(unsynced) if bits >> at & 1}
+                yield self._without(pinned, unsynced, lost), None
             return
         for _ in range(drawn):
             likely = rng.choice((0.1, 0.3, 0.5))
-            yield self._without(pinned, loose, {number for number in loose if rng.random() < likely}), None
+            yield self._without(pinned, unsynced, {number for number in unsynced if rng.random() < likely}), None
 
-    def _without(self, pinned: set[int], loose: list[int], lost: set[int]) -> set[int]:
+    def _without(self, pinned: set[int], unsynced: list[int], lost: set[int]) -> set[int]:
         kept = set(pinned)
-        for number in loose:
+        for number in unsynced:
             if number not in lost and self.effects[number].needs <= kept:
                 kept.add(number)
         return kept
@@ -331,41 +331,41 @@ class Ext4Log(Log):
         super().add(changes)
         if self._in_journal(number):
             self.effects[number].needs.update(islice(filter(self._in_journal, reversed(range(number))), 1))
-        for thing in replacing:
-            self.effects[number].needs.update(set(self._about[thing]) - self.forgotten)
+        for obj in replacing:
+            self.effects[number].needs.update(set(self._about[obj]) - self.forgotten)
 
-    def sync_failed(self, thing: int) -> None:
-        super().sync_failed(thing)
+    def sync_failed(self, obj: int) -> None:
+        super().sync_failed(obj)
         for effect in self.effects:
             effect.needs -= self.forgotten
 
-    def sync(self, thing: int, data_only: bool = False) -> None:
-        super().sync(thing, data_only)
-        about = [number for number in range(len(self.effects)) if self._concerns(number, thing, data_only)]
+    def sync(self, obj: int, data_only: bool = False) -> None:
+        super().sync(obj, data_only)
+        about = [number for number in range(len(self.effects)) if self._concerns(number, obj, data_only)]
         self.syncs[-1][1].update(filter(self._in_journal, range(max(about, default=-1) + 1)))
 
     def _in_journal(self, number: int) -> bool:
         return any(key[0] in ("name", "attribute") for key in self.effects[number].changes)
 
-    def _concerns(self, number: int, thing: int, data_only: bool) -> bool:
+    def _concerns(self, number: int, obj: int, data_only: bool) -> bool:
         changes = self.effects[number].changes
         if data_only:
-            return ("size", thing) in changes
-        return any(key[1] == thing or (key[0] == "name" and value == thing) for key, value in changes.items())
+            return ("size", obj) in changes
+        return any(key[1] == obj or (key[0] == "name" and value == obj) for key, value in changes.items())
 
 
 @attrs.define(eq=False)
 class PosixLog(Log):
     """A log in which a cross-directory rename is made durable by an fsync of the target directory, not the source."""
 
-    def sync(self, thing: int, data_only: bool = False) -> None:
-        super().sync(thing, data_only)
+    def sync(self, obj: int, data_only: bool = False) -> None:
+        super().sync(obj, data_only)
         kept = self.syncs[-1][1]
-        kept.difference_update([number for number in kept if self._moves_out(number, thing)])
+        kept.difference_update([number for number in kept if self._moves_out(number, obj)])
 
-    def _moves_out(self, number: int, folder: int) -> bool:
-        names = {key[1]: thing for key, thing in self.effects[number].changes.items() if key[0] == "name"}
-        return len(names) == 2 and folder in names and names[folder] is None
+    def _moves_out(self, number: int, directory: int) -> bool:
+        names = {key[1]: obj for key, obj in self.effects[number].changes.items() if key[0] == "name"}
+        return len(names) == 2 and directory in names and names[directory] is None
 
 
 # --- enumerating crash states, simplest first -------------------------------------------------------------------------
@@ -417,9 +417,9 @@ class Loss:
             return log.image(kept)
         last = max(kept)
         image = log.image(kept, torn=last)
-        ((_, thing, at), data) = next(iter(log.effects[last].changes.items()))
-        if at + len(data) == len(image.data[thing]) and ("size", thing) in log.effects[last - 1].changes:
-            image.apply({("size", thing): at + len(data) // 2})  # the file had not grown to its full size yet
+        ((_, obj, at), data) = next(iter(log.effects[last].changes.items()))
+        if at + len(data) == len(image.data[obj]) and ("size", obj) in log.effects[last - 1].changes:
+            image.apply({("size", obj): at + len(data) // 2})  # the file had not grown to its full size yet
         return image
 
     def text(self, log: Log) -> str:
@@ -438,10 +438,10 @@ class Loss:
 
 def _image_without(page: Page, log: Log, kept: set[int]) -> Image:
     image = log.image(number for number in kept if number < page.write)
-    (((_, thing, at), data),) = log.effects[page.write].changes.items()
+    (((_, obj, at), data),) = log.effects[page.write].changes.items()
     start, end = max(page.number * PAGE, at), (page.number + 1) * PAGE
-    image.apply({("data", thing, at): data[: start - at]})
-    image.apply({("data", thing, end): data[end - at :]})
+    image.apply({("data", obj, at): data[: start - at]})
+    image.apply({("data", obj, end): data[end - at :]})
     for number in sorted(kept):
         if number > page.write:
             image.apply(log.effects[number].changes)
@@ -495,24 +495,26 @@ def losses(log: Log, cuts: Sequence[int], rng: random.Random) -> Iterator[Loss]:
     The order is: nothing lost; all unsynced effects lost, or the last write torn; one effect; one page of a write; two
     effects, and so on. Where there are too many combinations, a random sample is used.
     """
-    loose = {cut: [n for n in range(log.made(cut)) if n not in pinned] for cut in cuts for pinned in [log.pinned(cut)]}
+    unsynced = {
+        cut: [n for n in range(log.made(cut)) if n not in pinned] for cut in cuts for pinned in [log.pinned(cut)]
+    }
     yield from map(Loss, cuts)
     for cut in cuts:
-        yield Loss(cut, frozenset(loose[cut]))
-        if _ends_with_a_write(log, cut, loose[cut]):
+        yield Loss(cut, frozenset(unsynced[cut]))
+        if _ends_with_a_write(log, cut, unsynced[cut]):
             yield Loss(cut, half=True)
 
     def lose(count: int) -> Iterator[Loss]:
         for cut in cuts:
-            for few in _some(loose[cut], count, rng):
+            for few in _some(unsynced[cut], count, rng):
                 yield Loss(cut, with_dependents(log, cut, few))
 
     yield from lose(1)
     for cut in cuts:
-        for write in loose[cut]:
+        for write in unsynced[cut]:
             for number in _some_pages(_pages(log, write), rng):
                 yield Loss(cut, with_dependents(log, cut, [write]) - {write}, page=Page(write, number))
-    for count in range(2, max(map(len, loose.values()), default=0)):
+    for count in range(2, max(map(len, unsynced.values()), default=0)):
         yield from lose(count)
 
 
@@ -543,13 +545,13 @@ def _some_pages(pages: range, rng: random.Random) -> Iterable[int]:
     return pages[0], *sorted(rng.sample(pages[1:-1], PAGES_MAX - 2)), pages[-1]
 
 
-def _some(loose: list[int], count: int, rng: random.Random) -> Iterable[tuple[int, ...]]:
-    if math.comb(len(loose), count) <= DRAWN:
-        return itertools.combinations(loose, count)
-    return (tuple(rng.sample(loose, count)) for _ in range(DRAWN))
+def _some(unsynced: list[int], count: int, rng: random.Random) -> Iterable[tuple[int, ...]]:
+    if math.comb(len(unsynced), count) <= DRAWN:
+        return itertools.combinations(unsynced, count)
+    return (tuple(rng.sample(unsynced, count)) for _ in range(DRAWN))
 
 
-def _ends_with_a_write(log: Log, cut: int, loose: list[int]) -> bool:
-    if not loose or log.effects[loose[-1]].call != cut:
+def _ends_with_a_write(log: Log, cut: int, unsynced: list[int]) -> bool:
+    if not unsynced or log.effects[unsynced[-1]].call != cut:
         return False
-    return any(key[0] == "data" and len(value) > 1 for key, value in log.effects[loose[-1]].changes.items())
+    return any(key[0] == "data" and len(value) > 1 for key, value in log.effects[unsynced[-1]].changes.items())

@@ -12,7 +12,7 @@ from typing import Any
 
 from volgraph.graph.runtime.syscalls import Disk
 
-from .model import ROOT, Born, Image, Log, Snapshot
+from .model import ROOT, Image, InitialState, Log, Snapshot
 
 WAL = "-wal"
 SIDECAR = "volgraph.sidecar"
@@ -48,7 +48,7 @@ class RecordingDisk(Disk):
                 self._logs_of_databases.add(fd)
             return fd
         with self._change("open"):
-            new = flags & os.O_EXCL or not _there(path, dir_fd)
+            new = flags & os.O_EXCL or not _exists(path, dir_fd)
             fd = os.open(path, flags, mode, dir_fd=dir_fd)
             if new:
                 self._made(path, dir_fd)
@@ -101,7 +101,7 @@ class RecordingDisk(Disk):
     def rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
         with self._change("rename"):
             moved = self._at(src, src_dir_fd)
-            same = _there(dst, dst_dir_fd) and self._at(dst, dst_dir_fd) == moved
+            same = _exists(dst, dst_dir_fd) and self._at(dst, dst_dir_fd) == moved
             os.rename(src, dst, src_dir_fd=src_dir_fd, dst_dir_fd=dst_dir_fd)
             if not same:  # rename(2) does nothing if both names are links to the same file
                 self.log.add({self._name(src, src_dir_fd): None, self._name(dst, dst_dir_fd): moved})
@@ -114,10 +114,10 @@ class RecordingDisk(Disk):
             count = os.pwrite(fd, data, offset)
             size = os.fstat(fd).st_size
             at = before if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND else offset
-            thing = self._of(fd)
+            obj = self._of(fd)
             if size != before:
-                self.log.add({("size", thing): size})
-            self.log.add({("data", thing, at): bytes(data)[:count]})
+                self.log.add({("size", obj): size})
+            self.log.add({("data", obj, at): bytes(data)[:count]})
             return count
 
     def ftruncate(self, fd: int, length: int) -> None:
@@ -140,10 +140,10 @@ class RecordingDisk(Disk):
 
     def _rewritten(self, fd: int) -> None:
         """Record a change as one write of the whole file."""
-        thing, size = self._of(fd), os.fstat(fd).st_size
-        self.log.add({("size", thing): size})
+        obj, size = self._of(fd), os.fstat(fd).st_size
+        self.log.add({("size", obj): size})
         with open(f"/proc/self/fd/{fd}", "rb") as file:
-            self.log.add({("data", thing, 0): file.read()})
+            self.log.add({("data", obj, 0): file.read()})
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
@@ -168,9 +168,9 @@ class RecordingDisk(Disk):
             self._attributes(os.fstat(fd))
 
     def _attributes(self, st: os.stat_result) -> None:
-        thing = self.objects[st.st_ino]
-        self.log.add({("attribute", thing, "mode"): st.st_mode})
-        self.log.add({("attribute", thing, "owner"): (st.st_uid, st.st_gid)})
+        obj = self.objects[st.st_ino]
+        self.log.add({("attribute", obj, "mode"): st.st_mode})
+        self.log.add({("attribute", obj, "owner"): (st.st_uid, st.st_gid)})
 
     def setxattr(self, at: Any, key: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
         with self._change("setxattr"):
@@ -244,9 +244,9 @@ class RecordingDisk(Disk):
 
     def _made(self, path: Any, dir_fd: int | None, target: bytes = b"") -> None:
         st = os.stat(path, dir_fd=dir_fd, follow_symlinks=False)
-        thing = self.log.born(Born(st.st_mode, (st.st_uid, st.st_gid), target, st.st_rdev))
-        self.objects[st.st_ino] = thing
-        self.log.add({self._name(path, dir_fd): thing})
+        obj = self.log.born(InitialState(st.st_mode, (st.st_uid, st.st_gid), target, st.st_rdev))
+        self.objects[st.st_ino] = obj
+        self.log.add({self._name(path, dir_fd): obj})
 
 
 class _Watched(sqlite3.Connection):
@@ -258,20 +258,20 @@ class _Watched(sqlite3.Connection):
     def execute(self, *args: Any) -> sqlite3.Cursor:
         answer = super().execute(*args)
         if self.total_changes != self._seen and not self.in_transaction:
-            self._tell()
+            self._report_commit()
         return answer
 
     def executescript(self, script: str) -> sqlite3.Cursor:
         answer = super().executescript(script)
-        self._tell()
+        self._report_commit()
         return answer
 
-    def _tell(self) -> None:
+    def _report_commit(self) -> None:
         self._seen = self.total_changes
         self.committed(self.serialize())
 
 
-def _there(path: Any, dir_fd: int | None) -> bool:
+def _exists(path: Any, dir_fd: int | None) -> bool:
     try:
         os.stat(path, dir_fd=dir_fd, follow_symlinks=False)
     except FileNotFoundError:
@@ -282,5 +282,5 @@ def _there(path: Any, dir_fd: int | None) -> bool:
 def recording(directory: str, boot: str) -> RecordingDisk:
     """Return a `RecordingDisk` for an empty directory."""
     st = os.stat(directory)
-    base = Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))})
+    base = Image({ROOT: InitialState(st.st_mode, (st.st_uid, st.st_gid))})
     return RecordingDisk(Log(base), {st.st_ino: ROOT}, boot)

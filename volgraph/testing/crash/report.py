@@ -22,7 +22,7 @@ from .model import PAGE, Log, Loss
 
 # --- interrupting a program that hangs --------------------------------------------------------------------------------
 
-AGAIN_SECONDS = 1.0
+REPEAT_SECONDS = 1.0
 """The interval between repeated interrupts. A program may block again, as in a `finally` that joins a thread."""
 DEBUGGERS = {"bdb", "pydevd"}
 
@@ -50,15 +50,15 @@ def deadline(seconds: float) -> Iterator[None]:
     places: list[str] = []
     running = True
 
-    def ring(_: int, frame: FrameType | None) -> None:
+    def on_alarm(_: int, frame: FrameType | None) -> None:
         frames = [each for each, _ in walk_stack(frame)]
         if running and not any(each.f_globals.get("__name__") in DEBUGGERS for each in frames):
             places.append(line_of(innermost(frames) or frames[0]))
             raise _Interrupt
 
     began = time.monotonic()
-    signal.signal(signal.SIGALRM, ring)
-    left, interval = signal.setitimer(signal.ITIMER_REAL, seconds, min(seconds, AGAIN_SECONDS))
+    signal.signal(signal.SIGALRM, on_alarm)
+    left, interval = signal.setitimer(signal.ITIMER_REAL, seconds, min(seconds, REPEAT_SECONDS))
     try:
         yield
     except BaseException:
@@ -76,7 +76,7 @@ def deadline(seconds: float) -> Iterator[None]:
 
 # --- formatting the report --------------------------------------------------------------------------------------------
 
-MOST = 24
+ROWS_MAX = 24
 """If there are more calls than this, the table shows only some of them."""
 IN_PLACE = ("create", "empty", "write", "truncate")
 """The verbs of the calls that can leave a file partially written."""
@@ -109,12 +109,12 @@ def replay_of(run: Run, loss: Loss) -> str:
 
 def failure_report(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str:
     found = contents_of_image(loss.image(run.log))
-    there = [f"{path} = {what}" for path, what in sorted(found.items())]
+    contents = [f"{path} = {what}" for path, what in sorted(found.items())]
     lines = [
         f"check() {error}" if isinstance(error, Overdue) else describe_error(error),
         f"when {_when(run, loss)}:",
         *_table(run, loss),
-        f"after the restart: {'; '.join(there[:10]) or 'nothing'}{'; ...' if len(there) > 10 else ''}",
+        f"after the restart: {'; '.join(contents[:10]) or 'nothing'}{'; ...' if len(contents) > 10 else ''}",
         *_advice(run, loss),
     ]
     if isinstance(error, Overdue):
@@ -157,7 +157,11 @@ def _table(run: Run, loss: Loss) -> list[str]:
     durable = run.log.pinned(loss.calls)
     failures = {number: _failure(run, loss, number) for number in range(1, loss.calls + 1)}
     bad = [number for number, failure in failures.items() if failure]
-    shown = {*bad[: MOST // 2], *range(loss.calls - MOST // 2, loss.calls + 1)} if loss.calls > MOST else failures
+    shown = (
+        {*bad[: ROWS_MAX // 2], *range(loss.calls - ROWS_MAX // 2, loss.calls + 1)}
+        if loss.calls > ROWS_MAX
+        else failures
+    )
     rows = []
     for number, failure in failures.items():
         call = run.calls[number - 1]
@@ -207,7 +211,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
             how = "its fsync failed: write a new file, and rename it only after its fsync"
         elif lost & run.log.forgotten:
             how = "its fsync failed, and a later one does not save it: write it again, or exit"
-        elif early := _fsync_in_vain(run, number):
+        elif early := _premature_fsync(run, number):
             how = f"call flush() before the fsync in call {early}, which had nothing to save"
         else:
             how = f"fsync {run.calls[number - 1].subject} after it"
@@ -231,7 +235,7 @@ def _writes_in_place(run: Run, number: int) -> bool:
     return not any(key[0] == "name" and value in files for key, value in later)
 
 
-def _fsync_in_vain(run: Run, number: int) -> int:
+def _premature_fsync(run: Run, number: int) -> int:
     """Return the number of a premature fsync before this write, or 0 if there is none.
 
     That is the latest fsync of the same file, if it had no new data to persist.

@@ -107,19 +107,19 @@ class PlainDirectory:
         os.link(self.at(old), self.at(new), follow_symlinks=False)
 
     def rename(self, old: bytes, new: bytes) -> None:
-        self._spare_the_root(old, errno.EBUSY)
-        self._spare_the_root(new, errno.EBUSY)
+        self._reject_root(old, errno.EBUSY)
+        self._reject_root(new, errno.EBUSY)
         os.rename(self.at(old), self.at(new))
 
     def unlink(self, path: bytes) -> None:
-        self._spare_the_root(path, errno.EISDIR)
+        self._reject_root(path, errno.EISDIR)
         os.unlink(self.at(path))
 
     def rmdir(self, path: bytes) -> None:
-        self._spare_the_root(path, errno.EBUSY)
+        self._reject_root(path, errno.EBUSY)
         os.rmdir(self.at(path))
 
-    def _spare_the_root(self, path: bytes, code: int) -> None:
+    def _reject_root(self, path: bytes, code: int) -> None:
         """Fail with `code` if `path` is the root. Like the kernel's `/`, a volume's root cannot be removed or moved."""
         if is_root(path):
             raise fail(code, path)

@@ -166,7 +166,7 @@ def may_be_ignored(step: Step, directory: PlainDirectory) -> bool:
     return step[0] == "punch" and step[1] in directory.files and step[2] >= os.fstat(directory.fd(step[1])).st_size
 
 
-def judge_sought(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:
+def judge_seek(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:
     """Check the result of a SEEK_DATA or SEEK_HOLE.
 
     The two file systems may track holes at different granularities, so the stack's result need only be consistent with

@@ -43,7 +43,7 @@ from .rules import (
     Outcome,
     judge,
     judge_listings,
-    judge_sought,
+    judge_seek,
     may_be_ignored,
     shown,
 )
@@ -88,7 +88,7 @@ class Tally:
         return "\n".join([text, *(f"skipped {what}: {why}" for what, why in self.left_out.items())])
 
 
-class HalfDone(Exception):
+class PartiallyApplied(Exception):
     """The stack refused a step after applying a part of it, so the sequence cannot continue."""
 
 
@@ -107,7 +107,7 @@ class Machine:
     """Whether the stack enforces permissions on an unprivileged user as the kernel does."""
     _steady: dict[int, Entries] = attrs.field(factory=dict)
     _paths: tuple[list[bytes], list[bytes]] | None = None
-    _lead_out: bool = False
+    _symlinks_may_escape: bool = False
     """Whether a symlink was created that may point outside the directory."""
 
     @property
@@ -120,7 +120,7 @@ class Machine:
         await volume.chown("/", os.geteuid(), os.getegid())
         await volume.chmod("/", 0o755)
         await volume.utime("/")
-        refused = _not_done_here(self.plain)
+        refused = _unsupported_operations(self.plain)
         self.owner_counts = os.geteuid() == 0 or await self._owner_counts(volume)
         refused |= set() if self.owner_counts else set(WHERE_OWNERS_COUNT)
         self.possible = [each for each in OPERATIONS if each not in refused]
@@ -168,7 +168,7 @@ class Machine:
     # --- one step ----------------------------------------------------------------------------------------------------
 
     async def make(self, step: Step) -> None:
-        if step[0] in self.left_out.reasons or self._leads_out(step):
+        if step[0] in self.left_out.reasons or self._must_skip(step):
             return
         self.history.append(step)
         stack = await self._on_stack(step)
@@ -187,7 +187,7 @@ class Machine:
         await self._judge(step, plain, stack)
         if step[0] in NAMES_CHANGE:
             self._paths = None
-        if step[0] not in ASK_ONLY:
+        if step[0] not in READ_ONLY:
             await self._compare_around(step)
         if step[0] == "list_start" and not plain.code:
             self._steady[step[1]] = self.plain.entries_in(step[1])
@@ -200,10 +200,10 @@ class Machine:
             self.plain.futime(slot, before.mtime_ns, before.mtime_ns)
 
     async def _refused(self, step: Step) -> None:
-        """Skip a step on the directory. Raise `HalfDone` if the stack may have applied some of its fops."""
+        """Skip a step on the directory. Raise `PartiallyApplied` if the stack may have applied some of its fops."""
         self.tally.refused[step[0]] += 1
         if step[0] == "makedirs":
-            raise HalfDone
+            raise PartiallyApplied
         if step[0] == "open":  # it has closed the file that was in the slot
             self._on_plain(("close", step[1]))
         try:
@@ -211,11 +211,11 @@ class Machine:
             if step[0] == "write_bytes":
                 await self._compare("read_bytes", step[1])
         except Differs:
-            raise HalfDone from None
+            raise PartiallyApplied from None
 
     async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
         if step[0] == "seek" and SEEKS[step[3]] in (os.SEEK_DATA, os.SEEK_HOLE) and step[1] in self.plain.files:
-            judge_sought(step, plain, stack, self.plain)
+            judge_seek(step, plain, stack, self.plain)
             self.plain.seek(step[1], 0, 0)
             await self.stack.seek(step[1], 0, 0)
         else:
@@ -243,7 +243,7 @@ class Machine:
             value = self.left_out.of_the_root(value)
         return Outcome(self.left_out.compared(value))
 
-    def _leads_out(self, step: Step) -> bool:
+    def _must_skip(self, step: Step) -> bool:
         """Return whether the step must be skipped.
 
         That is the case if a path leaves the directory (a volume has nothing above its root), enters a brick's internal
@@ -253,7 +253,7 @@ class Machine:
         """
         paths = _paths_of(step)
         if step[0] == "symlink" and (b".." in step[1] or RESERVED_IN_ROOT in step[1]):
-            self._lead_out = True
+            self._symlinks_may_escape = True
         if any(len(self.plain.root) + len(path) > REAL_PATH_BYTES_MAX for path in paths):
             return True
         if any(components(path)[:1] == [RESERVED_IN_ROOT] for path in paths):
@@ -269,7 +269,7 @@ class Machine:
 
     def _any_escapes(self, paths: Sequence[bytes]) -> bool:
         """Return whether a path resolves to a place outside the directory, or among a brick's internal files."""
-        if not self._lead_out and not any(b"/../" in path or RESERVED_IN_ROOT in path for path in paths):
+        if not self._symlinks_may_escape and not any(b"/../" in path or RESERVED_IN_ROOT in path for path in paths):
             return False
         inside, reserved = self._real_root + b"/", self._real_root + b"/" + RESERVED_IN_ROOT + b"/"
         resolved = [os.path.realpath(self.plain.at(path)) + b"/" for path in paths]
@@ -292,7 +292,7 @@ class Machine:
                 await self._compare("pread", slot, 1 << 20, 0)
 
     async def _compare(self, *step: object) -> None:
-        if not self._leads_out(step):
+        if not self._must_skip(step):
             judge(step, self._on_plain(step), await self._on_stack(step))
 
     async def compare_all(self) -> None:
@@ -333,8 +333,8 @@ PATH_IS_SECOND = frozenset(("open", "list_start", "symlink"))
 NAMES_CHANGE = frozenset(("mkdir", "makedirs", "mknod", "symlink", "link", "rename", "unlink", "rmdir", "open"))
 NAMES_CHANGE |= {"write_bytes", "chmod"}
 """Steps that may change which paths exist or are reachable. chmod can make a directory accessible or inaccessible."""
-ASK_ONLY = frozenset(("stat", "lstat", "readlink", "access", "statvfs", "read_bytes", "listdir", "scandir"))
-ASK_ONLY |= {"list_start", "list_more", "getxattr", "listxattr", "close", "pread", "read", "seek", "fstat", "fsync"}
+READ_ONLY = frozenset(("stat", "lstat", "readlink", "access", "statvfs", "read_bytes", "listdir", "scandir"))
+READ_ONLY |= {"list_start", "list_more", "getxattr", "listxattr", "close", "pread", "read", "seek", "fstat", "fsync"}
 
 
 def _paths_of(step: Step) -> tuple[bytes, ...]:
@@ -345,7 +345,7 @@ def _paths_of(step: Step) -> tuple[bytes, ...]:
     return step[1:3] if step[0] in ("rename", "link") else (step[1],)
 
 
-def _not_done_here(plain: PlainDirectory) -> set[str]:
+def _unsupported_operations(plain: PlainDirectory) -> set[str]:
     """Return the operations that the plain directory's file system does not support."""
     probe = b"probe"
     plain.write_bytes(probe, b"1")
@@ -516,7 +516,7 @@ class Runner:
         async with open_volume(self.make()) as volume:
             machine = Machine(plain, StackedDirectory(volume), self.tally, self.left_out, self.allowed_errors)
             try:
-                with anyio.fail_after(SECONDS_MAX), suppress(HalfDone):
+                with anyio.fail_after(SECONDS_MAX), suppress(PartiallyApplied):
                     await machine.get_ready()
                     for step in source(machine):
                         await machine.make(step)

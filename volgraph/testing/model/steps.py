@@ -94,7 +94,7 @@ class Dice:
 
     # --- paths -------------------------------------------------------------------------------------------------------
 
-    def there(self) -> bytes:
+    def existing(self) -> bytes:
         """Pick an existing path. Half the time it is one of the first three, so that steps hit the same objects."""
         paths = [*self.scene.others, *self.scene.directories]
         return self.pick(self.pick((paths, paths[:3])))
@@ -106,7 +106,7 @@ class Dice:
         """Pick a path that is usually not a directory."""
         return self.pick(self.scene.others or self.scene.directories) if self.pick(range(4)) else self.path()
 
-    def folder(self) -> bytes:
+    def directory_path(self) -> bytes:
         """Pick a path that is usually a directory."""
         return self.directory() if self.pick(range(4)) else self.path()
 
@@ -117,11 +117,13 @@ class Dice:
 
     def path(self) -> bytes:
         """Pick a path that usually exists, and is occasionally unusual."""
-        return self.pick((self.there, self.there, self.there, self.there, self.beside, self.beside, self.odd))()
+        return self.pick(
+            (self.existing, self.existing, self.existing, self.existing, self.beside, self.beside, self.odd)
+        )()
 
     def odd(self) -> bytes:
         """Pick a path that passes through a file or symlink, contains `..` or `.`, or ends in a slash."""
-        path = self.there()
+        path = self.existing()
         forms = (path + b"/" + self.pick(self.scene.names), path + b"/../" + path, b"./" + path, path + b"/")
         odd = self.pick(forms)
         return odd if path and len(odd) <= PATH_BYTES_MAX else path
@@ -135,7 +137,7 @@ class Dice:
 
     def target(self) -> bytes:
         """Pick a symlink target: beside, below or above the link, or dangling."""
-        name, path = self.pick(self.scene.names), self.there()
+        name, path = self.pick(self.scene.names), self.existing()
         nowhere = b"/nowhere/at/all"
         down, slash = name + b"/" + name, name + b"/"
         return self.pick((name, path or b".", b"../" + name, b"./" + name, down, slash, nowhere, b"T" * 4000))
@@ -192,9 +194,12 @@ _DRAWN: dict[str, Callable[[Dice], Step]] = {
     "mknod": _mknod,
     "symlink": lambda dice: (dice.target(), dice.beside()),
     "link": lambda dice: (dice.file(), dice.beside()),
-    "rename": lambda dice: (dice.pick((dice.file, dice.folder))(), dice.pick((dice.beside, dice.path, dice.there))()),
+    "rename": lambda dice: (
+        dice.pick((dice.file, dice.directory_path))(),
+        dice.pick((dice.beside, dice.path, dice.existing))(),
+    ),
     "unlink": lambda dice: (dice.file(),),
-    "rmdir": lambda dice: (dice.folder(),),
+    "rmdir": lambda dice: (dice.directory_path(),),
     "stat": lambda dice: (dice.path(),),
     "lstat": lambda dice: (dice.path(),),
     "readlink": lambda dice: (dice.file(),),
@@ -205,9 +210,9 @@ _DRAWN: dict[str, Callable[[Dice], Step]] = {
     "utime": lambda dice: (dice.path(), dice.pick(TIMES), dice.pick(TIMES), dice.follow()),
     "truncate": lambda dice: (dice.file(), dice.offset()),
     "read_bytes": lambda dice: (dice.file(),),
-    "listdir": lambda dice: (dice.folder(),),
-    "scandir": lambda dice: (dice.folder(),),
-    "list_start": lambda dice: (dice.pick(range(STREAMS)), dice.folder()),
+    "listdir": lambda dice: (dice.directory_path(),),
+    "scandir": lambda dice: (dice.directory_path(),),
+    "list_start": lambda dice: (dice.pick(range(STREAMS)), dice.directory_path()),
     "list_more": lambda dice: (dice.pick(dice.scene.streams or (0,)), dice.pick((1, 300, 600, 1 << 16))),
     "setxattr": lambda dice: (
         dice.path(),

@@ -165,7 +165,7 @@ class SimLoop(asyncio.SelectorEventLoop):
             heappop(timers)
         if not self._ready and not self._steps and not self._stopping:
             if not timers:
-                raise SimDeadlock("no timer is set, and " + self._who_waits())
+                raise SimDeadlock("no timer is set, and " + self._describe_waiters())
             self._now = max(self._now, timers[0][0])
         while timers and timers[0][0] <= self._now:
             self._ready.append(heappop(timers)[2])
@@ -193,7 +193,7 @@ class SimLoop(asyncio.SelectorEventLoop):
         self._turns_without_steps += 1
         if self._turns_without_steps > TURNS_MAX:
             self._turns_without_steps = 0
-            raise SimLivelock(f"{TURNS_MAX} turns in which no task ran; {self._who_waits()}")
+            raise SimLivelock(f"{TURNS_MAX} turns in which no task ran; {self._describe_waiters()}")
 
     def _run_step(self, number: int, _: int, handle: asyncio.Handle) -> None:
         if handle.cancelled():
@@ -213,7 +213,7 @@ class SimLoop(asyncio.SelectorEventLoop):
             number = self._numbers[task] = self._numbers_given
         return number
 
-    def _who_waits(self) -> str:
+    def _describe_waiters(self) -> str:
         waiting = sorted((self._number(task), where(task.get_coro())) for task in asyncio.all_tasks(self))
         lines = "".join(f"\n  task {number} in {place}" for number, place in waiting)
         return f"all tasks wait at virtual time {self._now:.6f}:{lines}"

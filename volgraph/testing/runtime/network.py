@@ -49,7 +49,7 @@ LOOPBACK = frozenset(["localhost", "127.0.0.1", "::1"])
 TIMER_RESOLUTION: Final = 1e-9
 """Rounding can make a timer fire this many seconds early."""
 FIRST_PORT = 49152
-SPOILED = 0xDD
+POISON_BYTE = 0xDD
 """A buffer is valid only during `received`. Afterwards it is overwritten with this byte."""
 
 
@@ -61,17 +61,17 @@ class SimNetwork:
     ) -> None:
         self._rng = random.Random(f"{seed}/network")
         self._delay = delay
-        self._patience = patience
+        self._timeout = patience
         self._listeners: dict[tuple[str, int], SimListener] = {}
         self._paths: dict[str, tuple[str, int]] = {}
         """Maps each unix socket path to its host and port. All hosts share these, like processes on one machine."""
         self._ports = count(FIRST_PORT)
         self._connections: list[tuple[SimConnection, SimConnection]] = []
-        self._apart: dict[frozenset[str], float] = {}
+        self._partitions: dict[frozenset[str], float] = {}
         """Maps each partitioned pair of hosts to the time at which the partition began."""
         self._refusing: set[str] = set()
         self._dead: set[str] = set()
-        self._mended: ReplyFuture[None] = ReplyFuture()
+        self._repaired: ReplyFuture[None] = ReplyFuture()
         self._latency: dict[tuple[str, str], float] = {}
         self._frozen_until: dict[str, float] = {}
         self.bytes_sent: Counter[str] = Counter()
@@ -119,13 +119,13 @@ class SimNetwork:
         for near, far in self._between(one, other):
             for side in (near, far):
                 side.swallow()
-                call_later(self._patience, partial(side.broken, errno.ETIMEDOUT))
+                call_later(self._timeout, partial(side.broken, errno.ETIMEDOUT))
 
     def partition(self, one: str, other: str) -> None:
         """Hold back all bytes and all new connections between two hosts until `mend`."""
         note(f"partition {one} {other}")
-        since = self._apart.setdefault(frozenset((one, other)), now())
-        call_later(self._patience, partial(self._give_up, one, other, since))
+        since = self._partitions.setdefault(frozenset((one, other)), now())
+        call_later(self._timeout, partial(self._give_up, one, other, since))
 
     def partition_matrix(self, reachable: dict[str, Sequence[str]], servers: Sequence[str]) -> None:
         """Let each client reach exactly those of `servers` that `reachable` lists for it."""
@@ -170,12 +170,12 @@ class SimNetwork:
         """End the partition between two hosts, or all partitions and refusals."""
         note(f"mend {one or 'all'} {other or ''}")
         if one is None or other is None:
-            self._apart.clear()
+            self._partitions.clear()
             self._refusing.clear()
         else:
-            self._apart.pop(frozenset((one, other)), None)
-        mended, self._mended = self._mended, ReplyFuture()
-        mended.resolve(None)
+            self._partitions.pop(frozenset((one, other)), None)
+        repaired, self._repaired = self._repaired, ReplyFuture()
+        repaired.resolve(None)
         for near, far in list(self._connections):
             near.resume()
             far.resume()
@@ -201,7 +201,7 @@ class SimNetwork:
 
     def apart(self, one: str, other: str) -> bool:
         """Return whether a partition separates two hosts."""
-        return frozenset((one, other)) in self._apart
+        return frozenset((one, other)) in self._partitions
 
     def pieces(self, data: bytes) -> list[bytes]:
         """Split the data into the pieces in which it arrives: usually one, sometimes two."""
@@ -217,7 +217,7 @@ class SimNetwork:
             to, port = self._paths.get(os.path.realpath(to), (to, port))
         await anyio.sleep(self.transit_time(host, to))
         while self.apart(host, to):
-            await self._mended
+            await self._repaired
         if host in self._dead:
             raise fail(errno.ENETDOWN, host)
         listener = self._listeners.get((to, port))
@@ -265,7 +265,7 @@ class SimNetwork:
 
     def _give_up(self, one: str, other: str, since: float) -> None:
         """Time out the connections between two hosts, if the partition that began at `since` is still in effect."""
-        if self._apart.get(frozenset((one, other))) == since:
+        if self._partitions.get(frozenset((one, other))) == since:
             for near, far in self._between(one, other):
                 near.broken(errno.ETIMEDOUT)
                 far.broken(errno.ETIMEDOUT)
@@ -403,7 +403,7 @@ class SimConnection:
         note(f"{self.host} gets {len(data)} bytes from {self.peer}")
         buffer = bytearray(data)
         self.receiver.received(memoryview(buffer))
-        buffer[:] = bytes([SPOILED]) * len(buffer)
+        buffer[:] = bytes([POISON_BYTE]) * len(buffer)
         self._network.delivered()
         self.far.arrived()
         self.resume()
@@ -411,9 +411,9 @@ class SimConnection:
     def _end(self, error: OSError | None, delay: float) -> None:
         self.over = True
         self._forget_arriving()
-        call_later(delay, lambda: self._tell(error))
+        call_later(delay, lambda: self._notify_lost(error))
 
-    def _tell(self, error: OSError | None) -> None:
+    def _notify_lost(self, error: OSError | None) -> None:
         note(f"{self.host} lost {self.peer}")
         self._network.drop_ended()
         self.receiver.lost(error)

@@ -112,7 +112,7 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
         if moment == math.inf:
             if self._ending:  # trio wakes its own remaining tasks with real I/O
                 return math.inf
-            self._end(SimDeadlock(self._who_waits()))
+            self._end(SimDeadlock(self._describe_waiters()))
             return 0.0
         self._now = max(self._now, moment)
         while self._timers and self._timers[0][0] <= self._now:
@@ -143,7 +143,7 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
         self._ending = True
         self._scope.cancel()
 
-    def _who_waits(self) -> str:
+    def _describe_waiters(self) -> str:
         waiting = sorted((number, where(task.coro)) for task, number in self._numbers.items())
         lines = "".join(f"\n  task {number} in {place}" for number, place in waiting if "_core" not in place)
         return f"no timer is set, and all tasks wait at virtual time {self._now:.6f}:{lines}"

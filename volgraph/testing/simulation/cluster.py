@@ -37,7 +37,7 @@ from volgraph.translators.storage.memory import Fault as Failing
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
-from .history import LeftBehind
+from .history import BrickState
 from .plan import Fault, Go, Tree, build
 
 PORT = 24007
@@ -68,7 +68,7 @@ class BrickHost:
     def running(self) -> bool:
         return self.node is not None
 
-    def left(self) -> LeftBehind:
+    def left(self) -> BrickState:
         """Return the current state of the brick."""
         store = self.store
         locks = 0 if self.node is None else self.node.locks.held + self.node.locks.waiting
@@ -76,7 +76,7 @@ class BrickHost:
         listed = set().union(*(store.index[index] for index in INDEXES))
         unlisted = frozenset(store.marks().keys() - listed)
         parked = frozenset(store.inodes.keys() - {inode.gfid for _, inode in store.walk()} - {PARKING_GFID})
-        return LeftBehind(locks, open_fds, store.image(), store.marks(), unlisted, parked)
+        return BrickState(locks, open_fds, store.image(), store.marks(), unlisted, parked)
 
     async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
         """Serve until `kill` or `stop`."""
@@ -200,13 +200,13 @@ class Cluster:
         """All hosts except the clients. Each precedes the server above it."""
         self.power_losses: list[float] = []
         self._latency: dict[tuple[str, str], float] = {}
-        self._lives = count()
+        self._incarnations = count()
         """Numbers the client processes, so that each gets its own random seed.
 
         With the same seed, two processes of one client would assign the same gfid to different objects.
         """
         self._processes: dict[str, anyio.CancelScope] = {}
-        self._away: dict[str, float] = {}
+        self._downtime: dict[str, float] = {}
         """For each killed client, the number of seconds until it restarts."""
 
     async def start(self) -> None:
@@ -228,7 +228,7 @@ class Cluster:
 
     def graph(self, host: str, top: Translator) -> Graph:
         seams = simulated(self.seed, host, self.network)
-        seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
+        seams.random = random.Random(f"{self.seed}/{host}/{next(self._incarnations)}")
         return Graph(top, seams)
 
     def _build_served(self, top: Tree) -> Translator:
@@ -246,7 +246,7 @@ class Cluster:
             finally:
                 del self._processes[host]
         if scope.cancelled_caught:
-            await anyio.sleep(self._away.pop(host))
+            await anyio.sleep(self._downtime.pop(host))
 
     def kill_client(self, host: str, seconds: float) -> None:
         """Kill a client process as with SIGKILL, so that it sends nothing more. It stays down for `seconds`."""
@@ -254,10 +254,10 @@ class Cluster:
         if scope is not None and not scope.cancel_called:
             note(f"kill {host}")
             self.network.die(host)
-            self._away[host] = seconds
+            self._downtime[host] = seconds
             scope.cancel()
 
-    async def suffer(self, faults: Iterable[Fault]) -> Counter[str]:
+    async def inject_faults(self, faults: Iterable[Fault]) -> Counter[str]:
         """Inject each fault at its scheduled time. Return how many faults of each kind hit a running process."""
         happened: Counter[str] = Counter()
         for fault in sorted(faults, key=lambda each: each.when):
@@ -270,7 +270,7 @@ class Cluster:
             if fault.what is Go.CLIENT_KILL:
                 hit = f"client-{fault.client}" in self._processes
             happened[fault.what.value] += hit
-            await self._happen(fault)
+            await self._inject(fault)
         return happened
 
     async def recover(self) -> None:
@@ -283,7 +283,7 @@ class Cluster:
         for name in self.inner:
             await self.restart(name)
 
-    async def _happen(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         host, client = self.servers[fault.brick], self.tree.server_above(fault.brick) or f"client-{fault.client}"
         match fault.what:
             case Go.CUT:
@@ -345,8 +345,8 @@ def draw_owners(seed: int, tree: Tree, clients: int = 2, count: int = 10, second
     for _ in range(count):
         when += rng.expovariate(count / seconds)
         if rng.random() < 0.2:
-            away = round(rng.expovariate(1 / 3), 3)
-            found.append(Fault(round(when, 3), Go.CLIENT_KILL, brick, rng.randrange(clients), away))
+            downtime = round(rng.expovariate(1 / 3), 3)
+            found.append(Fault(round(when, 3), Go.CLIENT_KILL, brick, rng.randrange(clients), downtime))
         else:
             found.append(Fault(round(when, 3), Go.KILL, brick))
             when += rng.expovariate(1 / 2)
@@ -366,9 +366,9 @@ class OneMachine(Cluster):
         super().__init__(tree, seed, tasks)
         self._random = random.Random(f"{seed}/ends")
         self._owners = count()
-        self._owner: Owner | None = None
-        self._folder = tempfile.TemporaryDirectory(prefix="volgraph-")
-        os.mkdir(os.path.join(self._folder.name, STATE_DIRECTORY))
+        self._owner: OwnerProcess | None = None
+        self._directory = tempfile.TemporaryDirectory(prefix="volgraph-")
+        os.mkdir(os.path.join(self._directory.name, STATE_DIRECTORY))
 
     async def start(self) -> None:
         await self.restart("")
@@ -376,7 +376,7 @@ class OneMachine(Cluster):
     async def restart(self, name: str) -> None:
         if self._owner is None:
             note("start an owner")
-            self._owner = Owner(self, f"{OWNER}-{next(self._owners)}", self._folder.name)
+            self._owner = OwnerProcess(self, f"{OWNER}-{next(self._owners)}", self._directory.name)
             await self._tasks.start(self._owner.run)
 
     async def recover(self) -> None:
@@ -390,30 +390,30 @@ class OneMachine(Cluster):
 
     async def stop(self) -> None:
         await self.end_owner(killed=False)
-        self._folder.cleanup()
+        self._directory.cleanup()
 
     def client(self, host: str, **options: Any) -> Graph:
-        there = build(self.tree, lambda name: slow(Memory(f"{name}-disk")))
-        client = OwnerClient.of(Graph(there), "0")
-        client.bricks, client.description = {"disks": self._folder.name}, described(there)
+        top = build(self.tree, lambda name: slow(Memory(f"{name}-disk")))
+        client = OwnerClient.of(Graph(top), "0")
+        client.bricks, client.description = {"disks": self._directory.name}, described(top)
         seams = simulated(self.seed, host, self.network)
-        seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
-        return Graph(FailoverClient(there.name, [client]), seams)
+        seams.random = random.Random(f"{self.seed}/{host}/{next(self._incarnations)}")
+        return Graph(FailoverClient(top.name, [client]), seams)
 
-    async def _happen(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         if fault.what is Go.KILL:
             await self.end_owner(self._random.random() < 0.7)
         else:
-            await super()._happen(fault)
+            await super()._inject(fault)
 
 
 @attrs.define(eq=False)
-class Owner:
+class OwnerProcess:
     """The process that owns the bricks."""
 
     machine: OneMachine
     name: str
-    folder: str
+    directory: str
     _disks: list[Memory] = attrs.field(factory=list)
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
@@ -436,7 +436,7 @@ class Owner:
                     with suppress(OSError):
                         await mirror.recover()
                 server = ControlServer.above(graph)
-                with socket_of(self.folder) as path:
+                with socket_of(self.directory) as path:
                     listener = await graph.seams.network.listen(path, 0, server.accept_client)
                 await self._stop
                 listener.close()

@@ -17,13 +17,13 @@ import anyio
 import attrs
 
 from .. import _options
-from .._common import CheckFailed, innermost_error, quiet, replay_call, spare
+from .._common import CheckFailed, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import scene as register
 from . import stage as timeline
 from .scene import CLIENTS, Line, disks_of, read, text_of
-from .stage import Factory, Files, MakesStore, Played, Stage, refuse_others, seeded
+from .stage import Factory, Files, MakesStore, Played, Stage, seeded, validate_factory
 
 # --- playing one scene ------------------------------------------------------------------------------------------------
 
@@ -93,11 +93,11 @@ def perform(
 # Random scenes rarely find these bugs, because each needs a particular combination of faults.
 
 
-def textbook(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
+def fixed_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
     """Yield the fixed scenes. `tried` plays a scene, which reveals when a put is acknowledged."""
     disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
     stale_cache = f"0 one put x; 1 {reader} get x; 2 one put x; 3 {reader} get x"
-    for text in (*_without_power(disks, tried), stale_cache, *_apart(disks, reader)):
+    for text in (*_without_power(disks, tried), stale_cache, *_partition_scenes(disks, reader)):
         yield read(text, copies)
 
 
@@ -109,7 +109,7 @@ def _without_power(disks: str, tried: Callable[[Sequence[Line]], Story]) -> Iter
         yield f"{puts}; {_each(f'{after} {{}} power', disks)}"
 
 
-def _apart(disks: str, reader: str) -> Iterator[str]:
+def _partition_scenes(disks: str, reader: str) -> Iterator[str]:
     """Yield scenes in which a writer and a reader reach different disks.
 
     Both the first and the last disk are tried, because stores often prefer one of them.
@@ -200,7 +200,7 @@ def check_consistency(
         raise ValueError("nothing to check: pass a factory for a translator, or store=...")
     if not 1 <= clients <= len(CLIENTS):
         raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
-    refuse_others(factory, disks_of(copies))
+    validate_factory(factory, disks_of(copies))
     search, stats = _options.search(examples, seed, replay), ConsistencyStats()
     if search.skipped:
         return stats
@@ -214,11 +214,13 @@ def check_consistency(
             raise _failure(story) from story.fault
         stats.add(story)
         return stats
-    fixed = islice(textbook(copies, clients, tried), search.examples // 2)  # even a short search tries random scenes
+    fixed = islice(
+        fixed_scenes(copies, clients, tried), search.examples // 2
+    )  # even a short search tries random scenes
     for scene in islice(chain(fixed, _drawn(search.seed, copies, clients)), search.examples):
         story = tried(scene)
         if story.wrong:
-            smallest = _Smaller(story, tried).found()
+            smallest = _Shrinker(story, tried).found()
             raise _failure(smallest) from smallest.fault
         stats.add(story)
     if search.examples < examples:
@@ -275,7 +277,7 @@ def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
     return sorted(scene, key=lambda line: line.seconds)
 
 
-class _Smaller:
+class _Shrinker:
     """Shrinks a scene while it has the same kind of violation: removes lines, then renumbers times as whole seconds."""
 
     def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story]) -> None:
@@ -285,11 +287,11 @@ class _Smaller:
         before = 0
         while before != len(self.best.scene):
             before = len(self.best.scene)
-            spare(list(self.best.scene), self._still)
-        self._still([attrs.evolve(line, seconds=float(number)) for number, line in enumerate(self.best.scene)])
+            shrink(list(self.best.scene), self._still_fails)
+        self._still_fails([attrs.evolve(line, seconds=float(number)) for number, line in enumerate(self.best.scene)])
         return self.best
 
-    def _still(self, scene: Sequence[Line]) -> bool:
+    def _still_fails(self, scene: Sequence[Line]) -> bool:
         if not self._left or not scene:
             return False
         self._left -= 1

@@ -38,7 +38,7 @@ SILENT_SECONDS = 60.0
 
 
 @attrs.frozen
-class Trouble:
+class Outage:
     """An interval from `start` to `end` during which the brick may miss changes."""
 
     brick: str
@@ -60,23 +60,23 @@ def holds(tree: Tree, bricks: Collection[str]) -> bool:
     return len(held) == len(tree.children) and (tree.namespace is None or holds(tree.namespace, bricks))
 
 
-def troubles(faults: Iterable[Fault]) -> list[Trouble]:
+def outages(faults: Iterable[Fault]) -> list[Outage]:
     """Return the intervals in which each brick may miss changes.
 
     A heal waits for all bricks, so one brick's interval lasts until all of them have recovered.
     """
-    found: list[Trouble] = []
+    found: list[Outage] = []
     ordered = sorted(faults, key=lambda fault: fault.when)
     for fault in ordered:
         if fault.what in UNDONE_BY:
-            found.append(Trouble(fault.brick, fault.when, undone_at(fault, ordered)))
+            found.append(Outage(fault.brick, fault.when, undone_at(fault, ordered)))
         elif fault.what in (Go.CUT, Go.BLACK_HOLE):
             silent = SILENT_SECONDS if fault.what is Go.BLACK_HOLE else 0.0
-            found.append(Trouble(fault.brick, fault.when, fault.when + silent))
+            found.append(Outage(fault.brick, fault.when, fault.when + silent))
         elif fault.what in (Go.FREEZE, Go.LATE_REPLIES):
-            found.append(Trouble(fault.brick, fault.when, fault.when + 2 * fault.seconds))
-    healed = [attrs.evolve(trouble, end=trouble.end + HEALED_SECONDS) for trouble in found]
-    return [attrs.evolve(trouble, end=_all_well(trouble, healed)) for trouble in healed]
+            found.append(Outage(fault.brick, fault.when, fault.when + 2 * fault.seconds))
+    healed = [attrs.evolve(outage, end=outage.end + HEALED_SECONDS) for outage in found]
+    return [attrs.evolve(outage, end=_recovery_time(outage, healed)) for outage in healed]
 
 
 def undone_at(fault: Fault, faults: Iterable[Fault]) -> float:
@@ -89,8 +89,8 @@ def same(fault: Fault, undo: Fault) -> bool:
     return fault.brick == undo.brick and (fault.what is not Go.PARTITION or fault.client == undo.client)
 
 
-def _all_well(trouble: Trouble, others: Sequence[Trouble]) -> float:
-    end = trouble.end
+def _recovery_time(outage: Outage, others: Sequence[Outage]) -> float:
+    end = outage.end
     while True:
         later = max((each.end for each in others if each.start <= end), default=end)
         if later <= end:
@@ -104,14 +104,14 @@ class Losses:
 
     tree: Tree
     faults: Sequence[Fault]
-    troubles: list[Trouble] = attrs.field(init=False)
+    outages: list[Outage] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         servers = self.tree.servers()
-        self.troubles = [
-            attrs.evolve(trouble, brick=brick)
-            for trouble in troubles(self.faults)
-            for brick in servers[trouble.brick].bricks()  # a fault of a served node affects all bricks below it
+        self.outages = [
+            attrs.evolve(outage, brick=brick)
+            for outage in outages(self.faults)
+            for brick in servers[outage.brick].bricks()  # a fault of a served node affects all bricks below it
         ]
 
     def undo_from(self, called: float, returned: float, synced: float) -> float:
@@ -120,7 +120,7 @@ class Losses:
         `synced` is when an fsync that covers the operation was acknowledged. A later power loss undoes nothing.
         """
         whole = set(self.tree.bricks())
-        whole -= {trouble.brick for trouble in self.troubles if trouble.start <= returned and called <= trouble.end}
+        whole -= {outage.brick for outage in self.outages if outage.start <= returned and called <= outage.end}
         for fault in sorted(self.faults, key=lambda fault: fault.when):
             if fault.loses_power and called <= fault.when < synced:
                 whole.discard(fault.brick)
@@ -136,7 +136,7 @@ class Losses:
         """
         copies = {child.name for child in mirror.children}
         return any(
-            copies - {fault.brick} <= {each.brick for each in self.troubles if each.start <= fault.when <= each.end}
+            copies - {fault.brick} <= {each.brick for each in self.outages if each.start <= fault.when <= each.end}
             for fault in self.faults
             if fault.loses_power and fault.brick in copies
         )
@@ -187,7 +187,7 @@ class Event:
 
 
 @attrs.frozen
-class LeftBehind:
+class BrickState:
     """The state of one brick after all clients have disconnected and before the heal.
 
     `unlisted` holds the objects that have nonzero changelog counters but are in no heal index.
@@ -213,7 +213,7 @@ class History:
     events: list[Event] = attrs.field(factory=list)
     happened: Counter[str] = attrs.field(factory=Counter)
     """For each kind of fault, how many times it hit a running process."""
-    left: Mapping[str, LeftBehind] = attrs.field(factory=dict)
+    left: Mapping[str, BrickState] = attrs.field(factory=dict)
     """The state before the heal, by brick name."""
     heal_left: str = ""
     """Why the final heal left something unhealed, other than split-brain, or ""."""
@@ -357,7 +357,7 @@ def _segments(history: History, events: Sequence[Event]) -> Iterator[list[Operat
     """Yield the operations on one block for each interval between the power losses that may undo a write."""
     writes = [event for event in events if event.do is Do.WRITE and event.tried]
     failed = {event.value for event in writes if not event.acked and not history.tree.reads_strictly}
-    reads = [event for event in events if event.do is Do.READ and _tells(event, failed)]
+    reads = [event for event in events if event.do is Do.READ and _is_binding(event, failed)]
     ends = sorted({history.undo_from(event) for event in writes} - {math.inf})
     for since, until in pairwise([-math.inf, *ends, math.inf]):
         yield _segment(history, writes, reads, since, until)
@@ -367,11 +367,11 @@ def _segment(
     history: History, writes: Sequence[Event], reads: Sequence[Event], since: float, until: float
 ) -> list[Operation]:
     operations = [
-        linearizability.write(event.value, event.called, _surely_by(history, event, since))
+        linearizability.write(event.value, event.called, _effective_by(history, event, since))
         for event in writes
         if event.called < until
     ]
-    torn = [event for event in writes if history.undo_from(event) <= since or _cut_short(history, event)]
+    torn = [event for event in writes if history.undo_from(event) <= since or _is_short_write(history, event)]
     return operations + [
         linearizability.read(event.value, event.called, event.returned)
         for event in reads
@@ -379,16 +379,16 @@ def _segment(
     ]
 
 
-def _tells(read: Event, failed: Collection[bytes | None]) -> bool:
+def _is_binding(read: Event, failed: Collection[bytes | None]) -> bool:
     return read.client == HEALER or read.value not in failed
 
 
-def _surely_by(history: History, write: Event, now: float) -> float:
+def _effective_by(history: History, write: Event, now: float) -> float:
     """Return the time by which a write has certainly taken effect, for a reader that starts after `now`."""
     return write.returned if write.acked and history.undo_from(write) > now else linearizability.NEVER
 
 
-def _cut_short(history: History, write: Event) -> bool:
+def _is_short_write(history: History, write: Event) -> bool:
     """Return whether the write failed while a disk was producing short writes."""
     sick = [fault for fault in history.faults if fault.what is Go.SICK and not fault.code]
     return not write.acked and any(
@@ -401,11 +401,11 @@ def _torn(read: Event, writes: Sequence[Event], undone: Sequence[Event]) -> bool
     seen = read.value or b""
     if read.value is None or any(write.value == seen for write in writes):
         return False
-    there = [b"", bytes(len(seen)), *(write.value or b"" for write in writes)]
+    older_values = [b"", bytes(len(seen)), *(write.value or b"" for write in writes)]
     return any(
         seen == (write.value or b"")[:at] + before[at : len(seen)]
         for write in undone
-        for before in there
+        for before in older_values
         for at in range(1, len(seen) + 1)
     )
 

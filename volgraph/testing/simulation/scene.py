@@ -67,13 +67,13 @@ def read(text: str, copies: int) -> list[Line]:
 
 def _line(text: str, disks: str) -> Line:
     __tracebackhide__ = True
-    for wrong in _wrong(text.split(), disks):
+    for wrong in _syntax_errors(text.split(), disks):
         raise ValueError(f"{text!r}: {wrong}")
     seconds, who, does, *what = text.split()
     return Line(float(seconds), who, does, *what)
 
 
-def _wrong(words: list[str], disks: str) -> Iterator[str]:
+def _syntax_errors(words: list[str], disks: str) -> Iterator[str]:
     if len(words) < 3:
         yield "write it like '0 one put x' or '10 a power'"
     seconds, who, does, *what = words
@@ -134,41 +134,41 @@ class Done:
         return f"get {self.key}: {self.error or ('no reply' if not self.acked else self.value or 'nothing')}"
 
 
-class Wrong(NamedTuple):
+class Violation(NamedTuple):
     """A violated guarantee."""
 
     kind: str
-    sentence: str
+    message: str
 
 
-def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Wrong | None:
+def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Violation | None:
     """Return the first violation, or None. `losses` holds the times at which disks lost power.
 
     Without `strict` reads, a failed put may be seen by one read and not by the next, because another replica may not
     have it.
     """
-    return next(_all_wrong(done, strict, losses), None)
+    return next(_violations(done, strict, losses), None)
 
 
-def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
+def _violations(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Violation]:
     for each in done:
         yield from _reply_violations(each)
     for key in sorted({each.key for each in done}):
         yield from _register_violations(key, done, strict, losses)
 
 
-def _reply_violations(done: Done) -> Iterator[Wrong]:
+def _reply_violations(done: Done) -> Iterator[Violation]:
     """Check that an operation returned, and failed only in a permitted way."""
     if done.fault:
         asked = f"{done.does} {done.value or done.key}"
-        yield Wrong(done.error, f"{asked} of {done.client} raised {describe_error(done.fault)}")
+        yield Violation(done.error, f"{asked} of {done.client} raised {describe_error(done.fault)}")
     if done.returned == math.inf and not done.error:
-        yield Wrong("silence", f"{done.client} got no reply to {done.does} {done.value or done.key}")
+        yield Violation("silence", f"{done.client} got no reply to {done.does} {done.value or done.key}")
     if done.client == LAST and done.error:
-        yield Wrong("unreadable", f"{done.key} cannot be read although all disks are back: {done.error}")
+        yield Violation("unreadable", f"{done.key} cannot be read although all disks are back: {done.error}")
 
 
-def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
+def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Violation]:
     """Check that the operations on one key are linearizable."""
     on_key = [each for each in done if each.key == key]
     puts = [each for each in on_key if each.does == "put"]
@@ -180,7 +180,7 @@ def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: S
         yield from _stale(puts, binding)
         seen = [linearizability.read(read.value, read.called, read.returned) for read in binding]
         if conflict := linearizability.zones([*writes, *seen]):
-            yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
+            yield Violation("order", f"no order of the operations on {key} explains what was read: {conflict}")
 
 
 def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
@@ -194,22 +194,24 @@ def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequenc
         yield [read for read in reads if read.returned <= until and (read.called >= since or read.value not in unsafe)]
 
 
-def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:
+def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Violation]:
     """Yield a violation for each read of a stale value, or of one that was never written."""
     by_value = {put.value: put for put in puts}
     for read in sorted(reads, key=lambda each: each.returned):
         seen = f"{read.client} read {read.value or 'nothing'} at {read.called:.2f} s"
         older = by_value.get(read.value)
         if read.value is not None and older is None:
-            yield Wrong("strange", f"{seen}, which no client has put")
+            yield Violation("strange", f"{seen}, which no client has put")
             continue
         if older is not None and not older.acked:
             continue  # a failed put may take effect at any time
         until = -math.inf if older is None else older.returned
         for put in puts:
             if put.acked and put.called > until and put.returned < read.called:
-                yield Wrong("lost", f"{seen}, although 'put {put.value}' was acknowledged at {put.returned:.2f} s")
+                yield Violation("lost", f"{seen}, although 'put {put.value}' was acknowledged at {put.returned:.2f} s")
         for other in reads:
             newer = by_value.get(other.value)
             if newer and newer.called > until and other.returned < read.called:
-                yield Wrong("back", f"{seen}, although {other.client} had read {other.value} at {other.called:.2f} s")
+                yield Violation(
+                    "back", f"{seen}, although {other.client} had read {other.value} at {other.called:.2f} s"
+                )

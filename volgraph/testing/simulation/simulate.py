@@ -26,20 +26,20 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seam
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
 
-from .. import _options
-from .._common import CheckFailed, innermost_error, quiet, replay_call, spare
+from .. import _common, _options
+from .._common import CheckFailed, innermost_error, quiet, replay_call
 from ..payloads import payload
 from ..runtime.loop import run
 from ..runtime.transcript import note
-from ..sweeps.invariants import as_if_whole
+from ..sweeps.invariants import with_arbiters_filled
 from .cluster import Cluster
 from .history import (
     HEALER,
     KILLED,
     SECONDS_MAX,
+    BrickState,
     Event,
     History,
-    LeftBehind,
     failure_report,
     find_violations,
     same,
@@ -161,10 +161,10 @@ def simulate(
             await _under_faults(cluster, history)
             await cluster.recover()
             await anyio.sleep(SETTLE_SECONDS)
-            history.left = _as_if_whole({name: host.left() for name, host in cluster.hosts.items()})
+            history.left = _with_arbiters_filled({name: host.left() for name, host in cluster.hosts.items()})
             await _heal_and_read(cluster, history)
             await cluster.stop()
-            healed = _as_if_whole({name: host.left() for name, host in cluster.hosts.items()})
+            healed = _with_arbiters_filled({name: host.left() for name, host in cluster.hosts.items()})
             history.images = {name: left.image for name, left in healed.items()}
             history.marks = {name: left.marks for name, left in healed.items()}
             history.parked = {name: left.parked for name, left in healed.items()}
@@ -182,15 +182,15 @@ def simulate(
 
 async def _under_faults(cluster: Cluster, history: History) -> None:
     async with anyio.create_task_group() as clients:
-        clients.start_soon(_suffer, cluster, history)
+        clients.start_soon(_inject_faults, cluster, history)
         for number, steps in enumerate(history.workload):
             clients.start_soon(
                 _path_client if history.linearizable else _client, cluster, history, f"client-{number}", steps
             )
 
 
-async def _suffer(cluster: Cluster, history: History) -> None:
-    history.happened = await cluster.suffer(history.faults)
+async def _inject_faults(cluster: Cluster, history: History) -> None:
+    history.happened = await cluster.inject_faults(history.faults)
 
 
 async def _client(cluster: Cluster, history: History, name: str, steps: Sequence[Step]) -> None:
@@ -376,10 +376,12 @@ class Worker:
         await self.top.rename(self._call(), old, Loc(parent=ROOT_GFID, name=event.target))
 
 
-def _as_if_whole(left: Mapping[str, LeftBehind]) -> dict[str, LeftBehind]:
-    """Present per-file arbiters as full replicas; see `as_if_whole`."""
+def _with_arbiters_filled(left: Mapping[str, BrickState]) -> dict[str, BrickState]:
+    """Present per-file arbiters as full replicas; see `with_arbiters_filled`."""
     names = [*left]
-    images, marks = as_if_whole(names, [each.image for each in left.values()], [each.marks for each in left.values()])
+    images, marks = with_arbiters_filled(
+        names, [each.image for each in left.values()], [each.marks for each in left.values()]
+    )
     return {
         name: attrs.evolve(left[name], image=image, marks=found, unlisted=left[name].unlisted & found.keys())
         for name, image, found in zip(names, images, marks, strict=True)
@@ -425,29 +427,31 @@ def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MA
         if not names:
             return history
         return shrink(history, lambda tried: not names.isdisjoint(broken(tried)), runs_max)
-    search = _Search(history, fails, runs_max)
-    while search.smaller():
+    search = _Shrinker(history, fails, runs_max)
+    while search.shrink_once():
         pass
     return search.best
 
 
 @attrs.define
-class _Search:
+class _Shrinker:
     """The state of a shrink. `best` is the smallest failing run found so far."""
 
     best: History
     fails: Fails
     runs_left: int
 
-    def smaller(self) -> bool:
+    def shrink_once(self) -> bool:
         """Remove the faults and steps that are not needed, and return whether there were any."""
         before = _size(self.best)
-        spare(_with_what_undoes_it(self.best.faults), lambda left: self._still(sum(left, ()), self.best.workload))
-        spare(list(self.best.faults), lambda left: self._still(left, self.best.workload))
-        spare(list(_timed(self.best)), lambda left: self._still(self.best.faults, _workload(left)))
+        _common.shrink(
+            _paired_with_recovery(self.best.faults), lambda left: self._still_fails(sum(left, ()), self.best.workload)
+        )
+        _common.shrink(list(self.best.faults), lambda left: self._still_fails(left, self.best.workload))
+        _common.shrink(list(_timed(self.best)), lambda left: self._still_fails(self.best.faults, _workload(left)))
         return _size(self.best) < before
 
-    def _still(self, faults: Sequence[Fault], workload: Sequence[Sequence[Step]]) -> bool:
+    def _still_fails(self, faults: Sequence[Fault], workload: Sequence[Sequence[Step]]) -> bool:
         if not self.runs_left:
             return False
         self.runs_left -= 1
@@ -474,7 +478,7 @@ def _size(history: History) -> int:
     return len(history.faults) + sum(map(len, history.workload))
 
 
-def _with_what_undoes_it(faults: Iterable[Fault]) -> list[tuple[Fault, ...]]:
+def _paired_with_recovery(faults: Iterable[Fault]) -> list[tuple[Fault, ...]]:
     """Pair each fault with the one that undoes it, so that the two are removed together."""
     found: list[tuple[Fault, ...]] = []
     for fault in faults:
@@ -542,14 +546,14 @@ def tree_code(tree: Tree) -> str:
 
 
 def _step_code(step: Step) -> str:
-    return f"Step({', '.join([repr(step.pause), str(step.do), repr(step.name), *_more(step)])})"
+    return f"Step({', '.join([repr(step.pause), str(step.do), repr(step.name), *_keyword_code(step)])})"
 
 
 def _fault_code(fault: Fault) -> str:
-    return f"Fault({', '.join([repr(fault.when), str(fault.what), repr(fault.brick), *_more(fault)])})"
+    return f"Fault({', '.join([repr(fault.when), str(fault.what), repr(fault.brick), *_keyword_code(fault)])})"
 
 
-def _more(what: Step | Fault) -> list[str]:
+def _keyword_code(what: Step | Fault) -> list[str]:
     """Format the fields after the first three as keyword arguments, omitting those that have their default value."""
     fields = [(field, getattr(what, field.name)) for field in attrs.fields(type(what))[3:]]
     return [f"{field.name}={value!r}" for field, value in fields if value != field.default]

@@ -33,9 +33,9 @@ GIVE_UP_SECONDS = 300.0
 SETTLE_SECONDS = 100.0
 """Long enough for every silent connection to time out and reconnect."""
 LAST_TRIES = 10
-LOOK_MAX = 40
+SUMMARY_MAX = 40
 """The maximum length of the summary of a disk's contents."""
-AWAY_SECONDS = 1.0
+RESTART_SECONDS = 1.0
 """The delay before a killed client restarts."""
 
 
@@ -54,7 +54,7 @@ Factory: TypeAlias = Callable[[list[Translator]], Translator]
 MakesStore: TypeAlias = Callable[[list[Volume]], Store]
 
 
-def refuse_others(factory: Factory | None, disks: str) -> None:
+def validate_factory(factory: Factory | None, disks: str) -> None:
     """Raise `TypeError` unless `factory` returns a translator. In a simulation the error would be harder to read."""
     __tracebackhide__ = True
     below: list[Translator] = [to_brick(name) for name in disks]
@@ -150,7 +150,7 @@ class Stage(Cluster):
             for client in CLIENTS:
                 if own := deque((line, value) for line, value in work if line.who == client):
                     tasks.start_soon(self._work, client, own, done)
-            tasks.start_soon(self._trouble, [line for line in scene if line.does not in OPERATIONS])
+            tasks.start_soon(self._inject_lines, [line for line in scene if line.does not in OPERATIONS])
         await self.recover()
         await anyio.sleep(SETTLE_SECONDS)
         keys = sorted({line.what for line, _ in work})
@@ -158,8 +158,10 @@ class Stage(Cluster):
         async with self.process(LAST) as opened:
             store = await opened.connected()
             for key in keys:
-                done.append(await self._read_at_last(store, key))
-        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self.power_losses)
+                done.append(await self._final_read(store, key))
+        return Played(
+            done, {name: await self._summarize_disk(name) for name in self.hosts}, self.strict, self.power_losses
+        )
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""
@@ -173,7 +175,7 @@ class Stage(Cluster):
                     done.append(Done(client, line.does, line.what, anyio.current_time(), value))
                     await _operate(store, done[-1])
 
-    async def _read_at_last(self, store: Any, key: str) -> Done:
+    async def _final_read(self, store: Any, key: str) -> Done:
         for _ in range(LAST_TRIES):
             operation = Done(LAST, "get", key, anyio.current_time())
             await _operate(store, operation)
@@ -182,12 +184,12 @@ class Stage(Cluster):
             await anyio.sleep(30.0)
         return operation
 
-    async def _trouble(self, lines: Sequence[Line]) -> None:
+    async def _inject_lines(self, lines: Sequence[Line]) -> None:
         for line in lines:
             await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
-            await self._happens(line)
+            await self._inject_line(line)
 
-    async def _happens(self, line: Line) -> None:
+    async def _inject_line(self, line: Line) -> None:
         host = self.hosts.get(line.who)
         match line.does:
             case "loses":
@@ -198,7 +200,7 @@ class Stage(Cluster):
             case "finds":
                 self.network.mend(line.who, line.what)
             case "dies" if host is None:
-                self.kill_client(line.who, AWAY_SECONDS)
+                self.kill_client(line.who, RESTART_SECONDS)
             case "power" if host is not None:
                 self.power_losses.append(anyio.current_time())
                 await host.kill("synced")
@@ -213,14 +215,14 @@ class Stage(Cluster):
             case "well" if host is not None:
                 host.cure()
 
-    async def _look(self, name: str) -> str:
+    async def _summarize_disk(self, name: str) -> str:
         """Return a summary of the files on one disk."""
         async with self.graph("looks", to_brick(name)) as graph:
             await graph.up(CONNECT_SECONDS)
             volume = Volume(graph, umask=0o022)
             shown = [await _summary(volume, each) for each in sorted(await volume.listdir("/"))]
         text = ", ".join(shown) or "nothing"
-        return text if len(text) <= LOOK_MAX else f"{text[: LOOK_MAX - 3]}..."
+        return text if len(text) <= SUMMARY_MAX else f"{text[: SUMMARY_MAX - 3]}..."
 
 
 async def _summary(volume: Volume, name: str) -> str:
@@ -257,13 +259,13 @@ async def _operate(store: Any, operation: Done) -> None:
     try:
         with anyio.move_on_after(GIVE_UP_SECONDS):
             try:
-                await _cancelled_once(_ask(store, operation))
+                await _cancelled_once(_call_store(store, operation))
             except* OSError as refused:  # also inside a group, as raised by a task group in the store
                 error: BaseException = refused
                 while isinstance(error, BaseExceptionGroup):
                     error = error.exceptions[0]
-                told = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
-                operation.error = errno.errorcode.get(getattr(error, "errno", None) or 0, told)
+                message = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
+                operation.error = errno.errorcode.get(getattr(error, "errno", None) or 0, message)
             operation.returned = anyio.current_time()
     except anyio.get_cancelled_exc_class():
         operation.error = "killed"
@@ -294,7 +296,7 @@ async def _cancelled_once(work: Coroutine[Any, Any, None]) -> None:
     task.result()
 
 
-async def _ask(store: Any, operation: Done) -> None:
+async def _call_store(store: Any, operation: Done) -> None:
     if operation.does == "put":
         answer = store.put(operation.key, _encoded(operation.value or ""))
     else:
@@ -340,7 +342,14 @@ def seeded(seed: int) -> Iterator[None]:
 # --- rendering the timeline -------------------------------------------------------------------------------------------
 # The timeline is text or SVG, with a column for each client and disk.
 
-TOLD = {"power": "POWER LOST", "dies": "DIES", "full": "FULL", "sick": "SICK", "room": "has room", "well": "is well"}
+EVENT_LABELS = {
+    "power": "POWER LOST",
+    "dies": "DIES",
+    "full": "FULL",
+    "sick": "SICK",
+    "room": "has room",
+    "well": "is well",
+}
 LANE, ROW = 150, 24
 """The spacing of columns and rows, in pixels."""
 
@@ -360,7 +369,7 @@ def columns(scene: Sequence[Line], played: Played) -> list[str]:
 def rows(scene: Sequence[Line], played: Played) -> list[Row]:
     events = [(done.called, done.client, str(done)) for done in played.done]
     events += [
-        (line.seconds, line.who, TOLD.get(line.does, f"{line.does} {line.what}".strip()))
+        (line.seconds, line.who, EVENT_LABELS.get(line.does, f"{line.does} {line.what}".strip()))
         for line in scene
         if line.does not in OPERATIONS
     ]

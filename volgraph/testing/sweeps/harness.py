@@ -23,7 +23,7 @@ from ..runtime.loop import SimLoop
 from ..runtime.network import SimClock, simulated
 from ..runtime.transcript import where
 from .injection import OK, Decide, FaultInjector
-from .invariants import Image, Marks, Quorum, Trial, Value, as_if_whole
+from .invariants import Image, Marks, Quorum, Trial, Value, with_arbiters_filled
 from .operations import Operation
 from .snapshot import Rewind
 
@@ -49,7 +49,7 @@ class Suspended(Exception):
     """A manually stepped coroutine tried to suspend."""
 
 
-def by_hand(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
+def run_inline(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
     """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends.
 
     It is resumed from up to `checkpoints` yields that wait for nothing.
@@ -69,30 +69,30 @@ def by_hand(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
     raise Suspended(f"suspended without an event loop to resume it: {place}")
 
 
-async def answer(fop: Any) -> Any:
-    """Wrap any awaitable in a coroutine, as in `by_hand(answer(brick.lookup(call, loc)))`."""
+async def as_coroutine(fop: Any) -> Any:
+    """Wrap any awaitable in a coroutine, as in `run_inline(as_coroutine(brick.lookup(call, loc)))`."""
     return await fop
 
 
-class HandClock(SimClock):
+class ManualClock(SimClock):
     """A clock for a graph without an event loop. Each reading is one microsecond after the previous one.
 
     A wait with a timeout returns immediately, whether or not its future has settled. A wait without a timeout first
-    calls `let_answers_come`.
+    calls `deliver_late_replies`.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._looks = 0
+        self._readings = 0
         self._slept = 0.0
         self._until = 0.0
-        self.let_answers_come: Callable[[], None] = lambda: None
+        self.deliver_late_replies: Callable[[], None] = lambda: None
 
     def monotonic(self) -> float:
-        self._looks += 1
-        return self._slept + self._looks / 1e6
+        self._readings += 1
+        return self._slept + self._readings / 1e6
 
-    def pass_by(self, seconds: float) -> None:
+    def allow_sleep(self, seconds: float) -> None:
         """Let sleeps that would end within the next `seconds` return immediately. Longer ones never return."""
         self._until = self.monotonic() + seconds
 
@@ -103,7 +103,7 @@ class HandClock(SimClock):
 
     async def within(self, seconds: float, news: ReplyFuture[Any]) -> bool:
         if not news.settled and seconds == math.inf:
-            self.let_answers_come()
+            self.deliver_late_replies()
             if not news.settled:
                 raise Suspended("waits forever for a reply")
         return news.settled
@@ -114,22 +114,22 @@ def _never() -> Generator[None, None, None]:
     yield
 
 
-class HandTasks(Tasks):
-    """Runs each task to completion as soon as it is started. Daemons, which do delayed work, run in `rest_by_hand`."""
+class InlineTasks(Tasks):
+    """Runs each task to completion as soon as it is started. Daemons run only in `run_delayed_work`."""
 
     def __init__(self) -> None:
         super().__init__()
         self._waiting: list[Coroutine[Any, Any, None]] = []
 
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
-        coming: ReplyFuture[R] = ReplyFuture()
+        future: ReplyFuture[R] = ReplyFuture()
         try:
-            coming.resolve(by_hand(work, CHECKPOINTS_MAX if has_event_loop() else 0))
+            future.resolve(run_inline(work, CHECKPOINTS_MAX if has_event_loop() else 0))
         except Suspended:
             raise
         except Exception as error:
-            coming.reject(error)
-        return coming
+            future.reject(error)
+        return future
 
     def surface(self, bug: Exception) -> None:
         raise bug
@@ -141,7 +141,7 @@ class HandTasks(Tasks):
         """Run each daemon until it finishes or sleeps for too long, in which case it is closed."""
         while self._waiting:
             with suppress(Suspended):
-                by_hand(self._waiting.pop(0))
+                run_inline(self._waiting.pop(0))
 
     def end_daemons(self) -> None:
         for work in self._waiting:
@@ -149,42 +149,42 @@ class HandTasks(Tasks):
         self._waiting.clear()
 
 
-def open_by_hand(top: Translator, seams: Seams | None = None) -> Graph:
+def open_inline(top: Translator, seams: Seams | None = None) -> Graph:
     """Start a graph without an event loop, and return it."""
     seams = seams or simulated(0)
-    seams.clock = HandClock()
+    seams.clock = ManualClock()
     graph = Graph(top, seams)
-    graph.tasks = HandTasks()
+    graph.tasks = InlineTasks()
     graph.enter()
     for node in graph.nodes:
-        by_hand(node.start())
+        run_inline(node.start())
     top.notify(ParentUp(top))
     return graph
 
 
-def rest_by_hand(graph: Graph, seconds: float = REST_SECONDS) -> None:
+def run_delayed_work(graph: Graph, seconds: float = REST_SECONDS) -> None:
     """Advance the clock while the graph is idle, so that delayed work runs."""
-    assert isinstance(graph.seams.clock, HandClock)
-    assert isinstance(graph.tasks, HandTasks)
-    graph.seams.clock.pass_by(seconds)
+    assert isinstance(graph.seams.clock, ManualClock)
+    assert isinstance(graph.tasks, InlineTasks)
+    graph.seams.clock.allow_sleep(seconds)
     graph.tasks.run_daemons()
 
 
-def close_by_hand(graph: Graph) -> None:
+def close_inline(graph: Graph) -> None:
     """Stop the graph's nodes as if their process had been killed: delayed work is dropped."""
-    assert isinstance(graph.tasks, HandTasks)
+    assert isinstance(graph.tasks, InlineTasks)
     graph.tasks.end_daemons()
     for node in reversed(graph.nodes):
-        by_hand(node.stop())
+        run_inline(node.stop())
 
 
 @contextmanager
-def opened_by_hand(top: Translator, seams: Seams | None = None) -> Iterator[Graph]:
-    graph = open_by_hand(top, seams)
+def opened_inline(top: Translator, seams: Seams | None = None) -> Iterator[Graph]:
+    graph = open_inline(top, seams)
     try:
         yield graph
     finally:
-        close_by_hand(graph)
+        close_inline(graph)
 
 
 # --- bricks and clients -----------------------------------------------------------------------------------------------
@@ -205,24 +205,26 @@ class Bench:
         self.names = [chr(ord("a") + number) for number in range(copies)]
         self._stores = [MemoryStore() for _ in range(copies)]
         self.everyone = tuple(range(copies))
-        self._graph = open_by_hand(self._client(self.everyone))
+        self._graph = open_inline(self._client(self.everyone))
         self._children = self._graph.find(FaultInjector)
-        self._below = {node.name: [self._children.index(each) for each in _fated(node)] for node in self._graph.nodes}
-        assert isinstance(self._graph.seams.clock, HandClock)
-        self._graph.seams.clock.let_answers_come = partial(_catch_up, self._children)
-        self._fd = by_hand(operation.prepare(self._graph.top))
-        rest_by_hand(self._graph)
+        self._below = {
+            node.name: [self._children.index(each) for each in _injectors(node)] for node in self._graph.nodes
+        }
+        assert isinstance(self._graph.seams.clock, ManualClock)
+        self._graph.seams.clock.deliver_late_replies = partial(_catch_up, self._children)
+        self._fd = run_inline(operation.prepare(self._graph.top))
+        run_delayed_work(self._graph)
         self._prepared = Rewind(self._graph, self._fd, self._stores)
         self._changed: tuple[Rewind, Trial] | None = None
         self._found: dict[object, tuple[Sequence[Value], Sequence[Image], Sequence[Marks]]] = {}
         """A cache of brick contents by fingerprint, since most trials end in the same state as an earlier one."""
         self._read: dict[object, Value | OSError] = {}
         """A cache of what a new client reads, keyed by the children it can reach and the bricks' fingerprint."""
-        self._meant: dict[Value, Value] = {}
+        self._decoded: dict[Value, Value] = {}
         """Maps what a brick stores to what a client reads. Empty if the two are the same."""
         self._begin()
 
-    def learn_what_is_stored(self) -> bool:
+    def learn_stored_encoding(self) -> bool:
         """Learn how the values before and after the change are represented on the bricks.
 
         A translator such as a cipher stores different bytes than its callers read. Running the change without faults
@@ -240,7 +242,7 @@ class Bench:
         before = set(self._held(self._graph))
         if len(before) > 1 or len(after) > 1 or before == after or operation.between:
             return False
-        self._meant = {before.pop(): operation.before, after.pop(): operation.after}
+        self._decoded = {before.pop(): operation.before, after.pop(): operation.after}
         self._found.clear()
         return True
 
@@ -250,8 +252,8 @@ class Bench:
 
     def _held(self, graph: Graph) -> list[Value]:
         """Return the value that each brick holds for the changed object."""
-        stored = (by_hand(self._operation.look(brick)) for brick in graph.find(Memory))
-        return [self._meant.get(each, each) for each in stored]
+        stored = (run_inline(self._operation.look(brick)) for brick in graph.find(Memory))
+        return [self._decoded.get(each, each) for each in stored]
 
     def _begin(self) -> None:
         self.trial = self._operation.trial(self.names, self._quorum, self._below)
@@ -270,16 +272,16 @@ class Bench:
         graph = self._graph
         with self._faults(graph, decide):
             try:
-                by_hand(self._operation.perform(graph.top, self._fd))
+                run_inline(self._operation.perform(graph.top, self._fd))
             except OSError as error:
                 self.trial.error = error
             if not self._operation.dies:
-                rest_by_hand(graph)
+                run_delayed_work(graph)
             if any(child.owing for child in self._children):
-                self._while_owing(graph, readers)
+                self._observe_before_late_replies(graph, readers)
         self._observe(graph)
-        self.trial.readings = [("the same client", self._look(graph.top))]
-        close_by_hand(graph)
+        self.trial.readings = [("the same client", self._read_value(graph.top))]
+        close_inline(graph)
 
     def changed(self, decide: Decide) -> None:
         """Start a new trial from the state in which a change under these faults leaves the bricks.
@@ -288,20 +290,20 @@ class Bench:
         """
         if self._changed is None:
             self.change(decide)
-            self._healer = open_by_hand(self._client(self.everyone))
+            self._healer = open_inline(self._client(self.everyone))
             self._changed = Rewind(self._healer, self._stores), self.trial
         then, trial = self._changed
         then.back()
         self.trial = copy.copy(trial)
 
-    def _while_owing(self, graph: Graph, readers: Collection[Sequence[int]]) -> None:
+    def _observe_before_late_replies(self, graph: Graph, readers: Collection[Sequence[int]]) -> None:
         """Record what all clients see before the late replies arrive, and then deliver the replies."""
         children = graph.find(FaultInjector)
         for child in children:
             child.decide = lambda moment: OK
         changing = {moment.owner for child in children for moment in child.moments}
         self._observe(graph)
-        self.trial.readings = [("the same client", self._look(graph.top))]
+        self.trial.readings = [("the same client", self._read_value(graph.top))]
         self._remember(children)
         self.trial.read_owners = frozenset(moment.owner for moment in self.trial.moments) - changing
         self.read(readers if self.trial.acked and readers else [self.everyone])
@@ -316,8 +318,8 @@ class Bench:
         for reached in readers:
             asked = (tuple(reached), self.trial.left_behind)
             if asked not in self._read:
-                with opened_by_hand(self._client(reached)) as graph:
-                    self._read[asked] = self._look(graph.top)
+                with opened_inline(self._client(reached)) as graph:
+                    self._read[asked] = self._read_value(graph.top)
             who = "a new client of " + ", ".join(self.names[child] for child in reached)
             self.trial.readings = [*self.trial.readings, (who, self._read[asked])]
 
@@ -328,15 +330,15 @@ class Bench:
         self._observe(self._healer)
         if not error and any(self.trial.marks):
             self.trial.false_report = "it reported success and left pending counters"
-        self.trial.readings = [("the healer", self._look(self._healer.top))]
-        close_by_hand(self._healer)
+        self.trial.readings = [("the healer", self._read_value(self._healer.top))]
+        close_inline(self._healer)
 
     def heal(self) -> None:
         """Heal without faults, with a new client."""
         trial = self.trial
-        with opened_by_hand(self._client(self.everyone)) as graph:
+        with opened_inline(self._client(self.everyone)) as graph:
             trial.heal_error = _healed(graph)
-            trial.healed_value = self._look(graph.top)
+            trial.healed_value = self._read_value(graph.top)
             trial.healed_images, trial.healed_marks = self._on_disks()
 
     def _client(self, reached: Collection[int]) -> Translator:
@@ -374,11 +376,11 @@ class Bench:
 
     def _on_disks(self) -> tuple[Sequence[Image], Sequence[Marks]]:
         images, marks = [store.image() for store in self._stores], [store.marks() for store in self._stores]
-        return as_if_whole(self.names, images, marks)
+        return with_arbiters_filled(self.names, images, marks)
 
-    def _look(self, top: Translator) -> Value | OSError:
+    def _read_value(self, top: Translator) -> Value | OSError:
         try:
-            return by_hand(self._operation.look(top))
+            return run_inline(self._operation.look(top))
         except OSError as error:
             return error
 
@@ -397,7 +399,7 @@ def _fingerprint(store: MemoryStore) -> object:
     return (*objects, *map(tuple, store.index.values()))
 
 
-def _fated(top: Translator) -> list[FaultInjector]:
+def _injectors(top: Translator) -> list[FaultInjector]:
     return [node for node in children_first(top) if isinstance(node, FaultInjector)]
 
 
@@ -412,8 +414,8 @@ def _healed(graph: Graph) -> str:
     A healer yields to other tasks, so it needs an event loop. Each heal gets a new one, so that the task order is
     deterministic.
     """
-    assert isinstance(graph.seams.clock, HandClock)
-    graph.seams.clock.pass_by(HEAL_SECONDS)
+    assert isinstance(graph.seams.clock, ManualClock)
+    graph.seams.clock.allow_sleep(HEAL_SECONDS)
     with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` would cost as much as a typical heal
         healed = loop.run_until_complete(_heal(graph))
         assert not asyncio.all_tasks(loop), "a heal has left tasks behind"

@@ -174,7 +174,9 @@ class FaultInjector(Translator):
     _passed: dict[Phase | str, int] = attrs.field(factory=dict, init=False, repr=False)
     _operating: set[bytes] = attrs.field(factory=set, init=False, repr=False)
     _clients: set[str] = attrs.field(factory=set, init=False, repr=False)
-    _owed: list[tuple[Moment, Callable[[], Any], ReplyFuture[Any]]] = attrs.field(factory=list, init=False, repr=False)
+    _delayed: list[tuple[Moment, Callable[[], Any], ReplyFuture[Any]]] = attrs.field(
+        factory=list, init=False, repr=False
+    )
     """Outstanding late replies: the fop, a function that produces the reply, and the future that the caller awaits."""
 
     def watch(self, decide: Decide | None = None) -> None:
@@ -197,18 +199,18 @@ class FaultInjector(Translator):
         """
         for client in sorted(self._clients):
             self.child.disconnect(client)
-        owed, self._owed = self._owed, []
+        owed, self._delayed = self._delayed, []
         for moment, _, coming in owed:
-            coming.reject(self._heard(moment, fail(errno.ENOTCONN, self.name)))
+            coming.reject(self._record_reply(moment, fail(errno.ENOTCONN, self.name)))
 
     @property
     def owing(self) -> bool:
         """Whether the child has a late reply outstanding."""
-        return bool(self._owed)
+        return bool(self._delayed)
 
     def catch_up(self, heard: bool = True) -> None:
         """Execute and reply to the delayed fops, in order. `heard` says whether the caller is still waiting."""
-        owed, self._owed = self._owed, []
+        owed, self._delayed = self._delayed, []
         for moment, act, coming in owed:
             note(f"{moment} comes")
             moment.answered = heard
@@ -218,7 +220,7 @@ class FaultInjector(Translator):
                 moment.error = error
                 coming.reject(error)
             else:
-                _hand_on(self.tasks.coming(answer) if type(answer) is not ReadyReply else answer, coming)
+                _forward_outcome(self.tasks.coming(answer) if type(answer) is not ReadyReply else answer, coming)
 
     def come_up(self) -> None:
         """Make the child reachable again, and report that to the parents."""
@@ -241,12 +243,12 @@ class FaultInjector(Translator):
             plain: Awaitable[R] = getattr(self.child, fop.__name__)(*args, **kwargs)
             return plain
         phase = self._phase(fop.__name__, call, args)
-        moment = Moment(self.name, phase, 0, fop.__name__, call.lk_owner, phase is Phase.POST_OP and _tells(args))
+        moment = Moment(self.name, phase, 0, fop.__name__, call.lk_owner, phase is Phase.POST_OP and _adds_blame(args))
         moment.owing = self.owing
         if self.decide is not None:
             self.moments.append(moment)
         if not self.reachable:
-            raise self._heard(moment, fail(errno.ENOTCONN, self.name))
+            raise self._record_reply(moment, fail(errno.ENOTCONN, self.name))
         moment.fate = self._fate(moment)
         kind = moment.fate.kind
         if kind is not FateKind.OK:
@@ -254,7 +256,7 @@ class FaultInjector(Translator):
         if kind is FateKind.REQUEST_LOST:
             raise self._connection_lost(moment)
         if kind is FateKind.ERROR:
-            raise self._heard(moment, fail(moment.fate.code, self.name))
+            raise self._record_reply(moment, fail(moment.fate.code, self.name))
         if kind in (FateKind.LATE, FateKind.REPLY_LATE):
             return self._late(moment, lambda: getattr(self.child, fop.__name__)(*args, **kwargs))
         if kind is FateKind.SHORT and moment.fop == "writev":
@@ -264,7 +266,7 @@ class FaultInjector(Translator):
         except OSError as error:
             if kind is FateKind.REPLY_LOST:
                 raise self._connection_lost(moment) from None
-            raise self._heard(moment, error) from None
+            raise self._record_reply(moment, error) from None
         if type(answer) is not ReadyReply:
             return self._later(moment, answer)
         if kind is FateKind.REPLY_LOST:
@@ -277,8 +279,8 @@ class FaultInjector(Translator):
             act = _done(act)
         elif moment.fate.code:
             act = _refusing(moment.fate.code, self.name)
-        self._owed.append((moment, act, ReplyFuture()))
-        return self._owed[-1][2]
+        self._delayed.append((moment, act, ReplyFuture()))
+        return self._delayed[-1][2]
 
     async def _later(self, moment: Moment, answer: Awaitable[R]) -> R:
         """Finish `relay` for a child that replies asynchronously."""
@@ -288,7 +290,7 @@ class FaultInjector(Translator):
         except OSError as error:
             if lost:
                 raise self._connection_lost(moment) from None
-            raise self._heard(moment, error) from None
+            raise self._record_reply(moment, error) from None
         if lost:
             raise self._connection_lost(moment)
         moment.answered = True
@@ -323,7 +325,7 @@ class FaultInjector(Translator):
                 self._operating.discard(owner)
                 return Phase.UNLOCK
             return Phase.LOCK
-        if fop in ("xattrop", "setxattr") and _is_about_copies(args):
+        if fop in ("xattrop", "setxattr") and _is_membership_update(args):
             return Phase.OUTSIDE
         if fop in ("xattrop", "fxattrop") and _counts_changes(args):
             return Phase.POST_OP if owner in self._operating else Phase.PRE_OP
@@ -336,9 +338,9 @@ class FaultInjector(Translator):
 
     def _connection_lost(self, moment: Moment) -> OSError:
         self.lose_locks()
-        return self._heard(moment, fail(errno.ENOTCONN, self.name))
+        return self._record_reply(moment, fail(errno.ENOTCONN, self.name))
 
-    def _heard(self, moment: Moment, error: OSError) -> OSError:
+    def _record_reply(self, moment: Moment, error: OSError) -> OSError:
         moment.answered = True
         moment.error = error
         return error
@@ -364,7 +366,7 @@ def _raising(error: OSError) -> Callable[[], Any]:
     return refuse
 
 
-def _hand_on(answer: Any, to: ReplyFuture[Any]) -> None:
+def _forward_outcome(answer: Any, to: ReplyFuture[Any]) -> None:
     """Settle `to` with the outcome of `answer`, now or when it arrives."""
     if isinstance(answer, ReadyReply):
         to.resolve(answer.value)
@@ -383,7 +385,7 @@ def _shortened(missing: int, call: Call, fd: Fd, data: Buffer, *rest: Any) -> tu
     return call, fd, memoryview(data)[: max(0, len(data) - missing)], *rest
 
 
-def _is_about_copies(args: tuple[Any, ...]) -> bool:
+def _is_membership_update(args: tuple[Any, ...]) -> bool:
     """Return whether the fop only stores replica identities or generation numbers, which is not part of a change."""
     keys = next(argument for argument in args if isinstance(argument, Mapping))
     return all(key.endswith(NO_COUNTERS) for key in keys)
@@ -394,7 +396,7 @@ def _counts_changes(args: tuple[Any, ...]) -> bool:
     return any(key.startswith("trusted.afr.") for key in args[-1])
 
 
-def _tells(args: tuple[Any, ...]) -> bool:
+def _adds_blame(args: tuple[Any, ...]) -> bool:
     """Return whether this xattrop adds blame against other replicas."""
     return any(_adds(value) for key, value in args[-1].items() if not key.endswith("dirty"))
 

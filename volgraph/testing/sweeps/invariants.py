@@ -183,7 +183,7 @@ def reads_are_current(trial: Trial) -> Iterator[str]:
             yield f"{who} read {_instead_of(seen, trial.possible[0])}"
 
 
-def nothing_is_unread(trial: Trial) -> Iterator[str]:
+def reads_are_monotonic(trial: Trial) -> Iterator[str]:
     """monotonic-reads: a failed change may take effect. After one read has seen it, all later reads see it."""
     stages = [trial.before, *trial.between, trial.after]
     seen_by, latest = "", 0
@@ -228,14 +228,14 @@ def _had_quorums(trial: Trial, moments: Sequence[Moment]) -> Iterator[str]:
 
 def _succeeded(trial: Trial, moments: Sequence[Moment], phase: Phase) -> set[int] | None:
     """Return the children on which the replicator saw all fops of a phase succeed, or None if it had no fops."""
-    heard: dict[int, bool] = {}
+    outcomes: dict[int, bool] = {}
     for moment in moments:
         if moment.phase is Phase.FSYNC and phase is Phase.POST_OP:
             break  # later post-ops record a failure to persist the change, which does not affect its success
         if moment.phase is phase and (moment.tells or phase is not Phase.POST_OP):
             child = trial.children.index(moment.child)
-            heard[child] = heard.get(child, True) and moment.succeeded
-    return {child for child, succeeded in heard.items() if succeeded} if heard else None
+            outcomes[child] = outcomes.get(child, True) and moment.succeeded
+    return {child for child, succeeded in outcomes.items() if succeeded} if outcomes else None
 
 
 def blame_is_sound(trial: Trial) -> Iterator[str]:
@@ -255,8 +255,8 @@ def differences_are_marked(trial: Trial) -> Iterator[str]:
     marked = {gfid for marks in trial.marks for gfid in marks}
     found = [_by_gfid(image) for image in trial.images]
     for directory, name in sorted({place for names, _ in found for place in names}):
-        there = {names.get((directory, name)) for names, _ in found}
-        if len(there) > 1 and directory not in marked:
+        present = {names.get((directory, name)) for names, _ in found}
+        if len(present) > 1 and directory not in marked:
             yield f"the replicas differ at {name!r} in {directory.text}, without a pending counter"
     for gfid in sorted({gfid for _, objects in found for gfid in objects}):
         copies = [objects[gfid] for _, objects in found if gfid in objects]
@@ -339,7 +339,7 @@ def stragglers_are_fenced(trial: Trial) -> Iterator[str]:
 INVARIANTS: dict[str, Check] = {
     "acked-writes-kept": acked_is_kept,
     "no-stale-reads": reads_are_current,
-    "monotonic-reads": nothing_is_unread,
+    "monotonic-reads": reads_are_monotonic,
     "quorum-in-every-phase": success_had_quorums,
     "sound-blame": blame_is_sound,
     "differences-recorded": differences_are_marked,
@@ -398,11 +398,11 @@ def explained(names: Iterable[str]) -> list[str]:
 # that has missed data changes is not consulted, since it may also have missed a change of the arbiter role.
 
 
-def as_if_whole(
+def with_arbiters_filled(
     names: Sequence[str], images: Sequence[Image], marks: Sequence[Marks]
 ) -> tuple[Sequence[Image], Sequence[Marks]]:
     """Return the images and changelogs of the bricks `names`, with arbiters filled in and their markers removed."""
-    marked = {gfid for each in marks for gfid, found in each.items() if any(map(_says_so, found.values()))}
+    marked = {gfid for each in marks for gfid, found in each.items() if any(map(_marks_arbiter, found.values()))}
     if not marked:
         return images, marks
     keys = [f"trusted.afr.{name}" for name in names]
@@ -411,7 +411,7 @@ def as_if_whole(
         {path: files[item.gfid].shown(key, item) if item.gfid in files else item for path, item in image.items()}
         for key, image in zip(keys, images, strict=True)
     ]
-    return shown, [dict(_left(key, each, files)) for key, each in zip(keys, marks, strict=True)]
+    return shown, [dict(_without_arbiter_offset(key, each, files)) for key, each in zip(keys, marks, strict=True)]
 
 
 @attrs.frozen
@@ -424,8 +424,8 @@ class _File:
 
     @classmethod
     def of(cls, gfid: Gfid, keys: Sequence[str], images: Sequence[Image], marks: Sequence[Marks]) -> _File:
-        said = {key: each.get(gfid, {}) for key, each in zip(keys, marks, strict=True)}
-        there = {
+        changelogs = {key: each.get(gfid, {}) for key, each in zip(keys, marks, strict=True)}
+        present = {
             key: item.content
             for key, image in zip(keys, images, strict=True)
             for item in image.values()
@@ -434,29 +434,36 @@ class _File:
         behind = frozenset(
             key
             for key in keys
-            if any(key in said[other] and said[other][key][0] % ARBITER_OFFSET for other in keys if other != key)
+            if any(
+                key in changelogs[other] and changelogs[other][key][0] % ARBITER_OFFSET
+                for other in keys
+                if other != key
+            )
         )
         current = [
-            {key for key, counters in said[each].items() if _says_so(counters)} for each in there.keys() - behind
+            {key for key, counters in changelogs[each].items() if _marks_arbiter(counters)}
+            for each in present.keys() - behind
         ]
         empty = frozenset(set.intersection(*current) if current else ())
-        content = next((there[key] for key in there if key not in empty and key not in behind), b"")
+        content = next((present[key] for key in present if key not in empty and key not in behind), b"")
         return cls(empty, behind, content)
 
     def shown(self, key: str, item: Any) -> Any:
         return item._replace(content=self.content) if key in self.empty and not item.content else item
 
 
-def _says_so(counters: Sequence[int]) -> bool:
+def _marks_arbiter(counters: Sequence[int]) -> bool:
     return counters[0] // ARBITER_OFFSET == 1
 
 
-def _left(key: str, marks: Marks, files: Mapping[Gfid, _File]) -> Iterator[tuple[Gfid, dict[str, tuple[int, ...]]]]:
+def _without_arbiter_offset(
+    key: str, marks: Marks, files: Mapping[Gfid, _File]
+) -> Iterator[tuple[Gfid, dict[str, tuple[int, ...]]]]:
     """Yield one brick's changelog counters, without the part that only marks a replica as an arbiter."""
     for gfid, found in marks.items():
         file, left = files.get(gfid), dict(found)
         for about, counters in found.items():
-            if file is not None and _says_so(counters) and (about in file.empty or key in file.behind):
+            if file is not None and _marks_arbiter(counters) and (about in file.empty or key in file.behind):
                 left[about] = counters[0] - ARBITER_OFFSET, *counters[1:]
         if left := {about: counters for about, counters in left.items() if any(counters)}:
             yield gfid, left

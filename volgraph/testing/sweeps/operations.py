@@ -253,8 +253,8 @@ async def gfid_at(top: Translator, place: Loc) -> Value:
 
 async def two_names(top: Translator) -> Value:
     """Return the first byte of the gfid at each of the two names, with `-` for a missing entry."""
-    there = [await gfid_at(top, place) for place in (PATH, SECOND_NAME)]
-    return b"".join(gfid[:1] if gfid else b"-" for gfid in there)
+    gfids = [await gfid_at(top, place) for place in (PATH, SECOND_NAME)]
+    return b"".join(gfid[:1] if gfid else b"-" for gfid in gfids)
 
 
 async def create(top: Translator, fd: Fd) -> object:
@@ -388,8 +388,8 @@ class Renaming:
         return await top.rename(CALL, self.old, self.new)
 
     async def look(self, top: Translator) -> Value:
-        there = [await gfid_at(top, place) for place in (self.old, self.new)]
-        return b"".join(gfid[:1] if gfid else b"-" for gfid in there)
+        gfids = [await gfid_at(top, place) for place in (self.old, self.new)]
+        return b"".join(gfid[:1] if gfid else b"-" for gfid in gfids)
 
     def named(self, name: str) -> Operation:
         before = MOVED[:1] + (REPLACED[:1] if self.over else b"-")
@@ -412,9 +412,9 @@ RENAMES_ELSEWHERE = (
 RENAMES = (*RENAMES_WITHIN, *RENAMES_ELSEWHERE)
 
 
-def refused(name: str, code: int, prepare: Prepare, perform: Perform, look: Look, there: Value) -> Operation:
+def refused(name: str, code: int, prepare: Prepare, perform: Perform, look: Look, gfids: Value) -> Operation:
     """Return an operation that must fail with errno `code` and change nothing."""
-    return Operation(name, prepare, perform, look, there, there, refusal=code)
+    return Operation(name, prepare, perform, look, gfids, gfids, refusal=code)
 
 
 def dying(operation: Operation) -> Operation:

@@ -30,7 +30,7 @@ from types import (
 )
 from typing import Any
 
-SOLID = (
+LEAF_TYPES = (
     *(int, float, complex, str, bytes, bool, type(None), type(NotImplemented), type(Ellipsis), range),
     *(type, Enum, ModuleType, MappingProxyType, MethodWrapperType, MethodDescriptorType, WrapperDescriptorType),
 )
@@ -59,7 +59,7 @@ class Rewind:
         rest = list(roots)
         while rest:
             found = rest.pop()
-            if not isinstance(found, SOLID) and id(found) not in self._known:
+            if not isinstance(found, LEAF_TYPES) and id(found) not in self._known:
                 self._known[id(found)] = found
                 rest += self._contents(found)
 
@@ -78,14 +78,14 @@ class Rewind:
             if hasattr(owner, name):
                 delattr(owner, name)
         for renew, count in self._counts:
-            renew(_again(count))
+            renew(_copy_counter(count))
         for generator, state in self._randoms:
             generator.setstate(state)
 
     def _contents(self, found: Any) -> Iterator[object]:
         """Snapshot one object, and yield the objects that it refers to."""
         if isinstance(found, FUNCTIONS):
-            yield from _carried(found)
+            yield from _referents(found)
         elif isinstance(found, (tuple, frozenset)):
             yield from found
         elif isinstance(found, dict):
@@ -108,7 +108,7 @@ class Rewind:
         self._dicts.append((found, dict(found)))
         for key, value in found.items():
             if isinstance(value, itertools.count):
-                self._counts.append((partial(found.__setitem__, key), _again(value)))
+                self._counts.append((partial(found.__setitem__, key), _copy_counter(value)))
             else:
                 yield key
                 yield value
@@ -124,13 +124,13 @@ class Rewind:
             if value is _UNSET:
                 self._unset.append((found, slot.__name__))
             elif isinstance(value, itertools.count):
-                self._counts.append((partial(slot.__set__, found), _again(value)))
+                self._counts.append((partial(slot.__set__, found), _copy_counter(value)))
             else:
                 self._slots.append((slot.__set__, found, value))
                 yield value
 
 
-def _carried(found: Any) -> tuple[object, ...]:
+def _referents(found: Any) -> tuple[object, ...]:
     """Return the objects that a function refers to."""
     if isinstance(found, partial):
         return (found.func, found.args, found.keywords)
@@ -145,7 +145,7 @@ def _fill(cell: CellType, content: object) -> None:
     cell.cell_contents = content
 
 
-def _again(count: Iterator[int]) -> Iterator[int]:
+def _copy_counter(count: Iterator[int]) -> Iterator[int]:
     """Return a new counter that continues from this one's current value."""
     # Python 3.14 cannot copy a counter. Its repr, such as `count(7)` or `count(7, 2)`, is the only way to read it.
     return itertools.count(*map(int, repr(count).removeprefix("count(").removesuffix(")").split(",")))

@@ -164,7 +164,7 @@ An unlock is never rejected. Such replicators unlock between two changes, and th
 """
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
 AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
-OF_WHAT_IS_HELD = ("acked-writes-kept", "sound-blame")
+STORAGE_INVARIANTS = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
 FATE = re.compile(r"OK|LATE|RE[A-Z_]+|(failing|failing_late|short)\([\w.]+\)")
 """The `repr` of a fate."""
@@ -373,11 +373,11 @@ def sweep(
     rule; the default is any child for two replicas, and a majority for more.
     """
     __tracebackhide__ = True
-    _refuse_others(operation)
+    _validate_operation(operation)
     quorum = quorum or _usual_quorum(copies)
     _refuse_unknown(invariants)
     if operation.locks_again:
-        fates = {**fates, Phase.UNLOCK: _unrefused(fates.get(Phase.UNLOCK, (OK,)))}
+        fates = {**fates, Phase.UNLOCK: _without_errors(fates.get(Phase.UNLOCK, (OK,)))}
     if operation.also:
         fates = {**fates, Phase.OP: (*fates.get(Phase.OP, (OK,)), *operation.also)}
     report = SweepReport(operation.name, copies, drawn)
@@ -427,7 +427,7 @@ def sweep_heal(
     in the changelog, must not be read, and must be repaired by the next heal.
     """
     __tracebackhide__ = True
-    _refuse_others(operation)
+    _validate_operation(operation)
     quorum = quorum or _usual_quorum(copies)
     _refuse_unknown(invariants)
     report = SweepReport(f"heal of {operation.name}", copies, drawn, search="check_heal_faults")
@@ -452,7 +452,7 @@ def sweep_heal(
     return _ended(report, len(seen), started)
 
 
-def _refuse_others(operation: object) -> None:
+def _validate_operation(operation: object) -> None:
     __tracebackhide__ = True
     if not isinstance(operation, Operation):
         raise TypeError(f"{operation!r} is not an operation: use WRITEV, APPEND or CREATE from volgraph.testing")
@@ -468,7 +468,7 @@ def _bench(factory: Replicate, operation: Operation, copies: int, quorum: Quorum
     """Return a `Bench`. Raise `ValueError` if the translator's storage format would cause false violations."""
     __tracebackhide__ = True
     bench = Bench(factory, operation, copies, quorum)
-    if any(name in invariants for name in OF_WHAT_IS_HELD) and not bench.learn_what_is_stored():
+    if any(name in invariants for name in STORAGE_INVARIANTS) and not bench.learn_stored_encoding():
         raise ValueError(
             "a sweep compares the stored bytes, and this translator's differ between bricks or runs, or cannot be found"
             "\nhint: use check_in_mirror or check_consistency, which compare only what is read"
@@ -496,7 +496,7 @@ def _healing_fates(moment: Moment) -> Sequence[Fate]:
     return (*FATES, short(1)) if moment.fop == "writev" else FATES
 
 
-def _unrefused(fates: Sequence[Fate]) -> Sequence[Fate]:
+def _without_errors(fates: Sequence[Fate]) -> Sequence[Fate]:
     return tuple(fate for fate in fates if fate.kind is not FateKind.ERROR)
 
 
