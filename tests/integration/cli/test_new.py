@@ -48,7 +48,7 @@ def test_generated_program_passes_crash_test_only_with_its_fsync(
     module.write_text(module.read_text().replace("os.fsync(folder)", "pass"))
 
     runpy.run_path("my-notes/test_my_notes.py")["test_notes_survive"]()
-    with pytest.raises(CheckFailed, match="to keep call 4: fsync the folder after it"):
+    with pytest.raises(CheckFailed, match="to keep call 4: fsync the directory after it"):
         runpy.run_path("my-lost-notes/test_my_lost_notes.py")["test_notes_survive"]()
 
 

@@ -56,7 +56,7 @@ def test_report_names_lost_call_and_missing_fsync():
         "  4  rename journal.new -> journal    LOST\n"
         "         promised: 'one'\n"
         "after the restart: journal.new = b'one\\n'\n"
-        "to keep call 4: fsync the folder after it\n"
+        "to keep call 4: fsync the directory after it\n"
         "to fsync a directory: fd = os.open(directory, os.O_RDONLY); os.fsync(fd); os.close(fd)"
     )
     assert str(error) == f"{error.report}\nreplay: check_crash_safety(..., replay='power 4 without 4')"

@@ -108,7 +108,7 @@ class ShortWithWrongCount(Short):
 
 def test_short_reads_and_writes_pass_only_if_reported() -> None:
     check_only("large_unaligned", Short)
-    with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, expected 300001"):
+    with pytest.raises(AssertionError, match="until readv sets `end` or returns nothing: found 65536, expected 300001"):
         check_only("large_unaligned", ShortWithWrongEnd)
     with pytest.raises(AssertionError, match="as written: found 65536, expected 70001"):
         check_only("large_unaligned", ShortWithWrongCount)

@@ -111,6 +111,6 @@ async def nothing() -> None:
 
 def test_rewind_rejects_coroutines() -> None:
     work = nothing()
-    with pytest.raises(TypeError, match="cannot be taken back"):
+    with pytest.raises(TypeError, match="cannot be restored from a snapshot"):
         Rewind({"work": work})
     work.close()

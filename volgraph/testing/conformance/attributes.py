@@ -69,7 +69,7 @@ async def setattr_sets_mtime_to_current_time(bench: FopBench) -> None:
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=LONG_AGO_NS))
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mtime_ns=NOW_NS))
     # File system timestamps have a granularity of several milliseconds.
-    holds((await bench.iatt(gfid)).mtime_ns >= before - 20_000_000, "mtime was not set to the present")
+    holds((await bench.iatt(gfid)).mtime_ns >= before - 20_000_000, "mtime was not set to the current time")
 
 
 @attributes()
@@ -96,7 +96,7 @@ async def setattr_changes_owner_on_privileged_brick(bench: FopBench) -> None:
         try:
             await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(uid=1234, gid=2345))
         except PermissionError:
-            holds(os.geteuid() != 0, "refused to root")
+            holds(os.geteuid() != 0, "chown was denied to root")
             continue
         iatt = await bench.iatt(gfid)
         same((iatt.uid, iatt.gid), (1234, 2345), "owner")

@@ -42,7 +42,7 @@ async def concurrent_adjacent_writes_are_all_stored(bench: FopBench) -> None:
     await bench.top.writev(bench.call(), fd, OLD, 0)
     pieces = {0: b"AA", 2: b"B" * 15, 17: b"C" * 10}
     await gather(bench, (bench.top.writev(bench.call(data), fd, data, at) for at, data in pieces.items()))
-    same(await bench.contents(fd.gfid), b"".join(pieces.values()) + OLD[27:], "contents after three writes at once")
+    same(await bench.contents(fd.gfid), b"".join(pieces.values()) + OLD[27:], "contents after three concurrent writes")
 
 
 @together(needs=Capability.PARTIAL_WRITES)
@@ -54,7 +54,7 @@ async def concurrent_appends_are_all_stored(bench: FopBench) -> None:
     writes = (bench.top.writev(bench.call(line), fd, line, 0, flags) for fd, line in zip(fds, lines, strict=True))
     await gather(bench, writes)
     found = await bench.contents(gfid)
-    same(sorted(found[start : start + 3] for start in range(0, len(found), 3)), [*lines], "lines appended at once")
+    same(sorted(found[start : start + 3] for start in range(0, len(found), 3)), [*lines], "lines appended concurrently")
 
 
 @together()
@@ -66,7 +66,7 @@ async def concurrent_exclusive_creates_have_one_winner(bench: FopBench) -> None:
 
     made = await gather_outcomes(bench, [make() for _ in range(3)])
     refused = [outcome.errno for outcome in made if isinstance(outcome, OSError)]
-    same(refused, [errno.EEXIST] * 2, "errnos of three who create one file with O_EXCL at once")
+    same(refused, [errno.EEXIST] * 2, "errnos of three concurrent creates of one file with O_EXCL")
 
 
 @together()

@@ -82,9 +82,9 @@ async def large_unaligned_writes_read_back_intact(bench: FopBench) -> None:
         piece = bench.large[offset : offset + 70_001]
         await write_in_full(bench.top, bench.call(), fd, piece, offset)
         size = (await bench.top.fstat(bench.call(), fd)).iatt.size
-        same(size, offset + len(piece), "size after writev has counted so many bytes as written")
+        same(size, offset + len(piece), "size after writev reported the bytes as written")
     found = await read(bench, fd)
-    same(len(found), len(bench.large), "bytes read until readv says `end`, or has no more")
+    same(len(found), len(bench.large), "bytes read until readv sets `end` or returns nothing")
     if found != bench.large:
         first = next(place for place, byte in enumerate(found) if byte != bench.large[place])
         same(found[first : first + 8], bench.large[first : first + 8], f"contents at {first}")
@@ -171,7 +171,7 @@ async def write_returns_pre_and_post_iatts(bench: FopBench) -> None:
     assert written.post is not None
     same((written.pre.size, written.post.size), (3, 5), "sizes")
     same({written.pre.gfid, written.post.gfid}, {fd.gfid}, "gfids")
-    holds(written.post.mtime_ns >= written.pre.mtime_ns, "mtime goes back")
+    holds(written.post.mtime_ns >= written.pre.mtime_ns, "mtime decreased")
 
 
 @contents()
@@ -309,7 +309,7 @@ async def fallocate_extends_file_unless_keep_size_is_set(bench: FopBench) -> Non
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 0)
     await bench.top.fallocate(bench.call(), fd, 1, 0, 10_000)
-    same((await bench.top.fstat(bench.call(), fd)).iatt.size, 10, "size that was to be kept")
+    same((await bench.top.fstat(bench.call(), fd)).iatt.size, 10, "size after fallocate with keep_size")
     changed = await bench.top.fallocate(bench.call(), fd, 0, 5, 10_000)
     same(changed.post and changed.post.size, 10_005, "size")
     same(await read(bench, fd, 12), DIGITS + b"\0\0", "contents")
@@ -338,7 +338,7 @@ async def seek_finds_data_and_holes(bench: FopBench) -> None:
     await bench.top.writev(bench.call(), fd, DIGITS, 1 << 20)
     end = (1 << 20) + 10
     same((await bench.top.seek(bench.call(), fd, 1 << 20, SEEK_DATA)).offset, 1 << 20, "data at the data")
-    same((await bench.top.seek(bench.call(), fd, 1 << 20, SEEK_HOLE)).offset, end, "hole behind the data")
+    same((await bench.top.seek(bench.call(), fd, 1 << 20, SEEK_HOLE)).offset, end, "hole after the data")
     data, hole = [(await bench.top.seek(bench.call(), fd, 0, what)).offset for what in (SEEK_DATA, SEEK_HOLE)]
     holds(0 <= data <= 1 << 20, "data from the beginning")
     holds(0 <= hole < 1 << 20 or hole == end, "hole from the beginning")
@@ -372,7 +372,7 @@ async def copy_file_range_within_file_stops_at_eof(bench: FopBench) -> None:
     same((await bench.top.copy_file_range(bench.call(), fd, 0, fd, 12, 3)).count, 3, "bytes copied within the file")
     same(await read(bench, fd), DIGITS + b"\0\x00012", "contents")
     same((await bench.top.copy_file_range(bench.call(), fd, 13, fd, 0, 10)).count, 2, "bytes left from 13 on")
-    same((await bench.top.copy_file_range(bench.call(), fd, 15, fd, 0, 10)).count, 0, "bytes behind the end")
+    same((await bench.top.copy_file_range(bench.call(), fd, 15, fd, 0, 10)).count, 0, "bytes past EOF")
     await bench.refuses(errno.EINVAL, bench.top.copy_file_range, bench.call(), fd, 0, fd, 3, 4)
     same(await read(bench, fd), b"12" + DIGITS[2:] + b"\0\x00012", "contents after a refused overlap")
     appender = await bench.opened(fd.gfid, os.O_WRONLY | os.O_APPEND)
@@ -568,7 +568,7 @@ async def fsync_fails_if_every_brick_fails_it(bench: FopBench) -> None:
             await bench.top.writev(bench.call(), fd, DIGITS, 0)
             await bench.top.fsync(bench.call(), fd, 0)
             swallowed = refusal.met and bench.disks.still_failing
-            holds(not swallowed, f"fsync succeeded, though every disk answered it with {refusal}")
+            holds(not swallowed, f"fsync succeeded, though every disk failed it with {refusal}")
 
 
 @failures()
@@ -576,7 +576,7 @@ async def failed_read_is_not_reported_as_eof(bench: FopBench) -> None:
     files = [await bench.opened(await bench.file(b"file%d" % code, DIGITS), os.O_RDONLY) for code in ERRNOS]
     for fd, refusal in zip(files, map(Refusal, ERRNOS), strict=True):
         with bench.disks.failing(readv=refusal):
-            same(await read(bench, fd), DIGITS, f"contents, while every disk answers readv with {refusal}")
+            same(await read(bench, fd), DIGITS, f"contents, while every disk fails readv with {refusal}")
 
 
 @failures()
@@ -586,7 +586,7 @@ async def failed_readdir_is_not_reported_as_empty_directory(bench: FopBench) -> 
         await bench.file(b"file", parent=directory)
         with bench.disks.failing(readdir=refusal, readdirp=refusal):
             names = [entry.name for entry in await bench.listed(directory, plus=fop == "readdirp")]
-            holds(b"file" in names, f"{fop} found {names} and no b'file', while every disk answers it with {refusal}")
+            holds(b"file" in names, f"{fop} found {names} and no b'file', while every disk fails it with {refusal}")
 
 
 @failures()
@@ -599,5 +599,5 @@ async def short_brick_write_is_completed_or_reported(bench: FopBench) -> None:
         await bench.top.flush(bench.call(), fd)
         acknowledged = bench.large[:10_000]
     if acknowledged:
-        problem = f"the disks wrote a part and said so, but writev counted all {len(acknowledged)} bytes"
+        problem = f"the disks reported a short write, but writev counted all {len(acknowledged)} bytes"
         holds(await bench.contents(fd.gfid) == acknowledged, f"{problem}: they cannot be read")

@@ -137,7 +137,7 @@ async def mkdir_creates_empty_directory_and_returns_parent_iatts(bench: FopBench
     assert made.preparent is not None
     assert made.postparent is not None
     same({made.preparent.gfid, made.postparent.gfid}, {ROOT_GFID}, "the parents")
-    holds(made.postparent.mtime_ns >= made.preparent.mtime_ns, "the parent's mtime goes back")
+    holds(made.postparent.mtime_ns >= made.preparent.mtime_ns, "the parent's mtime decreased")
     same(await bench.names(gfid), [], "names in it")
 
 
@@ -160,7 +160,7 @@ async def creation_at_existing_name_is_eexist(bench: FopBench) -> None:
         await bench.refuses(errno.EEXIST, bench.top.mkdir, bench.making(), loc, 0o755, 0)
         await bench.refuses(errno.EEXIST, bench.top.symlink, bench.making(), b"T", loc, 0)
         await bench.refuses(errno.EEXIST, bench.top.create, bench.making(), loc, exclusive, 0o644, 0, bench.new_fd())
-    same([await bench.found(name) for name in (b"f", b"d", b"s")], taken, "what stands there")
+    same([await bench.found(name) for name in (b"f", b"d", b"s")], taken, "gfids of the existing entries")
 
 
 @names(brick=True)
@@ -239,7 +239,7 @@ async def readlink_returns_exact_symlink_target(bench: FopBench) -> None:
         same(bytes(reply.target), target, "target")
         iatt = await bench.iatt(gfid)
         same((iatt.is_symlink, iatt.size), (True, len(target)), "iatt")
-    same(bytes((await bench.top.readlink(bench.call(), Loc(gfid), 5)).target), b"TTTTT", "target, cut")
+    same(bytes((await bench.top.readlink(bench.call(), Loc(gfid), 5)).target), b"TTTTT", "truncated target")
 
 
 @names()
@@ -297,7 +297,7 @@ async def unlink_of_last_link_removes_entry_and_object(bench: FopBench) -> None:
     gfid = await bench.file()
     removed = await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
     holds(removed.preparent is not None and removed.postparent is not None, "no iatts of the parent")
-    same(await bench.found(b"file"), None, "what stands at the name")
+    same(await bench.found(b"file"), None, "gfid at the removed name")
     await bench.refuses(GONE, bench.top.stat, bench.call(), Loc(gfid))
     await bench.refuses(errno.ENOENT, bench.top.unlink, bench.call(), at(ROOT_GFID, b"file"))
 
@@ -417,7 +417,11 @@ async def rename_replaces_existing_file_or_empty_directory(bench: FopBench) -> N
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"old"), at(ROOT_GFID, b"new"))
     same(await bench.names(), [b"new"], "names")
     same(await bench.found(b"new"), old, "gfid at the new name")
-    same(bytes((await bench.top.readv(bench.call(), fd, 100, 0)).data), b"REPLACED", "contents of the replaced, open")
+    same(
+        bytes((await bench.top.readv(bench.call(), fd, 100, 0)).data),
+        b"REPLACED",
+        "contents of the replaced file through its open fd",
+    )
     source, empty = await bench.directory(b"source"), await bench.directory(b"empty")
     await bench.file(b"f", parent=source)
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"source"), at(ROOT_GFID, b"empty"))
@@ -585,7 +589,7 @@ async def directory_link_count_tracks_subdirectories(bench: FopBench) -> None:
     await bench.directory(b"two", directory)
     holds((await bench.iatt(directory)).nlink in (4, 1), "links of a directory with two in it")
     await bench.top.rename(bench.call(), at(directory, b"one"), at(ROOT_GFID, b"one"))
-    holds((await bench.iatt(directory)).nlink in (3, 1), "links after one was moved away")
+    holds((await bench.iatt(directory)).nlink in (3, 1), "links after one subdirectory was moved out")
 
 
 @directories()
@@ -613,4 +617,4 @@ async def readdir_tolerates_extreme_sizes_and_offsets(bench: FopBench) -> None:
                 holds(error.errno in (errno.EINVAL, errno.EOVERFLOW), f"a listing from {offset}: {error!r}")
             else:
                 names = [entry.name for entry in reply.entries]
-                same(len(set(names)), len(names), f"names told once, from {offset}")
+                same(len(set(names)), len(names), f"distinct names listed, from {offset}")

@@ -80,7 +80,7 @@ async def unlock_cancels_blocked_inodelk_request(bench: FopBench) -> None:
     try:
         await waiting
     except OSError as error:
-        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "what the request was answered with")
+        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
     else:
         holds(False, "the request was granted")
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(UNLOCK))
@@ -105,7 +105,7 @@ async def cancelled_inodelk_upgrade_keeps_read_lock(bench: FopBench) -> None:
     try:
         await waiting
     except OSError as error:
-        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "what the request was answered with")
+        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
     await bench.refuses(errno.EAGAIN, bench.top.inodelk, mine, DOMAIN, loc, SET, Flock(WRITE))
     await bench.top.inodelk(theirs, DOMAIN, loc, SET, Flock(UNLOCK))
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))
@@ -213,9 +213,9 @@ async def fcntl_lock_excludes_other_owners_and_getlk_reports_it(bench: FopBench)
     await bench.top.lk(mine, fd, SET, Flock(WRITE, 5, 10, pid=9))
     await bench.refuses(errno.EAGAIN, bench.top.lk, theirs, fd, SET, Flock(READ, 0, 0))
     found = (await bench.top.lk(theirs, fd, GET, Flock(WRITE, 0, 0))).flock
-    same((found.type, found.start, found.length, found.pid), (WRITE, 5, 10, 9), "the lock in the way")
+    same((found.type, found.start, found.length, found.pid), (WRITE, 5, 10, 9), "the conflicting lock")
     found = (await bench.top.lk(theirs, fd, GET, Flock(WRITE, 15, 0))).flock
-    same(found.type, UNLOCK, "where none is in the way")
+    same(found.type, UNLOCK, "lock type without a conflict")
     await bench.top.lk(mine, fd, SET, Flock(UNLOCK, 7, 1))
     await bench.top.lk(theirs, fd, SET, Flock(WRITE, 7, 1))
 

@@ -106,7 +106,7 @@ async def data_fops_deny_caller_without_permission(bench: FopBench) -> None:
     await refuses(errno.EACCES, top.access, OTHER_USER, Loc(gfid), 4)
     await refuses(errno.EACCES, top.setattr, OTHER_USER, Loc(gfid), NewAttributes(size=1))
     found = (await top.lookup(OTHER_USER.with_xdata({"glusterfs.content": 100}), Loc(gfid))).xdata or {}
-    holds("glusterfs.content" not in found, "a lookup tells the contents")
+    holds("glusterfs.content" not in found, "a lookup returned the contents without read permission")
     same(await bench.contents(gfid), b"CONTENTS", "contents")
 
 
@@ -242,8 +242,8 @@ async def xattr_fops_enforce_mode_and_namespace_permissions(bench: FopBench) -> 
     await refuses(errno.EPERM, top.setxattr, OWNER, loc, {"trusted.a": b"2"})
     await refuses(errno.EPERM, top.setxattr, OWNER, loc, {"security.a": b"2"})
     await refuses(errno.EPERM, top.removexattr, OWNER, loc, "trusted.a")
-    same((await top.getxattr(OTHER_USER, loc, None)).values, {}, "a stranger's list")
-    same((await top.getxattr(OWNER, loc, None)).values, {"user.a": b"1"}, "the owner's list")
+    same((await top.getxattr(OTHER_USER, loc, None)).values, {}, "xattrs listed by another user")
+    same((await top.getxattr(OWNER, loc, None)).values, {"user.a": b"1"}, "xattrs listed by the owner")
 
 
 @permissions(needs=Capability.XATTRS, optional=True, brick=True)
@@ -254,12 +254,12 @@ async def acl_grants_access_to_named_user(bench: FopBench) -> None:
     value = acls.packed([acls.AclEntry(*name) for name in names])
     await bench.refuses(errno.EPERM, bench.top.setxattr, OTHER_USER, Loc(gfid), {acls.ACCESS: value})
     await bench.top.setxattr(OWNER, Loc(gfid), {acls.ACCESS: value})
-    same(await try_open(bench, OTHER_USER, gfid, os.O_RDONLY), OPENED, "read by the one named")
-    same(await try_open(bench, OTHER_USER, gfid, os.O_RDWR), REFUSED, "written by the one named")
+    same(await try_open(bench, OTHER_USER, gfid, os.O_RDONLY), OPENED, "read by the user named in the ACL")
+    same(await try_open(bench, OTHER_USER, gfid, os.O_RDWR), REFUSED, "written by the user named in the ACL")
     same(await try_open(bench, MEMBER, gfid, os.O_RDONLY), REFUSED, "read by the group")
-    same((await iatt_of(bench, gfid)).mode & 0o777, 0o660, "the mode that goes with the list")
+    same((await iatt_of(bench, gfid)).mode & 0o777, 0o660, "the mode derived from the ACL")
     await bench.top.setattr(OWNER, Loc(gfid), NewAttributes(mode=0o600))
-    same(await try_open(bench, OTHER_USER, gfid, os.O_RDONLY), REFUSED, "read after the mask was taken away")
+    same(await try_open(bench, OTHER_USER, gfid, os.O_RDONLY), REFUSED, "read after the mask was cleared")
 
 
 @permissions()
@@ -271,7 +271,7 @@ async def default_acl_overrides_umask(bench: FopBench) -> None:
     await bench.top.setxattr(OWNER, Loc(directory), {acls.DEFAULT: value})
     file = (await bench.top.mknod(creation_call(bench, OWNER), at(directory, b"f"), 0o666, 0, 0o077)).iatt
     same(file.mode & 0o777, 0o660, "the mode of a new file")
-    same(await try_open(bench, OTHER_USER, file.gfid, os.O_RDWR), OPENED, "written by the one named")
+    same(await try_open(bench, OTHER_USER, file.gfid, os.O_RDWR), OPENED, "written by the user named in the ACL")
     below = (await bench.top.mkdir(creation_call(bench, OWNER), at(directory, b"d"), 0o777, 0o077)).iatt
     same(below.mode & 0o777, 0o770, "the mode of a new directory")
 
@@ -291,4 +291,4 @@ async def mknod_of_device_by_non_root_is_eperm(bench: FopBench) -> None:
     device = stat.S_IFCHR | 0o666
     call, loc = creation_call(bench, OWNER), at(ROOT_GFID, b"null")
     await bench.refuses(errno.EPERM, bench.top.mknod, call, loc, device, os.makedev(1, 3), 0)
-    same(await bench.found(b"null"), None, "what stands there")
+    same(await bench.found(b"null"), None, "gfid of the refused device")

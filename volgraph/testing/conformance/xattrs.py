@@ -161,7 +161,7 @@ async def xattrop_adds_to_counters_and_returns_sums(bench: FopBench) -> None:
 async def xattrop_with_zeros_reads_counters_without_creating_them(bench: FopBench) -> None:
     gfid = await bench.file()
     zeros = {COUNTS: array(0, 0, 0)}
-    same((await bench.top.xattrop(bench.call(), Loc(gfid), ADD, zeros)).values, zeros, "of what is not there")
+    same((await bench.top.xattrop(bench.call(), Loc(gfid), ADD, zeros)).values, zeros, "counters of a missing xattr")
     same((await stored(bench, gfid)).get(COUNTS), None, "stored")
     await bench.top.xattrop(bench.call(), Loc(gfid), ADD, {COUNTS: array(1, 2, 3)})
     same((await bench.top.xattrop(bench.call(), Loc(gfid), ADD, zeros)).values, {COUNTS: array(1, 2, 3)}, "values")
@@ -204,8 +204,8 @@ async def xattrop_supports_64_bit_swap_and_default_modes(bench: FopBench) -> Non
     found = (await bench.top.xattrop(bench.call(), loc, XattropKind.ADD_ARRAY64, {"trusted.wide": wide})).values
     same(found, {"trusted.wide": bytes(7) + b"\x0a"}, "64 bits")
     old = (await bench.top.xattrop(bench.call(), loc, XattropKind.GET_AND_SET, {"trusted.wide": b"NEW VALU"})).values
-    same(old, {"trusted.wide": bytes(7) + b"\x0a"}, "what get-and-set answers")
-    same((await stored(bench, gfid)).get("trusted.wide"), b"NEW VALU", "what get-and-set stores")
+    same(old, {"trusted.wide": bytes(7) + b"\x0a"}, "value returned by get-and-set")
+    same((await stored(bench, gfid)).get("trusted.wide"), b"NEW VALU", "value stored by get-and-set")
     both = {COUNTS: array(1, 1) + array(10, 0)}
     found = (await bench.top.xattrop(bench.call(), loc, XattropKind.ADD_ARRAY_WITH_DEFAULT, both)).values
     same(found, {COUNTS: array(11, 1)}, "sum on a default")
@@ -299,7 +299,7 @@ async def heal_index_tracks_counters_changed_without_xattrop(bench: FopBench) ->
     same(len(await indexed(bench, "xattrop_index")), 2, "objects listed")
     await bench.top.removexattr(bench.call(), Loc(file), PENDING_KEY)
     await bench.top.rmdir(bench.call(), at(ROOT_GFID, b"d"))
-    same(await indexed(bench, "xattrop_index"), [], "listed after one mark was removed, and one object")
+    same(await indexed(bench, "xattrop_index"), [], "listed after removing one pending counter and one object")
 
 
 @xattrs(needs=Capability.XATTRS, brick=True)

@@ -222,7 +222,7 @@ class WatchedDirectory:
         return os.path.join(self._display_name(directory) if directory in self._places else "", os.fsdecode(name))
 
     def _display_name(self, obj: int) -> str:
-        return self._path(self._places[obj]) if obj in self._places else "the folder"
+        return self._path(self._places[obj]) if obj in self._places else "the directory"
 
 
 def found(path: Any, dir_fd: int | None, follow_symlinks: bool = False) -> os.stat_result | None:

@@ -186,7 +186,7 @@ def check_crash_safety(
             tempfile.TemporaryDirectory(prefix="survives-", dir=_fast_temp_dir(), ignore_cleanup_errors=True) as above,
             patched_globally(watch.replacements() | syncs.replacements()),
         ):
-            directory = os.path.join(os.path.realpath(above), "folder")
+            directory = os.path.join(os.path.realpath(above), "directory")
             trial = _Trial(work, check, watch, syncs, directory, LOGS[disk], search.examples, timeout)
             if search.replay:
                 return trial.again(search.replay)

@@ -24,7 +24,7 @@ class Found(NamedTuple):
 
     def __str__(self) -> str:
         if stat.S_ISDIR(self.mode):
-            return "a folder"
+            return "a directory"
         if stat.S_ISLNK(self.mode):
             return f"a symlink to {os.fsdecode(self.data)}"
         return repr(self.data) if len(self.data) <= 60 else f"{self.data[:40]!r}... ({len(self.data)} bytes)"

@@ -52,7 +52,7 @@ ALLOWED = (
         ("getxattr", "removexattr"),
         (errno.EOPNOTSUPP, errno.EINVAL, errno.ERANGE),
         (errno.ENODATA, errno.EPERM),
-        "a name that no attribute can have: a stack only says that there is no such attribute",
+        "a name that no attribute can have: a stack only reports that there is no such attribute",
     ),
     Allowed(
         ("setxattr", "getxattr", "removexattr"),
@@ -112,7 +112,7 @@ ALLOWED = (
     Allowed(
         ("scandir",), (errno.EACCES,), (0,), "without search permission, a stack lists names with blank attributes"
     ),
-    Allowed(("rename",), (errno.EBUSY,), PATH_ERRORS, "a missing object, and the root as its goal: both are wrong"),
+    Allowed(("rename",), (errno.EBUSY,), PATH_ERRORS, "a missing object, and the root as its target: both are wrong"),
     Allowed(
         ("rename",),
         (errno.ENOENT, errno.ENOTDIR, errno.ELOOP),

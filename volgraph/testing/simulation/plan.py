@@ -97,7 +97,7 @@ class Tree:
         if self.namespace is not None:
             inside += f"; namespace {self.namespace}"
         if self.laggard_timeout:
-            inside += f"; laggards after {self.laggard_timeout:g} s"
+            inside += f"; straggler timeout {self.laggard_timeout:g} s"
         if self.replicate:
             inside += f"; copies {self.replicate}"
         if self.writes_strictly:

@@ -347,8 +347,8 @@ EVENT_LABELS = {
     "dies": "DIES",
     "full": "FULL",
     "sick": "SICK",
-    "room": "has room",
-    "well": "is well",
+    "room": "has space",
+    "well": "recovers",
 }
 LANE, ROW = 150, 24
 """The spacing of columns and rows, in pixels."""
@@ -385,7 +385,7 @@ def rows(scene: Sequence[Line], played: Played) -> list[Row]:
             runs -= {who}
         elif who in every and what == "back":
             runs |= {who}
-    return [*found, Row("at last", played.disks, frozenset())]
+    return [*found, Row("finally", played.disks, frozenset())]
 
 
 def table(scene: Sequence[Line], played: Played) -> str:

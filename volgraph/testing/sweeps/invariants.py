@@ -364,7 +364,7 @@ MEANINGS = {
     "monotonic-reads": "with strict-reads, once a read has seen a failed change, all later reads see it",
     "quorum-in-every-phase": "a change succeeds only if every phase had a quorum, and stops at the first that had none",
     "sound-blame": "some replica has all acknowledged changes, no unblamed replica blames it, and none blames itself",
-    "differences-recorded": "replicas differ only where a pending counter says so, and the heal index lists it",
+    "differences-recorded": "replicas differ only where a pending counter records it, and the heal index lists it",
     "heal-converges": "after the last fault and a heal, the replicas are equal and no counter is left",
     "heal-from-good-source": "an empty, stale or outvoted replica is never the source of a heal",
     "no-resurrection": "an entry whose removal was acknowledged does not reappear",

@@ -118,7 +118,7 @@ class Rewind:
         if hasattr(found, "__dict__"):
             yield from self._items(found.__dict__)
         elif not slotted and type(found) is not object:
-            raise TypeError(f"{found!r} cannot be taken back")
+            raise TypeError(f"{found!r} cannot be restored from a snapshot")
         for slot in (each for cls in slotted for each in vars(cls).values() if isinstance(each, MemberDescriptorType)):
             value = getattr(found, slot.__name__, _UNSET)
             if value is _UNSET:
