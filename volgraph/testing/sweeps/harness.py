@@ -61,7 +61,7 @@ def run_inline(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
         value: R = stop.value
         return value
     except RuntimeError as error:
-        if "event loop" in str(error):
+        if not has_event_loop():  # asyncio has no exception class for a missing loop
             error.add_note(NO_LOOP)
         raise
     place = where(work)
