@@ -349,6 +349,8 @@ class Ext4Log(Log):
 
     def _concerns(self, number: int, obj: int, data_only: bool) -> bool:
         changes = self.effects[number].changes
+        if ("database",) in changes:  # a commit belongs to no object; `sync_database` makes it durable
+            return False
         if data_only:
             return ("size", obj) in changes
         return any(key[1] == obj or (key[0] == "name" and value == obj) for key, value in changes.items())
