@@ -46,7 +46,7 @@ def test_correct_journal_is_crash_safe():
 def test_report_names_lost_call_and_missing_fsync():
     error = failure_of(*applications.journal(without="fsync of the directory"))
 
-    report = re.sub(r" *programs\.py:\d+$", "", error.report, flags=re.MULTILINE)
+    report = re.sub(r" *applications\.py:\d+$", "", error.report, flags=re.MULTILINE)
     _, _, report = report.partition("\n")  # the first line is pytest's rendering of the assert
     assert report[report.index("when") :] == (
         "when the power fails after call 4:\n"
