@@ -49,7 +49,7 @@ BUSY_RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 LOGGED_PAUSE_SECONDS = 8.0
 """The delay before which the reason for waiting is logged."""
 WAITS_FOR_ANOTHER_HEALER = (
-    "waiting up to a minute for another process that is healing the remaining objects\n"
+    "%s: waiting up to a minute for another process that is healing the remaining objects\n"
     "hint: if a process that uses the volume is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"
 )
 
@@ -258,7 +258,7 @@ class Sweep:
             is_locked_out = results.met_other_healer and not results.progressed
             if is_locked_out and (pause := next(self._pauses, None)) is not None:
                 if pause == LOGGED_PAUSE_SECONDS:
-                    log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
+                    log.warning(WAITS_FOR_ANOTHER_HEALER, self.afr.name)
                 await self.afr.seams.clock.sleep(pause)
             elif not (results.progressed or has_counted_edits):
                 if renames.searches_disputed or not renames.disputed:
