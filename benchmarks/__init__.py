@@ -1,1 +1,1 @@
-"""What volgraph costs, beside a peer measured in the same run: `python -m benchmarks`."""
+"""Benchmarks that compare volgraph with a peer measured in the same run: `python -m benchmarks`."""

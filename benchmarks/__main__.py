@@ -21,12 +21,12 @@ from benchmarks import (
     bricks,
     cipher,
     copies,
+    entry_ops,
     graph,
     heals,
     inodes,
     jobs,
     listings,
-    names,
     offsite,
     paths,
     sharing,
@@ -48,12 +48,12 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "storage/memory": graph.memory,
     "storage/posix": bricks.posix,
     "io-mode": bricks.io_modes,
-    "names": names.names,
+    "names": entry_ops.entry_ops,
     "copies": copies.copies,
     "features/cipher": cipher.cipher,
     "inodes": inodes.inodes,
-    "cluster/afr": afr.beside_bare_calls,
-    "afr beside GlusterFS": afr.beside_glusterfs,
+    "cluster/afr": afr.against_syscalls,
+    "afr beside GlusterFS": afr.against_glusterfs,
     "afr shapes": afr_shapes.shapes,
     "cluster/unify": unify.unify,
     "paths": paths.paths,
@@ -112,8 +112,8 @@ def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="a few calls each: the figures mean nothing")
-    parser.add_argument("--only", action="append", choices=TABLES, help="this table alone; may be given again")
+    parser.add_argument("--quick", action="store_true", help="smoke test: too few calls for meaningful figures")
+    parser.add_argument("--only", action="append", choices=TABLES, help="run only this table; may be repeated")
     loops = ["uvloop", "asyncio"] if find_spec("uvloop") else ["asyncio"]
     about = "the event loop; by default the one that the commands, fsspec and open_sync use"
     parser.add_argument("--loop", choices=loops, default=loops[0], help=about)

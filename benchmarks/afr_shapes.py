@@ -1,4 +1,4 @@
-"""What more copies cost, and what it costs to nest: an afr of several memory bricks, and a tree of afr of two."""
+"""The cost of more replicas and of nesting: flat mirrors and binary trees of memory bricks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import attrs
 
 from benchmarks import fops
-from benchmarks.measure import Case, Scale, Series, by_turns
+from benchmarks.measure import Case, Scale, Series, interleave
 from benchmarks.stacks import Stack, running
 from benchmarks.tables import Row, Table
 from volgraph.graph import Translator
@@ -16,17 +16,17 @@ from volgraph.translators import Afr, Memory
 
 CHILDREN = range(2, 9)
 WITH_TWO_COPIES = 4
-"""Beside an afr of so many copies: one of as many children, of which two hold the bytes of each file."""
+"""The mirror with this many children is also measured with only two copies of each file's data."""
 DEPTHS = range(1, 5)
 TURNS = 4
-CREATES_FEWER = 10
-"""A create at depth 4 is a thousand fops and more: so many times fewer of them."""
-BAR = 40
-"""The length of the longest, in characters."""
+CREATE_DIVISOR = 10
+"""Divides the number of creates, because one at depth 4 takes over a thousand fops."""
+BAR_WIDTH = 40
+"""The length of the longest bar, in characters."""
 
 FOPS: dict[str, Callable[[Stack], Case]] = {
-    "4 KiB eager write": lambda stack: fops.write(stack, fops.terse(stack)),
-    "4 KiB read": lambda stack: fops.read(stack, fops.terse(stack)),
+    "4 KiB eager write": lambda stack: fops.write(stack, fops.without_attributes(stack)),
+    "4 KiB read": lambda stack: fops.read(stack, fops.without_attributes(stack)),
     "create + close": fops.create,
 }
 
@@ -38,17 +38,17 @@ class Shape:
 
 
 async def shapes(scale: Scale) -> Table:
-    """A bar is as long as the time, in proportion to the others of its fop."""
+    """Measure every shape. Each bar shows the time relative to the slowest shape for that fop."""
     rows: list[Row] = []
     fewer = attrs.evolve(scale.fewer(40), turns=min(scale.turns, TURNS))
     async with AsyncExitStack() as started:
         stacks = {shape.name: await started.enter_async_context(running(shape.top)) for shape in all_shapes()}
         for fop, make in FOPS.items():
-            found = await by_turns(
-                fewer.fewer(CREATES_FEWER if make is fops.create else 1), [make(s) for s in stacks.values()]
+            results = await interleave(
+                fewer.fewer(CREATE_DIVISOR if make is fops.create else 1), [make(s) for s in stacks.values()]
             )
-            rows += _rows(fop, dict(zip(stacks, found, strict=True)))
-    return Table("afr shapes", "an afr by its children, and by its depth, over memory bricks (CPU time)", "cpu", rows)
+            rows += _rows(fop, dict(zip(stacks, results, strict=True)))
+    return Table("afr shapes", "afr by replica count and nesting depth, over memory bricks (CPU time)", "cpu", rows)
 
 
 def all_shapes() -> Iterator[Shape]:
@@ -65,13 +65,13 @@ def _bricks(count: int) -> list[Memory]:
 
 
 def tree(name: str, depth: int) -> Translator:
-    """An afr of two, each again an afr of two, and so on; at depth 0 a brick."""
+    """Return a binary tree of mirrors. Depth 0 is a brick."""
     if depth == 0:
         return Memory(name)
     return Afr(name, [tree(f"{name}-{side}", depth - 1) for side in ("near", "far")])
 
 
-def _rows(fop: str, found: dict[str, Series]) -> Iterator[Row]:
-    longest = max(series.best("cpu") for series in found.values())
-    for shape, series in found.items():
-        yield Row(f"{fop}, {shape}", series, figure="#" * max(round(BAR * series.best("cpu") / longest), 1))
+def _rows(fop: str, results: dict[str, Series]) -> Iterator[Row]:
+    longest = max(series.best("cpu") for series in results.values())
+    for shape, series in results.items():
+        yield Row(f"{fop}, {shape}", series, figure="#" * max(round(BAR_WIDTH * series.best("cpu") / longest), 1))

@@ -1,4 +1,4 @@
-"""The peers of local stacks: bare system calls, as cases."""
+"""Bare system calls, the baseline for local stacks."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import os
 from collections.abc import Sequence
 
 from benchmarks.measure import Case
-from benchmarks.places import at_random, in_sequence
-from benchmarks.stacks import BLOCK, PIECE
+from benchmarks.offsets import random_offsets, sequential_offsets
+from benchmarks.stacks import BLOCK, CHUNK
 
 
 def stat(path: str) -> Case:
@@ -35,7 +35,7 @@ def pread(fd: int, size: int = len(BLOCK)) -> Case:
 
 
 def pread_and_stat(fd: int, size: int = len(BLOCK)) -> Case:
-    """What a read with attributes asks of the kernel."""
+    """The system calls of a read that returns attributes."""
 
     async def run(count: int) -> None:
         for _ in range(count):
@@ -46,7 +46,7 @@ def pread_and_stat(fd: int, size: int = len(BLOCK)) -> Case:
 
 
 def pwrite(*fds: int, block: bytes = BLOCK) -> Case:
-    """To each of the files."""
+    """Write one block to each file."""
 
     async def run(count: int) -> None:
         for _ in range(count):
@@ -57,10 +57,10 @@ def pwrite(*fds: int, block: bytes = BLOCK) -> Case:
 
 
 def random_writes(*fds: int) -> Case:
-    """A block to each of the files, at the places of `fops.random_writes`."""
+    """Write blocks to each file, at the same offsets as `fops.random_writes`."""
 
     async def run(count: int) -> None:
-        for offset in at_random(count):
+        for offset in random_offsets(count):
             for fd in fds:
                 os.pwrite(fd, BLOCK, offset)
 
@@ -69,25 +69,25 @@ def random_writes(*fds: int) -> Case:
 
 def random_reads(fd: int) -> Case:
     async def run(count: int) -> None:
-        for offset in at_random(count):
+        for offset in random_offsets(count):
             os.pread(fd, len(BLOCK), offset)
 
     return Case(run)
 
 
-def pieces_in_sequence(*fds: int) -> Case:
-    """From one buffer to each of the files."""
+def sequential_writes(*fds: int) -> Case:
+    """Write the same buffer sequentially to each file."""
 
     async def run(count: int) -> None:
-        for offset in in_sequence(count):
+        for offset in sequential_offsets(count):
             for fd in fds:
-                os.pwrite(fd, PIECE, offset)
+                os.pwrite(fd, CHUNK, offset)
 
     return Case(run)
 
 
 def pwrite_between_stats(fd: int, block: bytes = BLOCK) -> Case:
-    """What a write with attributes from before and after asks of the kernel."""
+    """The system calls of a write that returns pre-op and post-op attributes."""
 
     async def run(count: int) -> None:
         for _ in range(count):
@@ -98,20 +98,20 @@ def pwrite_between_stats(fd: int, block: bytes = BLOCK) -> Case:
     return Case(run)
 
 
-def create(folders: Sequence[str]) -> Case:
-    """A new file in each folder; all are removed between turns."""
-    made: list[str] = []
+def create(directories: Sequence[str]) -> Case:
+    """Create a file in each directory. The files are removed between turns."""
+    created: list[str] = []
 
     async def run(count: int) -> None:
         for number in range(count):
-            for folder in folders:
-                path = f"{folder}/{number}"
+            for directory in directories:
+                path = f"{directory}/{number}"
                 os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
-                made.append(path)
+                created.append(path)
 
     async def clean() -> None:
-        for path in made:
+        for path in created:
             os.unlink(path)
-        made.clear()
+        created.clear()
 
     return Case(run, clean)

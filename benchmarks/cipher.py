@@ -11,13 +11,13 @@ import anyio
 import attrs
 
 import volgraph
-from benchmarks.measure import Case, Scale, Series, by_turns
+from benchmarks.measure import Case, Scale, Series, interleave
 from benchmarks.tables import Row, Table, at_most
 from volgraph.translators import Cipher, Posix
 
 BOUND = 1.5
 TURNS = 5
-PIECE = 1 << 20
+CHUNK = 1 << 20
 ROWS = "1 MiB writes", "1 MiB reads"
 
 
@@ -32,16 +32,16 @@ async def cipher(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as directory:
         source, key, brick, crypt = (Path(directory, name) for name in ("source", "key", "brick", "crypt"))
         with source.open("wb") as file:
-            for _ in range(scale.copied // PIECE):
-                file.write(os.urandom(PIECE))
+            for _ in range(scale.copied // CHUNK):
+                file.write(os.urandom(CHUNK))
         key.write_text(os.urandom(32).hex())
         brick.mkdir()
         password = (await anyio.run_process([rclone, "obscure", "benchmark"])).stdout.decode()
         options = "--config", "", "--crypt-remote", str(crypt), "--crypt-password", password.strip()
 
-        def peer(*words: str) -> Case:
+        def peer(*arguments: str) -> Case:
             async def run(count: int) -> None:
-                await anyio.run_process([rclone, *options, *words])
+                await anyio.run_process([rclone, *options, *arguments])
 
             return Case(run)
 
@@ -50,12 +50,12 @@ async def cipher(scale: Scale) -> Table:
             async def write(count: int) -> None:
                 with source.open("rb") as plain:
                     async with vol.open("/file", "wb") as file:
-                        while piece := plain.read(PIECE):
-                            await file.write(piece)
+                        while chunk := plain.read(CHUNK):
+                            await file.write(chunk)
 
             async def read(count: int) -> None:
                 async with vol.open("/file") as file:
-                    while await file.read(PIECE):
+                    while await file.read(CHUNK):
                         pass
 
             once = attrs.evolve(scale, turns=min(scale.turns, TURNS), calls=1)
@@ -67,11 +67,11 @@ async def cipher(scale: Scale) -> Table:
             async def remove_theirs() -> None:
                 shutil.rmtree(crypt)
 
-            writes = await by_turns(once, [Case(write, remove_ours), Case(copy.run, remove_theirs)])
+            writes = await interleave(once, [Case(write, remove_ours), Case(copy.run, remove_theirs)])
             await write(1)
             await copy.run(1)
             cat = peer("cat", "--discard", ":crypt:file")
-            *reads, start = await by_turns(
+            *reads, start = await interleave(
                 once, [Case(read), cat, peer("cat", "--discard", "--count=1", ":crypt:file")]
             )
     rows = [

@@ -1,4 +1,4 @@
-"""How long a brick's system calls take, without what is around them."""
+"""A clock that counts only the time in a brick's system calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 
 class TimedDisk(Disk):
-    """A disk that adds up the seconds that its calls take."""
+    """A disk that accumulates the duration of its calls."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -19,15 +19,15 @@ class TimedDisk(Disk):
                 setattr(self, name, self._timed(call.__func__))
 
     def _timed(self, call: Callable[..., Any]) -> Callable[..., Any]:
-        def timed(*args: Any, **more: Any) -> Any:
+        def timed(*args: Any, **kwargs: Any) -> Any:
             began = time.perf_counter()
             try:
-                return call(*args, **more)
+                return call(*args, **kwargs)
             finally:
                 self.seconds += time.perf_counter() - began
 
         return timed
 
     def clock(self) -> float:
-        """Stands still but for the disk's calls."""
+        """Return the total seconds spent in system calls."""
         return self.seconds

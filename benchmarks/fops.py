@@ -1,4 +1,4 @@
-"""Cases of one fop each, on any stack."""
+"""Single-fop benchmark cases for any stack."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import anyio
 
 from benchmarks.measure import Case
-from benchmarks.places import FILE_BYTES, PIECE_BYTES, at_random, in_sequence
-from benchmarks.stacks import BLOCK, PIECE, Stack
+from benchmarks.offsets import CHUNK_BYTES, FILE_BYTES, random_offsets, sequential_offsets
+from benchmarks.stacks import BLOCK, CHUNK, Stack
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 
 
 def lookup(stack: Stack) -> Case:
-    """By name."""
-    top, call, loc = stack.top, stack.call, stack.at_name
+    """Look up the file by name."""
+    top, call, loc = stack.top, stack.call, stack.by_name
 
     async def run(count: int) -> None:
         for _ in range(count):
@@ -25,7 +25,7 @@ def lookup(stack: Stack) -> Case:
 
 
 def stat(stack: Stack) -> Case:
-    """By gfid."""
+    """Stat the file by gfid."""
     top, call, loc = stack.top, stack.call, stack.by_gfid
 
     async def run(count: int) -> None:
@@ -35,14 +35,14 @@ def stat(stack: Stack) -> Case:
     return Case(run)
 
 
-def stats_at_once(stack: Stack, number: int) -> Case:
-    """So many are wound before the first is awaited; the time is that of each."""
+def concurrent_stats(stack: Stack, number: int) -> Case:
+    """Issue `number` stats before awaiting the first. The reported time is per stat."""
     top, call, loc = stack.top, stack.call, stack.by_gfid
 
     async def run(count: int) -> None:
         for _ in range(0, count, number):
-            for answer in [top.stat(call, loc) for _ in range(number)]:
-                await answer
+            for reply in [top.stat(call, loc) for _ in range(number)]:
+                await reply
 
     return Case(run)
 
@@ -61,7 +61,7 @@ def open_and_close(stack: Stack) -> Case:
 
 
 def read(stack: Stack, call: Call | None = None, size: int = len(BLOCK)) -> Case:
-    """The start of the file, which is in memory."""
+    """Read the start of the file, which is cached."""
     top, fd, caller = stack.top, stack.fd, call or stack.call
 
     async def run(count: int) -> None:
@@ -72,7 +72,7 @@ def read(stack: Stack, call: Call | None = None, size: int = len(BLOCK)) -> Case
 
 
 def write(stack: Stack, call: Call | None = None, block: bytes = BLOCK) -> Case:
-    """One block, the same again and again."""
+    """Overwrite the first block repeatedly."""
     top, fd, caller = stack.top, stack.fd, call or stack.call
 
     async def run(count: int) -> None:
@@ -83,21 +83,21 @@ def write(stack: Stack, call: Call | None = None, block: bytes = BLOCK) -> Case:
 
 
 async def fill(stack: Stack) -> None:
-    """Make the file whole, for what follows."""
-    for offset in range(0, FILE_BYTES, PIECE_BYTES):
-        await stack.top.writev(stack.call, stack.fd, PIECE, offset)
+    """Extend the file to its full size, so that later writes only overwrite."""
+    for offset in range(0, FILE_BYTES, CHUNK_BYTES):
+        await stack.top.writev(stack.call, stack.fd, CHUNK, offset)
 
 
 def random_writes(stack: Stack, writers: int = 1) -> Case:
-    """Blocks of a whole file, overwritten by one writer, or by several at once."""
-    top, fd, caller = stack.top, stack.fd, terse(stack)
+    """Overwrite random blocks of the filled file, with one or more concurrent writers."""
+    top, fd, caller = stack.top, stack.fd, without_attributes(stack)
 
-    async def write(places: Sequence[int]) -> None:
-        for offset in places:
+    async def write(positions: Sequence[int]) -> None:
+        for offset in positions:
             await top.writev(caller, fd, BLOCK, offset)
 
     async def run(count: int) -> None:
-        offsets = at_random(count)
+        offsets = random_offsets(count)
         if writers == 1:
             await write(offsets)
             return
@@ -109,28 +109,28 @@ def random_writes(stack: Stack, writers: int = 1) -> Case:
 
 
 def random_reads(stack: Stack) -> Case:
-    top, fd, caller = stack.top, stack.fd, terse(stack)
+    top, fd, caller = stack.top, stack.fd, without_attributes(stack)
 
     async def run(count: int) -> None:
-        for offset in at_random(count):
+        for offset in random_offsets(count):
             await top.readv(caller, fd, len(BLOCK), offset)
 
     return Case(run)
 
 
-def pieces_in_sequence(stack: Stack) -> Case:
-    """1 MiB after the other, over a whole file."""
-    top, fd, caller = stack.top, stack.fd, terse(stack)
+def sequential_writes(stack: Stack) -> Case:
+    """Overwrite the filled file sequentially in chunks of 1 MiB."""
+    top, fd, caller = stack.top, stack.fd, without_attributes(stack)
 
     async def run(count: int) -> None:
-        for offset in in_sequence(count):
-            await top.writev(caller, fd, PIECE, offset)
+        for offset in sequential_offsets(count):
+            await top.writev(caller, fd, CHUNK, offset)
 
     return Case(run)
 
 
-def terse(stack: Stack) -> Call:
-    """A caller that wants no attributes, as the Volume API."""
+def without_attributes(stack: Stack) -> Call:
+    """Return a call context that requests no attributes, as the Volume API does."""
     call = stack.call.with_xdata(None)
     call.attributes = False
     return call
@@ -138,17 +138,17 @@ def terse(stack: Stack) -> Call:
 
 def create(stack: Stack) -> Case:
     """Create a new file in the root, and release; all are removed between turns."""
-    made: list[bytes] = []
+    created: list[bytes] = []
 
     async def run(count: int) -> None:
         for number in range(count):
             name = b"%d" % number
             stack.top.release(await stack.create(name))
-            made.append(name)
+            created.append(name)
 
     async def clean() -> None:
-        for name in made:
+        for name in created:
             await stack.top.unlink(stack.call, Loc(parent=ROOT_GFID, name=name))
-        made.clear()
+        created.clear()
 
     return Case(run, clean)

@@ -1,11 +1,11 @@
-"""What a layer costs, and what a fop through storage/memory costs."""
+"""The overhead of a translator layer, and the cost of fops on storage/memory."""
 
 from __future__ import annotations
 
 import attrs
 
 from benchmarks import fops
-from benchmarks.measure import Case, Scale, by_turns
+from benchmarks.measure import Case, Scale, interleave
 from benchmarks.stacks import running
 from benchmarks.tables import Row, Table
 from volgraph.graph import FOPS, Attributes, Call, Graph, Loc, Translator
@@ -16,7 +16,7 @@ LAYERS = 10
 
 @attrs.define(eq=False)
 class Awaiting(Translator):
-    """A layer that takes part: its fop is a coroutine around its child's."""
+    """A layer that wraps its child's `stat` in a coroutine."""
 
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         return await self.child.stat(call, loc)
@@ -30,22 +30,22 @@ def stacked(kind: type[Translator]) -> Translator:
     return top
 
 
-def bound_to_the_leaf(graph: Graph, fop: str) -> bool:
+def is_bound_to_leaf(graph: Graph, fop: str) -> bool:
     (leaf,) = graph.find(Memory)
     return bool(getattr(graph.top, fop) == getattr(leaf, fop))
 
 
 async def pass_through(scale: Scale) -> Table:
-    """A fop left alone is the child's own method, so ten layers cost what none costs."""
+    """A fop that a layer does not override is bound to the child's method, so the layer costs nothing."""
     async with (
         running(Memory("bare")) as bare,
         running(stacked(PassThrough)) as passed,
         running(stacked(Awaiting)) as awaited,
     ):
-        none, passing, awaiting = await by_turns(scale, [fops.stat(stack) for stack in (bare, passed, awaited)])
-        vanished = all(bound_to_the_leaf(passed.graph, fop) for fop in FOPS)
+        none, passing, awaiting = await interleave(scale, [fops.stat(stack) for stack in (bare, passed, awaited)])
+        bypassed = all(is_bound_to_leaf(passed.graph, fop) for fop in FOPS)
     rows = [
-        Row(f"{LAYERS} layers that leave it alone", passing, "no layer", none, "the leaf's own method", vanished),
+        Row(f"{LAYERS} pass-through layers", passing, "no layer", none, "the leaf's own method", bypassed),
         Row(f"{LAYERS} layers of async def + await", awaiting, "no layer", none),
     ]
     about = f"stat through {LAYERS} layers over storage/memory, against the leaf alone (CPU time)"
@@ -53,7 +53,7 @@ async def pass_through(scale: Scale) -> Table:
 
 
 async def memory(scale: Scale) -> Table:
-    """The leaf that has no disk: what remains is Python's cost and ours."""
+    """Measure a leaf without disk I/O, which leaves only the overhead of Python and volgraph."""
     named = {
         "stat": fops.stat,
         "lookup by name": fops.lookup,
@@ -64,13 +64,13 @@ async def memory(scale: Scale) -> Table:
     }
     async with running(Memory("memory")) as stack:
         cases = [Case(empty_coroutines), *(make(stack) for make in named.values())]
-        peer, *found = await by_turns(scale.fewer(3), cases)
-    rows = [Row(name, series, "an empty coroutine", peer) for name, series in zip(named, found, strict=True)]
+        peer, *results = await interleave(scale.fewer(3), cases)
+    rows = [Row(name, series, "an empty coroutine", peer) for name, series in zip(named, results, strict=True)]
     return Table("storage/memory", "fops of the memory leaf (CPU time)", "cpu", rows)
 
 
 async def empty() -> None:
-    """What the call of any coroutine costs."""
+    """Do nothing. This is the baseline cost of a coroutine call."""
 
 
 async def empty_coroutines(count: int) -> None:

@@ -48,7 +48,7 @@ async def served_heal(scale: Scale, with_peers: bool = True) -> Table:
                 except Missing as reason:
                     missing[peer] = str(reason).removeprefix("NOT RUN: ")
     rows = [
-        Row(f"beside {peer}", ours, peer, None if peer in missing else theirs[peer], not_run=missing.get(peer, ""))
+        Row(f"against {peer}", ours, peer, None if peer in missing else theirs[peer], not_run=missing.get(peer, ""))
         for peer in peers
     ]
     rows.append(Row("CPU of client + servers", ours, figure=" + ".join(map(duration, min(cpu_shares, key=sum)))))

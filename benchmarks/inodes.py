@@ -1,7 +1,7 @@
-"""What a brick, and a Volume over it, remember of the objects that they have met: it must stop growing.
+"""Check that the inode caches of a brick and a Volume use bounded memory.
 
-The disk is made up: a directory of any number of files that cost nothing, so that what grows is ours alone. Each curve
-is taken in a process of its own, by its resident memory.
+The disk is synthetic: its files take no memory, so all growth is volgraph's. Each curve measures the resident memory of
+a separate process.
 """
 
 from __future__ import annotations
@@ -30,26 +30,26 @@ from volgraph.translators import Posix
 
 ROOT = Path(__file__).parents[1]
 GROWTH_MAX = 8 << 20
-"""Bytes that the second half of a curve may add to the first."""
+"""The maximum growth in bytes over the second half of a curve."""
 LISTING_BYTES = 1 << 17
-NAMES = b"%08x"
-_GFIDS = bytes.fromhex("feedfeedfeed4eed8eed") + bytes(2)
-_FOLDER = b"fe/ed/"
+NAME_FORMAT = b"%08x"
+_GFID_PREFIX = bytes.fromhex("feedfeedfeed4eed8eed") + bytes(2)
+_HANDLE_DIRECTORY = b"fe/ed/"
 
 
 @attrs.define(eq=False)
-class MadeUpDisk(Disk):
-    """The real one, and `count` files in the brick's root: names, handles and gfids follow from their numbers."""
+class SyntheticDisk(Disk):
+    """The real disk plus `count` synthetic files in the brick root. Names, handles and gfids derive from an index."""
 
     count: int = 0
-    like: os.stat_result = attrs.field(factory=lambda: os.stat("/"))
+    template: os.stat_result = attrs.field(factory=lambda: os.stat("/"))
 
     def stat(self, name: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
         name = os.fsencode(name)
-        if name.startswith(_FOLDER):
-            return self._numbered(int(name[-8:], 16))
+        if name.startswith(_HANDLE_DIRECTORY):
+            return self._stat_of(int(name[-8:], 16))
         if len(name) == 8 and name.startswith(b"000"):
-            return self._numbered(int(name, 16))
+            return self._stat_of(int(name, 16))
         return os.stat(name, dir_fd=dir_fd, follow_symlinks=follow_symlinks)
 
     def getxattr(self, path: Any, attribute: Any, *, follow_symlinks: bool = True) -> bytes:
@@ -61,19 +61,21 @@ class MadeUpDisk(Disk):
     def scandir(self, fd: int) -> AbstractContextManager[Iterator[os.DirEntry[str]]]:
         @contextmanager
         def entries() -> Iterator[Iterator[Any]]:
-            yield (MadeUpEntry((NAMES % number).decode()) for number in range(self.count))
+            yield (SyntheticEntry((NAME_FORMAT % number).decode()) for number in range(self.count))
 
         return cast(AbstractContextManager[Iterator["os.DirEntry[str]"]], entries())
 
-    def _numbered(self, number: int) -> os.stat_result:
-        return os.stat_result((*self.like[:1], 1 << 40 | number, self.like.st_dev, 2, *self.like[4:]), TIMES)
+    def _stat_of(self, number: int) -> os.stat_result:
+        return os.stat_result(
+            (*self.template[:1], 1 << 40 | number, self.template.st_dev, 2, *self.template[4:]), TIMES
+        )
 
 
 TIMES = {"st_atime_ns": 1, "st_mtime_ns": 1, "st_ctime_ns": 1, "st_blksize": 4096, "st_blocks": 8, "st_rdev": 0}
 
 
 @attrs.define
-class MadeUpEntry:
+class SyntheticEntry:
     name: str
 
     def is_file(self, *, follow_symlinks: bool) -> bool:
@@ -81,7 +83,7 @@ class MadeUpEntry:
 
 
 def gfid_of(number: int) -> Gfid:
-    return Gfid(_GFIDS + number.to_bytes(4, "big"))
+    return Gfid(_GFID_PREFIX + number.to_bytes(4, "big"))
 
 
 # --- the curves ------------------------------------------------------------------------------------------------------
@@ -90,7 +92,7 @@ def gfid_of(number: int) -> Gfid:
 async def by_name(graph: Graph, first: int, end: int) -> None:
     call = Call(client="benchmark")
     for number in range(first, end):
-        await graph.top.lookup(call, Loc(parent=ROOT_GFID, name=NAMES % number))
+        await graph.top.lookup(call, Loc(parent=ROOT_GFID, name=NAME_FORMAT % number))
 
 
 async def by_gfid(graph: Graph, first: int, end: int) -> None:
@@ -100,40 +102,40 @@ async def by_gfid(graph: Graph, first: int, end: int) -> None:
 
 
 async def by_listing(graph: Graph, first: int, end: int) -> None:
-    """The directory as it is when it has so many files, listed anew to the end."""
+    """Grow the directory to `end` files, and list all of it."""
     disk = graph.seams.blocking.disk
-    assert isinstance(disk, MadeUpDisk)
+    assert isinstance(disk, SyntheticDisk)
     disk.count = end
     call, fd, offset = Call(client="benchmark"), Fd(ROOT_GFID, is_dir=True), 0
     await graph.top.opendir(call, Loc(ROOT_GFID), fd)
     while True:
-        piece = await graph.top.readdirp(call, fd, LISTING_BYTES, offset)
-        if piece.end:
+        page = await graph.top.readdirp(call, fd, LISTING_BYTES, offset)
+        if page.end:
             break
-        offset = piece.entries[-1].offset
+        offset = page.entries[-1].offset
     graph.top.release(fd)
 
 
-Touch = Callable[[Any, int, int], Awaitable[None]]
+Access = Callable[[Any, int, int], Awaitable[None]]
 
 
 async def by_path(vol: volgraph.Volume, first: int, end: int) -> None:
     for number in range(first, end):
-        await vol.stat("/" + (NAMES % number).decode())
+        await vol.stat("/" + (NAME_FORMAT % number).decode())
 
 
-CURVES: dict[str, Touch] = {"lookup": by_name, "stat": by_gfid, "readdirp": by_listing, "Volume.stat": by_path}
+CURVES: dict[str, Access] = {"lookup": by_name, "stat": by_gfid, "readdirp": by_listing, "Volume.stat": by_path}
 
 
 @asynccontextmanager
-async def touched(folder: str, by: Touch) -> AsyncIterator[Any]:
-    """What `by` works on: a graph of one brick, or a volume over one."""
-    probe = Path(folder, "like-this")
+async def synthetic_target(workdir: str, access: Access) -> AsyncIterator[Any]:
+    """Yield the target of `access`: a one-brick graph, or a volume over it."""
+    probe = Path(workdir, "like-this")
     probe.touch()
     pool = Pool()
-    pool.disk = MadeUpDisk(like=probe.lstat())
-    brick, seams = Posix("brick", directory=folder), Seams(blocking=pool)
-    if by is by_path:
+    pool.disk = SyntheticDisk(template=probe.lstat())
+    brick, seams = Posix("brick", directory=workdir), Seams(blocking=pool)
+    if access is by_path:
         async with volgraph.open(brick, seams=seams) as vol:
             yield vol
     else:
@@ -142,22 +144,21 @@ async def touched(folder: str, by: Touch) -> AsyncIterator[Any]:
 
 
 async def curve(name: str, sizes: list[int]) -> list[int]:
-    """Bytes of resident memory beyond those at the start, after so many objects have been met."""
-    found, first, by = [], 0, CURVES[name]
-    with TemporaryDirectory(prefix="volgraph-bench-") as folder:
-        async with touched(folder, by) as at:
-            await by(at, 0, 1000)
-            start = resident()
+    """Return the growth of resident memory, in bytes, after accessing each number of inodes."""
+    results, first, access = [], 0, CURVES[name]
+    with TemporaryDirectory(prefix="volgraph-bench-") as workdir:
+        async with synthetic_target(workdir, access) as target:
+            await access(target, 0, 1000)
+            start = resident_bytes()
             for size in sizes:
-                await by(at, first, size)
+                await access(target, first, size)
                 first = size
-                found.append(resident() - start)
-    return found
+                results.append(resident_bytes() - start)
+    return results
 
 
-def resident() -> int:
-    """What is held. The largest listing was held too, for a while, and the C library keeps its room for the next one:
-    that is given back first."""
+def resident_bytes() -> int:
+    """Return the resident memory in bytes, after the C library has released its freed memory."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
@@ -169,14 +170,14 @@ async def inodes(scale: Scale) -> Table:
     for name in CURVES:
         command = [sys.executable, "-m", "benchmarks.inodes", name, *map(str, sizes)]
         child = await anyio.run_process(command, cwd=ROOT, stderr=None)
-        found = json.loads(child.stdout)
-        rows.append(as_row(name, sizes, found))
-    return Table("inodes", "memory more than at the start, after so many objects were met", "wall", rows)
+        results = json.loads(child.stdout)
+        rows.append(as_row(name, sizes, results))
+    return Table("inodes", "growth of resident memory, by the number of inodes accessed", "wall", rows)
 
 
-def as_row(name: str, sizes: list[int], found: list[int]) -> Row:
-    figure = "  ".join(f"{size:,}: {more / (1 << 20):.1f} MiB" for size, more in zip(sizes, found, strict=True))
-    grown = found[-1] - found[len(found) // 2 - 1]
+def as_row(name: str, sizes: list[int], results: list[int]) -> Row:
+    figure = "  ".join(f"{size:,}: {growth / (1 << 20):.1f} MiB" for size, growth in zip(sizes, results, strict=True))
+    grown = results[-1] - results[len(results) // 2 - 1]
     met = grown <= GROWTH_MAX
     return Row(name, figure=figure, bound=f"second half <= {GROWTH_MAX >> 20} MiB", met=met)
 

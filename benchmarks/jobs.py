@@ -49,21 +49,25 @@ def jobs(scale: Scale) -> Table:
         ]
 
         large = _make_tree(workdir / "large", [("file", LARGE_FILE_MIB // share * MIB)]) / "file"
-        rate, least = simulate(_tree_throughput(large, replicas)), TREE_MIB_PER_SECOND_MIN
+        rate, minimum = simulate(_tree_throughput(large, replicas)), TREE_MIB_PER_SECOND_MIN
         title = f"copy a large file into a tree of {replicas}, MiB/s"
-        rows.append(Row(title, figure=f"{rate:.1f}", bound=f">= {least}", met=rate >= least))
+        rows.append(Row(title, figure=f"{rate:.1f}", bound=f">= {minimum}", met=rate >= minimum))
 
         small = _make_tree(workdir / "small", SMALL_FILES[::share])
-        for shape, most in (("nested", NESTED_CALLS_MAX), ("flat", None)):
+        for shape, maximum in (("nested", NESTED_CALLS_MAX), ("flat", None)):
             calls = anyio.run(_heal_calls, small, workdir / shape, shape)
-            rows.append(_row(f"heal a {shape} local mirror, calls per file", calls, most, decimals=0))
+            rows.append(_row(f"heal a {shape} local mirror, calls per file", calls, maximum, decimals=0))
     about = "a source tree on two servers 20 ms away, and other whole jobs (virtual time and counts)"
     return Table("jobs", about, "wall", rows)
 
 
-def _row(name: str, value: float, most: float | None, decimals: int = 1) -> Row:
+def _row(name: str, value: float, maximum: float | None, decimals: int = 1) -> Row:
     figure = f"{value:.{decimals}f}"
-    return Row(name, figure=figure) if most is None else Row(name, figure=figure, bound=f"<= {most}", met=value <= most)
+    return (
+        Row(name, figure=figure)
+        if maximum is None
+        else Row(name, figure=figure, bound=f"<= {maximum}", met=value <= maximum)
+    )
 
 
 def _make_tree(top: Path, files: list[tuple[str, int]]) -> Path:

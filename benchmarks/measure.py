@@ -1,7 +1,7 @@
-"""How a figure is taken: a case and its peer run by turns, many times, and each turn is timed on two clocks.
+"""The timing harness: a case and its peer run in alternating turns, each measured in wall and CPU time.
 
-Machines are shared and clocks drift, so an absolute time says little; a ratio to a peer that ran in the same seconds
-says much. The best turn is what the code costs when nobody disturbs it, the median what it came to this time.
+Absolute times vary on a shared machine, so results are ratios to a peer measured at the same time. The best turn
+estimates the undisturbed cost, and the median is the typical cost in this run.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
-WARM_UP_SHARE = 10
-"""A tenth of a turn, not timed, goes before the first."""
+WARM_UP_DIVISOR = 10
+"""The untimed warm-up is a tenth of a turn."""
 
 
-async def nothing() -> None:
-    """The clean-up of a case that leaves nothing behind."""
+async def no_cleanup() -> None:
+    """The default for a case that needs no cleanup."""
 
 
 @attrs.frozen
 class Case:
-    """`run(n)` does something n times; what it leaves behind goes with `clean`, which is not timed."""
+    """A benchmark case. `run(n)` performs the operation n times, and the untimed `clean` undoes it."""
 
     run: Callable[[int], Awaitable[None]]
-    clean: Callable[[], Awaitable[None]] = nothing
+    clean: Callable[[], Awaitable[None]] = no_cleanup
 
 
 @attrs.define
 class Series:
-    """Seconds per call of one case, turn by turn: of the wall clock, and of this process's CPU time."""
+    """The wall and CPU seconds per call of one case, with one sample per turn."""
 
     wall: list[float] = attrs.field(factory=list)
     cpu: list[float] = attrs.field(factory=list)
@@ -51,21 +51,21 @@ class Series:
 
 @attrs.frozen
 class Scale:
-    """How long to look: `turns` of each case, `calls` in each."""
+    """The size of a run: `turns` per case, with `calls` in each."""
 
     turns: int
     calls: int
     volumes: tuple[int, ...]
-    """Sizes of the specs; the first is what the others are compared with."""
+    """The sizes of the specs. The first is the baseline."""
     inodes: tuple[int, ...]
-    """How many objects are met, point by point of a curve."""
+    """The number of inodes accessed at each point of a memory curve."""
     copied: int
-    """Bytes of the file that is copied."""
+    """The size of the copied file, in bytes."""
     replicas: tuple[int, ...]
     """The sizes of the flat mirrors and trees that are compared; powers of two."""
 
     def fewer(self, divisor: int) -> Scale:
-        """For calls that take longer than most."""
+        """Return a scale with fewer calls, for slow operations."""
         return attrs.evolve(self, calls=max(self.calls // divisor, 1))
 
 
@@ -78,22 +78,22 @@ FULL = Scale(
     replicas=(2, 4, 8, 16),
 )
 QUICK = Scale(turns=2, calls=20, volumes=(50, 100, 200), inodes=(100, 200), copied=1 << 20, replicas=(2, 4))
-"""Shows that every table can be made; its figures mean nothing."""
+"""A smoke test of the tables. Its figures are meaningless."""
 
 
-async def by_turns(scale: Scale, cases: Sequence[Case]) -> list[Series]:
-    """Time the cases, one turn each at a time. Every other round goes backwards, so that none is always first."""
-    found = [Series() for _ in cases]
+async def interleave(scale: Scale, cases: Sequence[Case]) -> list[Series]:
+    """Time the cases in alternating turns. The order reverses after each pass, so that no case is always first."""
+    results = [Series() for _ in cases]
     for case in cases:
-        await case.run(max(scale.calls // WARM_UP_SHARE, 1))
+        await case.run(max(scale.calls // WARM_UP_DIVISOR, 1))
         await case.clean()
-    order = list(zip(cases, found, strict=True))
+    order = list(zip(cases, results, strict=True))
     for _ in range(scale.turns):
         for case, series in order:
             series.add(*await timed(case, scale.calls))
             await case.clean()
         order.reverse()
-    return found
+    return results
 
 
 async def timed(case: Case, calls: int) -> tuple[float, float]:
@@ -103,15 +103,15 @@ async def timed(case: Case, calls: int) -> tuple[float, float]:
     return (time.perf_counter() - wall) / calls, (time.process_time() - cpu) / calls
 
 
-async def each_timed(call: Callable[[], Awaitable[object]], calls: int) -> tuple[float, float]:
-    """Of calls that wait for another process: the median of their wall seconds, and CPU seconds per call."""
+async def latency(call: Callable[[], Awaitable[object]], calls: int) -> tuple[float, float]:
+    """Return the median wall time and the mean CPU time of a call that waits for another process."""
     clock = time.perf_counter
-    took = []
-    for _ in range(max(calls // WARM_UP_SHARE, 1)):
+    elapsed = []
+    for _ in range(max(calls // WARM_UP_DIVISOR, 1)):
         await call()
     cpu = time.process_time()
     for _ in range(calls):
         start = clock()
         await call()
-        took.append(clock() - start)
-    return statistics.median(took), (time.process_time() - cpu) / calls
+        elapsed.append(clock() - start)
+    return statistics.median(elapsed), (time.process_time() - cpu) / calls

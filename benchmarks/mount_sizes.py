@@ -1,5 +1,6 @@
-"""What a call costs in a mounted mirror, by how many names the directory has and how many callers there are:
-`python -m benchmarks.mount_sizes 100 100000` (as root). Beside it stands GlusterFS, set up as in `benchmarks.mounts`.
+"""The cost of calls in a mounted mirror, by directory size and number of callers.
+
+Run `python -m benchmarks.mount_sizes 100 100000` as root. The peer is GlusterFS, set up as in `benchmarks.mounts`.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from benchmarks.mounts import gluster_mounted, ours_mounted
 SIZES = 100, 10_000
 CALLERS = 1, 4, 16
 CALLS = 960
-"""Of each kind, shared out among the callers."""
+"""The number of calls of each kind, divided among the callers."""
 
 Call = Callable[[str], object]
 Table = dict[tuple[int, int, str], float]
-"""By the number of names, that of callers, and the kind of call: the microseconds of one."""
+"""Microseconds per call, keyed by directory size, number of callers and operation."""
 
 
 def create(path: str) -> None:
@@ -35,49 +36,49 @@ def read(path: str) -> None:
 
 
 CALLS_BY_NAME: dict[str, Call] = {"create": create, "stat": os.stat, "open and read": read, "unlink": os.unlink}
-"""In this order they are done to the names that each caller makes."""
+"""Applied in this order to each caller's files."""
 
 
-def at_once(call: Call, directory: Path, callers: int, count: int) -> float:
-    """The microseconds of one call, if `callers` threads share the work."""
+def time_concurrently(call: Call, directory: Path, callers: int, count: int) -> float:
+    """Return the microseconds per call when `callers` threads share the work."""
 
     def work(caller: int) -> None:
         for number in range(caller, count, callers):
             call(f"{directory}/new-{number}")
 
-    begun = time.perf_counter()
+    began = time.perf_counter()
     with ThreadPoolExecutor(callers) as threads:
         list(threads.map(work, range(callers)))
-    return (time.perf_counter() - begun) / count * 1e6
+    return (time.perf_counter() - began) / count * 1e6
 
 
-def measured(mount: Path, sizes: list[int]) -> Table:
+def measure(mount: Path, sizes: list[int]) -> Table:
     table: Table = {}
     for size in sizes:
         directory = mount / f"with-{size}"
         directory.mkdir()
-        at_once(lambda path: create(path.replace("new", "old")), directory, 4, size)
+        time_concurrently(lambda path: create(path.replace("new", "old")), directory, 4, size)
         for command in (["ls"], ["ls", "-l"]):
-            begun = time.perf_counter()
+            began = time.perf_counter()
             subprocess.run([*command, directory], check=True, stdout=subprocess.DEVNULL)
-            table[size, 1, " ".join(command)] = (time.perf_counter() - begun) / size * 1e6
+            table[size, 1, " ".join(command)] = (time.perf_counter() - began) / size * 1e6
         for callers in CALLERS:
             for name, call in CALLS_BY_NAME.items():
-                table[size, callers, name] = at_once(call, directory, callers, CALLS)
+                table[size, callers, name] = time_concurrently(call, directory, callers, CALLS)
     return table
 
 
-def main(words: list[str]) -> int:
-    sizes = [int(word) for word in words] or [*SIZES]
+def main(arguments: list[str]) -> int:
+    sizes = [int(argument) for argument in arguments] or [*SIZES]
     with TemporaryDirectory(dir="/dev/shm") as temporary:
         with ours_mounted(Path(temporary) / "ours") as mount:
-            ours = measured(mount, sizes)
+            ours = measure(mount, sizes)
         with gluster_mounted(Path(temporary) / "theirs") as mount:
-            theirs = measured(mount, sizes)
-    print(f"{'names':>7}{'callers':>9}  {'µs for each':14}{'volgraph':>9}{'GlusterFS':>11}{'ratio':>7}")
-    for (names, callers, call), mine in ours.items():
-        peer = theirs[names, callers, call]
-        print(f"{names:7}{callers:9}  {call:14}{mine:9.0f}{peer:11.0f}{mine / peer:7.2f}")
+            theirs = measure(mount, sizes)
+    print(f"{'entries':>7}{'callers':>9}  {'µs per call':14}{'volgraph':>9}{'GlusterFS':>11}{'ratio':>7}")
+    for (entries, callers, call), mine in ours.items():
+        peer = theirs[entries, callers, call]
+        print(f"{entries:7}{callers:9}  {call:14}{mine:9.0f}{peer:11.0f}{mine / peer:7.2f}")
     return 0
 
 

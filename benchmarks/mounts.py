@@ -1,4 +1,4 @@
-"""Whole programs in a mounted mirror, against a GlusterFS mount: `python -m benchmarks.mounts [--quick]` (as root).
+"""Common tools in a mounted mirror, against a GlusterFS mount: `python -m benchmarks.mounts [--quick]` (as root).
 
 Each volume has two replicas in `/dev/shm`. GlusterFS has its defaults: glusterd creates the volume, and the mount uses
 its client volfile and the default kernel caching. volgraph runs with local bricks, and with one server per brick.
@@ -24,43 +24,43 @@ BLOCKS = 200
 SOURCE = Path(__file__).parents[1]
 
 Seconds = dict[str, float]
-Place = Callable[[Path], AbstractContextManager[Path]]
-"""Mounts a volume that keeps its files in the given folder."""
+Mounter = Callable[[Path], AbstractContextManager[Path]]
+"""Mounts a volume whose bricks are in the given directory."""
 
 
-def programs(where: Path, source: Path, mib: int) -> Seconds:
-    """The seconds of each program, in the order in which they ran."""
-    taken: Seconds = {}
+def time_commands(mount: Path, source: Path, mib: int) -> Seconds:
+    """Return the seconds that each command takes, in execution order."""
+    durations: Seconds = {}
 
     def run(name: str, *command: str | Path) -> None:
-        begun = time.perf_counter()
+        began = time.perf_counter()
         subprocess.run(command, check=True, capture_output=True)
-        taken[name] = time.perf_counter() - begun
+        durations[name] = time.perf_counter() - began
 
-    run("cp -r", "cp", "-r", source, where / "tree")
-    run("git clone", "git", "clone", "-q", "--no-hardlinks", source, where / "clone")
-    run("git status", "git", "-C", where / "clone", "status")
-    run("git status again", "git", "-C", where / "clone", "status")
-    run("rm -rf", "rm", "-rf", where / "tree", where / "clone")
-    blocks = where / "blocks"
+    run("cp -r", "cp", "-r", source, mount / "tree")
+    run("git clone", "git", "clone", "-q", "--no-hardlinks", source, mount / "clone")
+    run("git status", "git", "-C", mount / "clone", "status")
+    run("git status again", "git", "-C", mount / "clone", "status")
+    run("rm -rf", "rm", "-rf", mount / "tree", mount / "clone")
+    blocks = mount / "blocks"
     run("write 1 MiB blocks", "dd", "if=/dev/zero", f"of={blocks}", "bs=1M", f"count={mib}")
     subprocess.run(["dd", f"if={blocks}", "iflag=nocache", "count=0"], check=True, capture_output=True)
     run("read 1 MiB blocks", "dd", f"if={blocks}", "of=/dev/null", "bs=1M")
     blocks.unlink()
-    return taken
+    return durations
 
 
 @contextmanager
-def gluster_mounted(folder: Path) -> Iterator[Path]:
-    folder.mkdir()
-    with running_cluster(folder) as cluster, Gluster(folder) as gluster:
+def gluster_mounted(workdir: Path) -> Iterator[Path]:
+    workdir.mkdir()
+    with running_cluster(workdir) as cluster, Gluster(workdir) as gluster:
         yield gluster.mount("mnt", cluster.volume("bench", "replica", "2", bricks=2).volfile, "all").path
 
 
 @contextmanager
-def ours_mounted(folder: Path) -> Iterator[Path]:
-    folder.mkdir()
-    with mounted(folder) as mount:
+def ours_mounted(workdir: Path) -> Iterator[Path]:
+    workdir.mkdir()
+    with mounted(workdir) as mount:
         yield mount.path
 
 
@@ -85,22 +85,22 @@ def is_quick(description: str | None) -> bool:
     return bool(parser.parse_args().quick)
 
 
-def compare(places: Mapping[str, Place], turns: int, quick: bool) -> None:
-    """Print the best seconds of each program in each place, and the ratio to the first place, which is the peer."""
-    taken: dict[str, list[Seconds]] = {name: [] for name in places}
+def compare(mounters: Mapping[str, Mounter], turns: int, quick: bool) -> None:
+    """Print each command's best time on each mount, and its ratio to the first mount, which is the peer."""
+    durations: dict[str, list[Seconds]] = {name: [] for name in mounters}
     with TemporaryDirectory(dir="/dev/shm") as temporary:
         source = Path(temporary, "source")
         git = ["init"] if quick else ["clone", "--depth", "1", SOURCE.as_uri()]
         subprocess.run(["git", *git, "-q", source], check=True)
         for number in range(1 if quick else turns):
-            for name, place in places.items():
-                with place(Path(temporary, f"{name}-{number}")) as mount:
-                    taken[name].append(programs(mount, source, 1 if quick else BLOCKS))
-    peer, *ours = places
+            for name, mounter in mounters.items():
+                with mounter(Path(temporary, f"{name}-{number}")) as mount:
+                    durations[name].append(time_commands(mount, source, 1 if quick else BLOCKS))
+    peer, *ours = mounters
     print(f"{'seconds':20}{peer:>10}" + "".join(f"{name:>12}{'ratio':>7}" for name in ours))
-    for program in taken[peer][0]:
-        base, *others = (min(turn[program] for turn in found) for found in taken.values())
-        print(f"{program:20}{base:10.2f}" + "".join(f"{other:12.2f}{other / base:7.2f}" for other in others))
+    for command in durations[peer][0]:
+        base, *others = (min(turn[command] for turn in results) for results in durations.values())
+        print(f"{command:20}{base:10.2f}" + "".join(f"{other:12.2f}{other / base:7.2f}" for other in others))
 
 
 def main() -> int:

@@ -1,6 +1,6 @@
-"""An off-site copy 60 ms away: what it costs the writer, how fast it catches up, and how many requests it takes.
+"""An off-site copy with 60 ms round trips: writer overhead, catch-up time and request counts.
 
-The distance is a relay on loopback, in a process of its own: `python -m benchmarks.offsite NEAR FAR`.
+A relay process on loopback adds the latency: `python -m benchmarks.offsite NEAR FAR`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 import anyio
 
 import volgraph
-from benchmarks.measure import FULL, Case, Scale, Series, by_turns
+from benchmarks.measure import FULL, Case, Scale, Series, interleave
 from benchmarks.tables import Row, Table, at_most
 from tests.support import s3_servers
 from tests.support.follow import NEVER, Site
@@ -56,16 +56,20 @@ async def offsite(scale: Scale) -> Table:
     files = FILES if scale == FULL else DIRECTORIES
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         workdir = Path(name)
-        rows = [*await writers(scale, workdir), *await catching_up(workdir, files, scale == FULL), *await requests()]
+        rows = [
+            *await writer_rows(scale, workdir),
+            *await catch_up_rows(workdir, files, scale == FULL),
+            *await requests(),
+        ]
     return Table("offsite", "a local mirror with a copy that is 60 ms away (wall time)", "wall", rows)
 
 
-# --- the far side -----------------------------------------------------------------------------------------------------
+# --- remote side ------------------------------------------------------------------------------------------------------
 
 
 def new_directory(workdir: Path) -> Path:
-    (made := workdir / os.urandom(4).hex()).mkdir()
-    return made
+    (created := workdir / os.urandom(4).hex()).mkdir()
+    return created
 
 
 def free_port() -> int:
@@ -89,7 +93,7 @@ def listening(port: int, *command: object) -> Iterator[None]:
 
 
 @contextmanager
-def far_away(port: int) -> Iterator[int]:
+def delayed_port(port: int) -> Iterator[int]:
     """Yield a port that leads to `port` with a delay."""
     near = free_port()
     with listening(near, sys.executable, "-m", "benchmarks.offsite", near, port):
@@ -97,15 +101,15 @@ def far_away(port: int) -> Iterator[int]:
 
 
 @contextmanager
-def far_server(workdir: Path) -> Iterator[Translator]:
+def remote_server(workdir: Path) -> Iterator[Translator]:
     port, brick = free_port(), new_directory(workdir)
     (spec := brick.with_suffix(".vol")).write_text(SERVED.format(port=port, brick=brick))
-    with listening(port, sys.executable, "-m", "volgraph", "serve", spec), far_away(port) as near:
+    with listening(port, sys.executable, "-m", "volgraph", "serve", spec), delayed_port(port) as near:
         yield Client("far", remote_host="127.0.0.1", remote_port=near, remote_subvolume="far")
 
 
 async def relay(near: int, far: int) -> None:
-    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         loop = asyncio.get_running_loop()
         queue = asyncio.Queue[tuple[float, bytes]]()
 
@@ -124,7 +128,7 @@ async def relay(near: int, far: int) -> None:
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", far)
-        await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+        await asyncio.gather(forward(reader, far_writer), forward(far_reader, writer))
 
     await (await asyncio.start_server(connected, "127.0.0.1", near)).serve_forever()
 
@@ -137,7 +141,7 @@ def mirror(workdir: Path) -> Translator:
     return top
 
 
-async def writers(scale: Scale, workdir: Path) -> list[Row]:
+async def writer_rows(scale: Scale, workdir: Path) -> list[Row]:
     """The best turn shows the cost of the hook. Rounds share the writer's event loop, and may slow the others."""
     data, numbers, rows = bytes(FILE_BYTES), count(), []
 
@@ -148,13 +152,13 @@ async def writers(scale: Scale, workdir: Path) -> list[Row]:
 
         return Case(run)
 
-    with far_server(workdir) as far:
+    with remote_server(workdir) as far:
         async with AsyncExitStack() as stack:
             tops = Follow("offsite", [mirror(workdir)], target=far), mirror(workdir)
             volumes = [await stack.enter_async_context(volgraph.open(top)) for top in tops]
             names = {"create": lambda: f"/{next(numbers)}", "overwrite": lambda: "/file"}
             for title, name in names.items():
-                ours, peer = await by_turns(scale.fewer(10), [writing(volume, name) for volume in volumes])
+                ours, peer = await interleave(scale.fewer(10), [writing(volume, name) for volume in volumes])
                 rows.append(at_most(WRITER_BOUND, "wall", f"{title} 4 KiB", ours, "no target", peer))
     return rows
 
@@ -174,7 +178,7 @@ async def catch_up(series: Series, workdir: Path, source: Path, **options: objec
         assert lag.in_sync
 
 
-async def catching_up(workdir: Path, files: int, is_full: bool) -> list[Row]:
+async def catch_up_rows(workdir: Path, files: int, is_full: bool) -> list[Row]:
     source = new_directory(workdir)
     for number in range(files):
         (source / str(number % DIRECTORIES)).mkdir(exist_ok=True)
@@ -183,16 +187,16 @@ async def catching_up(workdir: Path, files: int, is_full: bool) -> list[Row]:
     missing = s3_servers.missing_programs("weed", "rclone") or ("" if find_spec("obstore") else "obstore")
     bucket = Row(to_bucket, not_run=missing or "only in a full run")
     return [
-        await beside_rsync(to_server, workdir, source, TURNS if is_full else 1),
-        await beside_rclone(to_bucket, workdir, source) if is_full and not missing else bucket,
+        await against_rsync(to_server, workdir, source, TURNS if is_full else 1),
+        await against_rclone(to_bucket, workdir, source) if is_full and not missing else bucket,
     ]
 
 
-async def beside_rsync(title: str, workdir: Path, source: Path, turns: int) -> Row:
+async def against_rsync(title: str, workdir: Path, source: Path, turns: int) -> Row:
     """rsync runs without `--fsync`, whereas every file that volgraph sends is durable before it gets its name."""
     ours, peer = Series(), Series()
     for _ in range(turns):
-        with far_server(workdir) as far:
+        with remote_server(workdir) as far:
             await catch_up(ours, workdir, source, target=far)
         if shutil.which("rsync") is None:
             return Row(title, ours, not_run="rsync")
@@ -202,17 +206,17 @@ async def beside_rsync(title: str, workdir: Path, source: Path, turns: int) -> R
         )
         (config := module.with_suffix(".conf")).write_text(settings)
         daemon = ("rsync", "--daemon", "--no-detach", "--address=127.0.0.1", f"--port={port}", f"--config={config}")
-        with listening(port, *daemon), far_away(port) as near:
+        with listening(port, *daemon), delayed_port(port) as near:
             await timed(peer, anyio.run_process(["rsync", "-a", f"{source}/", f"rsync://127.0.0.1:{near}/far/"]))
     return at_most(CATCH_UP_BOUND, "wall", title, ours, "rsync -a", peer)
 
 
-async def beside_rclone(title: str, workdir: Path, source: Path) -> Row:
+async def against_rclone(title: str, workdir: Path, source: Path) -> Row:
     """rclone gets as many concurrent transfers as volgraph uses, four times its default."""
     ours, peer = Series(), Series()
     with ExitStack() as stack:
         server = stack.enter_context(s3_servers.seaweedfs(new_directory(workdir)))
-        server = server._replace(port=stack.enter_context(far_away(server.port)))
+        server = server._replace(port=stack.enter_context(delayed_port(server.port)))
         await catch_up(ours, workdir, source, **server.options("ours"))
         sync = ("sync", "--transfers=16", source, f"s3:{BUCKET}/peer")
         await timed(peer, anyio.to_thread.run_sync(server.rclone, *sync))
@@ -230,11 +234,11 @@ async def requests() -> list[Row]:
                 await volume.write_bytes("/file", b"x")
                 await until(lambda: "create" in site.link.requests)
             await anyio.sleep(1.5)
-            found = dict(site.link.requests)
+            counts = dict(site.link.requests)
             names = {"list": "LIST", "put": "PUT", "create": "index PUT"}
-            figure = ", ".join(f"{number} {names.get(kind, kind)}" for kind, number in found.items()) or "none"
+            figure = ", ".join(f"{number} {names.get(kind, kind)}" for kind, number in counts.items()) or "none"
             bound = "1 PUT and the index" if expected else "none"
-            rows.append(Row(f"requests for {title}", figure=figure, bound=bound, met=found == expected))
+            rows.append(Row(f"requests for {title}", figure=figure, bound=bound, met=counts == expected))
     return rows
 
 

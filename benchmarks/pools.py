@@ -1,5 +1,7 @@
-"""Whole programs in a mounted unify, beside mergerfs: `python -m benchmarks.pools` (as root, a minute; `apt install
-mergerfs`). Both join three folders in memory (`/dev/shm`)."""
+"""Common tools in a mounted unify, against mergerfs: `python -m benchmarks.pools`.
+
+It needs root and `apt install mergerfs`, and takes a minute. Both pool three directories in `/dev/shm`.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +20,16 @@ SPEC = bricks("abcd") + volume("pool", "cluster/unify", {"namespace": "d"}, *"ab
 
 
 @contextmanager
-def ours_mounted(folder: Path) -> Iterator[Path]:
-    folder.mkdir()
-    with mounted(folder, spec=SPEC) as mount:
+def ours_mounted(workdir: Path) -> Iterator[Path]:
+    workdir.mkdir()
+    with mounted(workdir, spec=SPEC) as mount:
         yield mount.path
 
 
 @contextmanager
-def mergerfs_mounted(folder: Path) -> Iterator[Path]:
-    """With the policy that is the nearest to ours in all its versions: new files by chance, on any disk."""
-    disks, mount = [folder / name for name in "abc"], folder / "mnt"
+def mergerfs_mounted(workdir: Path) -> Iterator[Path]:
+    """Mount mergerfs with random placement, the closest policy to unify's that all its versions support."""
+    disks, mount = [workdir / name for name in "abc"], workdir / "mnt"
     for each in (*disks, mount):
         each.mkdir(parents=True)
     options = "category.create=rand,minfreespace=1M"

@@ -1,4 +1,4 @@
-"""Parse and link: how long for a spec of many volumes, and whether the time grows in step with its size."""
+"""The time to parse and link a large spec, and whether it grows linearly."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import attrs
 
-from benchmarks.measure import Case, Scale, Series, by_turns
+from benchmarks.measure import Case, Scale, Series, interleave
 from benchmarks.tables import Row, Table, at_most
 from volgraph.graph import link
 from volgraph.volspec import Spec, parse, parse_yaml
@@ -15,13 +15,14 @@ from volgraph.volspec import Spec, parse, parse_yaml
 TURNS = 4
 BOUND_VOLUMES, BOUND_SECONDS = 10_000, 1.0
 BOUND_GROWTH = 1.5
-"""How many times as long as in the smallest spec one volume may take in the largest, with Python's collector off: on,
-it goes over all objects again and again, and takes up to as long as all the rest. Work in step with the square of the
-size would take 16 times as long."""
+"""The maximum time per volume in the largest spec, relative to the smallest. Quadratic growth would give 16.
+
+The garbage collector is off for this row, because its repeated scans can double the time.
+"""
 
 
 def mirrors(volumes: int) -> str:
-    """A volfile of at most so many volumes: a unify over mirrors of two bricks each, and its namespace."""
+    """Return a volfile of at most `volumes` volumes: a unify over two-brick mirrors, and its namespace."""
     pairs = range((volumes - 2) // 3)
     text = [
         f"volume brick{pair}{side}\n  type storage/posix\n  option directory /srv/{pair}{side}\nend-volume\n"
@@ -38,8 +39,8 @@ def mirrors(volumes: int) -> str:
     return "\n".join(text)
 
 
-def reading(text: str, read: Callable[[str], Spec] = parse, collector: bool = True) -> Case:
-    """Text to a linked graph."""
+def parse_case(text: str, read: Callable[[str], Spec] = parse, collector: bool = True) -> Case:
+    """Return a case that parses and links the text."""
 
     async def run(count: int) -> None:
         if not collector:
@@ -48,7 +49,7 @@ def reading(text: str, read: Callable[[str], Spec] = parse, collector: bool = Tr
             link(read(text))
         gc.enable()
 
-    async def collect() -> None:  # a graph is full of cycles: nobody pays for what another has left
+    async def collect() -> None:  # graphs have cycles; do not charge their collection to the next case
         gc.collect()
 
     return Case(run, collect)
@@ -61,27 +62,27 @@ async def specs(scale: Scale) -> Table:
     largest = larger[-1]
     yaml = parse(texts[smallest]).to_yaml()
     cases = [
-        reading(texts[smallest], collector=False),
-        reading(texts[largest], collector=False),
-        reading(yaml, parse_yaml),
-        *(reading(text) for text in texts.values()),
+        parse_case(texts[smallest], collector=False),
+        parse_case(texts[largest], collector=False),
+        parse_case(yaml, parse_yaml),
+        *(parse_case(text) for text in texts.values()),
     ]
     once = attrs.evolve(scale, turns=min(scale.turns, TURNS), calls=1)
-    small_work, large_work, in_yaml, small, *others = await by_turns(once, cases)
+    small_work, large_work, in_yaml, small, *others = await interleave(once, cases)
     rows = [Row(f"{smallest:,} volumes, YAML", in_yaml, f"{smallest:,}, volfile", small)]
     for volumes, ours in zip(larger, others, strict=True):
-        row = Row(f"{volumes:,} volumes", ours, *in_proportion(smallest, small, volumes))
+        row = Row(f"{volumes:,} volumes", ours, *extrapolate(smallest, small, volumes))
         if volumes <= BOUND_VOLUMES:
             row = attrs.evolve(row, bound=f"<= {BOUND_SECONDS:g} s", met=ours.best("cpu") <= BOUND_SECONDS)
         rows.append(row)
-    peer = in_proportion(smallest, small_work, largest)
+    peer = extrapolate(smallest, small_work, largest)
     rows.append(at_most(BOUND_GROWTH, "cpu", f"{largest:,} volumes, collector off", large_work, *peer))
-    about = "parse and link, against the smallest in proportion (CPU time)"
+    about = "parse and link, against linear extrapolation from the smallest spec (CPU time)"
     return Table("specs", about, "cpu", rows)
 
 
-def in_proportion(smallest: int, series: Series, volumes: int) -> tuple[str, Series]:
-    """What the smallest spec would take if it had so many volumes; and the name of that peer."""
-    times = volumes / smallest
-    scaled = Series([each * times for each in series.wall], [each * times for each in series.cpu])
-    return f"{smallest:,} volumes x {times:g}", scaled
+def extrapolate(smallest: int, series: Series, volumes: int) -> tuple[str, Series]:
+    """Extrapolate the smallest spec's times linearly to `volumes`. Return a label and the series."""
+    factor = volumes / smallest
+    scaled = Series([each * factor for each in series.wall], [each * factor for each in series.cpu])
+    return f"{smallest:,} volumes x {factor:g}", scaled

@@ -1,4 +1,4 @@
-"""How long a command takes that has little to do, against a Python that has nothing to do."""
+"""The start-up time of commands, against that of a bare interpreter."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 import attrs
 
-from benchmarks.measure import Case, Scale, by_turns
+from benchmarks.measure import Case, Scale, interleave
 from benchmarks.tables import Row, Table, at_most
 from tests.support.gluster.mounts import prepare_workdir
 
@@ -19,29 +19,29 @@ HELP_BOUND = 2.2
 
 async def start(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
-        folder = Path(name)
-        prepare_workdir(folder)
+        workdir = Path(name)
+        prepare_workdir(workdir)
         commands = [
             [sys.executable, "-m", "volgraph", "--help"],
-            [sys.executable, "-m", "volgraph", "ls", f"{folder}/mirror.vol:/"],
+            [sys.executable, "-m", "volgraph", "ls", f"{workdir}/mirror.vol:/"],
             [sys.executable, "-c", "pass"],
         ]
         once = attrs.evolve(scale, calls=1)
-        # As after an install: the modules are compiled, also where this Python is told to keep no compiled ones.
-        kept = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(folder / "compiled")}
-        cases = [running(command, kept) for command in commands]
+        # Cache bytecode as an installation does, even if the environment disables that.
+        environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(workdir / "compiled")}
+        cases = [command_case(command, environment) for command in commands]
         for case in cases:
             await case.run(1)
-        shown, listed, nothing = await by_turns(once, cases)
+        help_times, ls_times, baseline = await interleave(once, cases)
     rows: list[Row] = [
-        at_most(HELP_BOUND, "wall", "volgraph --help", shown, "python -c pass", nothing),
-        Row("volgraph ls of a mirror", listed, "python -c pass", nothing),
+        at_most(HELP_BOUND, "wall", "volgraph --help", help_times, "python -c pass", baseline),
+        Row("volgraph ls of a mirror", ls_times, "python -c pass", baseline),
     ]
-    return Table("start", "commands from the shell, against a Python that does nothing (wall time)", "wall", rows)
+    return Table("start", "start-up of commands, against a bare interpreter (wall time)", "wall", rows)
 
 
-def running(command: list[str], environment: dict[str, str]) -> Case:
-    """The command as a process of its own, which may take the whole machine."""
+def command_case(command: list[str], environment: dict[str, str]) -> Case:
+    """Return a case that runs the command in a subprocess."""
 
     async def run(count: int) -> None:
         for _ in range(count):

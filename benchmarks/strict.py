@@ -71,8 +71,8 @@ def _contender(volume: volgraph.Volume) -> Contender:
 
 def _rows(where: str, ours: Contender, peer: Contender) -> list[Row]:
     return [
-        at_most(MOVE_BOUND if name == MOVE else BOUND, "wall", f"{where}: {name}", series, PEER, peer.found[name])
-        for name, series in ours.found.items()
+        at_most(MOVE_BOUND if name == MOVE else BOUND, "wall", f"{where}: {name}", series, PEER, peer.results[name])
+        for name, series in ours.results.items()
     ]
 
 

@@ -1,4 +1,4 @@
-"""Rows and tables: figures beside those of the peer, the ratio, and the bound with whether it is met."""
+"""Result tables: each row has volgraph's and the peer's times, their ratio, and an optional bound."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ TEXT_COLUMNS = (0, 1, 5, 11, 12)
 
 @attrs.frozen
 class Row:
-    """One figure, in seconds beside the peer's or in words. `bound` is in words, `met` None where there is none;
-    `not_run` says why there is no figure."""
+    """One result: times for volgraph and its peer, or a preformatted `figure`.
+
+    `bound` is display text, and `met` is None without a bound. `not_run` is the reason for a skipped measurement.
+    """
 
     name: str
     ours: Series | None = None
@@ -31,7 +33,7 @@ class Row:
 
 @attrs.frozen
 class Table:
-    """Rows of one subject. `clock` is the one that ratios and bounds go by: "cpu" or "wall"."""
+    """The rows of one subject. Ratios and bounds use `clock`, which is "cpu" or "wall"."""
 
     name: str
     about: str
@@ -39,13 +41,13 @@ class Table:
     rows: list[Row]
 
     def ratio(self, row: Row) -> float | None:
-        """Best to best."""
+        """Return the ratio of the best turns."""
         if row.ours is None or row.peer is None:
             return None
         return row.ours.best(self.clock) / row.peer.best(self.clock)
 
     def paired_ratio(self, row: Row) -> float | None:
-        """The median of the ratios of each turn to the peer's turn beside it."""
+        """Return the median ratio of each turn to the peer's adjacent turn."""
         if row.ours is None or row.peer is None:
             return None
         pairs = zip(row.ours.times(self.clock), row.peer.times(self.clock), strict=False)
@@ -53,7 +55,7 @@ class Table:
 
 
 def at_most(bound: float, clock: str, name: str, ours: Series, peer_name: str, peer: Series) -> Row:
-    """A row whose cost may be `bound` times the peer's, by the best turn of each."""
+    """Return a row whose best turn may take at most `bound` times the peer's."""
     met = ours.best(clock) <= bound * peer.best(clock)
     return Row(name, ours, peer_name, peer, f"<= {bound:.3g} x", met)
 
@@ -104,7 +106,7 @@ def _times(table: Table, series: Series | None) -> tuple[str, str, str]:
 
 
 def duration(seconds: float) -> str:
-    """Three digits in the unit that suits: ns, us, ms or s."""
+    """Format a time with three significant digits, in ns, us, ms or s."""
     for factor, unit in ((1e9, "ns"), (1e6, "us"), (1e3, "ms")):
         if seconds * factor < 999.5:
             return f"{seconds * factor:.3g} {unit}"
@@ -115,7 +117,7 @@ def duration(seconds: float) -> str:
 
 
 def as_json(tables: Iterable[Table]) -> list[dict[str, Any]]:
-    """All of it, each turn with its seconds per call."""
+    """Return the tables as JSON data, including the seconds per call of every turn."""
     return [
         {
             **attrs.asdict(table, filter=lambda field, _: field.name != "rows"),

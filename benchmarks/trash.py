@@ -9,9 +9,9 @@ from tempfile import TemporaryDirectory
 
 import volgraph
 from benchmarks import afr
+from benchmarks.entry_ops import tmpfs_directory
 from benchmarks.measure import Scale
-from benchmarks.names import in_memory
-from benchmarks.paths import WORDS, Contender, by_volume
+from benchmarks.paths import LABELS, Contender, by_volume
 from benchmarks.tables import Row, Table, at_most
 from volgraph.graph import Call, Features, Loc, LookedUp, Translator
 from volgraph.translators import Trash
@@ -43,7 +43,7 @@ PLUGINS = {
 
 async def trash(scale: Scale) -> Table:
     contenders = {}
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as workdir:
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=tmpfs_directory()) as workdir:
         async with AsyncExitStack() as stack:
             for number, (name, cls) in enumerate({PEER: None, "trash": Trash, **PLUGINS}.items()):
                 mirror = afr.mirror(Path(workdir) / str(number))
@@ -54,8 +54,8 @@ async def trash(scale: Scale) -> Table:
                 for contender in order:
                     await contender.take_turn(scale.fewer(30).calls)
                 order.reverse()
-    bare, ours = contenders[PEER].found, contenders["trash"].found
-    rows = [at_most(BOUND, "cpu", WORDS[key], ours[key], PEER, bare[key]) for key in ("stat", "create")]
-    rows += [Row(WORDS[key], ours[key], PEER, bare[key]) for key in ("read", "rename", "unlink")]
-    rows += [Row(f"stat, {name}", contenders[name].found["stat"], PEER, bare["stat"]) for name in PLUGINS]
+    bare, ours = contenders[PEER].results, contenders["trash"].results
+    rows = [at_most(BOUND, "cpu", LABELS[key], ours[key], PEER, bare[key]) for key in ("stat", "create")]
+    rows += [Row(LABELS[key], ours[key], PEER, bare[key]) for key in ("read", "rename", "unlink")]
+    rows += [Row(f"stat, {name}", contenders[name].results["stat"], PEER, bare["stat"]) for name in PLUGINS]
     return Table("trash", "files in a directory of two local bricks, through features/trash", "cpu", rows)

@@ -1,5 +1,7 @@
-"""A unify beside one brick, and beside itself with more children. The bricks work in memory where that is possible, as
-the file system of a disk takes most of the time of a create."""
+"""cluster/unify against a single brick, and against itself with more children.
+
+The bricks are on tmpfs if possible, because a disk's file system would dominate the time of a create.
+"""
 
 from __future__ import annotations
 
@@ -13,75 +15,76 @@ from tempfile import TemporaryDirectory
 import attrs
 
 from benchmarks import fops
-from benchmarks.measure import Case, Scale, Series, by_turns
-from benchmarks.names import in_memory
+from benchmarks.entry_ops import tmpfs_directory
+from benchmarks.measure import Case, Scale, Series, interleave
 from benchmarks.stacks import Stack, running
 from benchmarks.tables import Row, Table, at_most
-from benchmarks.trees import took
+from benchmarks.trees import time_per_file
 from volgraph.graph import ROOT_GFID, Fd, Loc, Translator
 from volgraph.translators import Posix, Unify
 
 BRICK = "storage/posix"
 FEW, USUAL, MANY = 2, 4, 32
 TURNS = 5
-LISTED = 200
-"""Names in the folder that is listed."""
+LISTED_ENTRIES = 200
+"""The number of entries in the listed directory."""
 LISTING_BYTES = 1 << 17
 
 
 async def unify(scale: Scale) -> Table:
     rows: list[Row] = []
     fewer = attrs.evolve(scale.fewer(10), turns=scale.turns * 3)
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=tmpfs_directory()) as workdir:
         async with AsyncExitStack() as started:
-            root = Path(folder)
+            root = Path(workdir)
             brick = await started.enter_async_context(running(_brick(root / "one")))
-            names = await started.enter_async_context(running(_brick(root / "names")))
+            namespace = await started.enter_async_context(running(_brick(root / "names")))
             few, usual, many = [
                 await started.enter_async_context(running(_pool(root / f"{count}", count)))
                 for count in (FEW, USUAL, MANY)
             ]
-            least, peer = await by_turns(fewer.fewer(3), [steps_of_create(brick, names), fops.create(brick)])
-            rows.append(Row("the fops of a create alone", least, BRICK, peer))
-            for name, make, less, bound in (
+            minimum, peer = await interleave(fewer.fewer(3), [create_fops(brick, namespace), fops.create(brick)])
+            rows.append(Row("the fops of a create alone", minimum, BRICK, peer))
+            for name, make, divisor, bound in (
                 ("create + close", fops.create, 3, 3.5),
-                (f"a listing of {LISTED} names with attributes", listing, 30, 2.5),
+                (f"a listing of {LISTED_ENTRIES} entries with attributes", listing, 30, 2.5),
                 ("4 KiB write to an open file", fops.write, 1, 1.2),
                 ("4 KiB read of an open file", fops.read, 1, 1.05),
-                ("a name that is free", missing, 1, None),
+                ("negative lookup", negative_lookup, 1, None),
             ):
                 stacks = (brick, few, usual, many)
-                for stack in stacks if make is listing else ():
-                    await _fill(stack)
-                peer, two, four, all_of_them = await by_turns(fewer.fewer(less), [make(each) for each in stacks])
+                if make is listing:
+                    for stack in stacks:
+                        await _fill(stack)
+                peer, two, four, widest = await interleave(fewer.fewer(divisor), [make(each) for each in stacks])
                 if bound is None:
                     rows.append(Row(name, four, BRICK, peer))
                 else:
                     rows.append(at_most(bound, "cpu", name, four, BRICK, peer))
-                if make in (fops.create, listing, missing):
-                    rows.append(at_most(1.25, "cpu", f"{name}, {MANY} children", all_of_them, f"{FEW} children", two))
-    rows += await new_names(scale)
-    about = f"a unify over {USUAL} local disks and a namespace, beside one of these disks (CPU time)"
+                if make in (fops.create, listing, negative_lookup):
+                    rows.append(at_most(1.25, "cpu", f"{name}, {MANY} children", widest, f"{FEW} children", two))
+    rows += await cold_listing(scale)
+    about = f"a unify over {USUAL} local disks and a namespace, against one of these disks (CPU time)"
     return Table("cluster/unify", about, "cpu", rows)
 
 
-async def new_names(scale: Scale) -> list[Row]:
-    """A large folder, listed by a program that has just started."""
+async def cold_listing(scale: Scale) -> list[Row]:
+    """Time the first listing of a large directory by a new client."""
     kinds: list[Callable[[Path], Translator]] = [_brick, *(partial(_pool, count=each) for each in (FEW, USUAL, MANY))]
-    found = [Series() for _ in kinds]
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
+    results = [Series() for _ in kinds]
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=tmpfs_directory()) as workdir:
         for turn in range(1 + min(scale.turns, TURNS)):
-            for number, (kind, series) in enumerate(zip(kinds, found, strict=True)):
-                async with running(kind(Path(folder, str(number)))) as stack:
+            for number, (kind, series) in enumerate(zip(kinds, results, strict=True)):
+                async with running(kind(Path(workdir, str(number)))) as stack:
                     if not turn:
                         await _fill(stack, scale.calls)
                         continue
-                    series.add(*await took(listing(stack).run(1), scale.calls))
-    peer, two, four, all_of_them = found
-    name = f"a name in a first listing of {scale.calls}"
+                    series.add(*await time_per_file(listing(stack).run(1), scale.calls))
+    peer, two, four, widest = results
+    name = f"per entry in a cold listing of {scale.calls}"
     return [
         at_most(2.85, "cpu", name, four, BRICK, peer),
-        at_most(1.25, "cpu", f"{name}, {MANY} children", all_of_them, f"{FEW} children", two),
+        at_most(1.25, "cpu", f"{name}, {MANY} children", widest, f"{FEW} children", two),
     ]
 
 
@@ -95,41 +98,43 @@ def _pool(directory: Path, count: int) -> Unify:
     return Unify("pool", disks, namespace=_brick(directory / "names"))
 
 
-async def _fill(stack: Stack, files: int = LISTED) -> None:
+async def _fill(stack: Stack, files: int = LISTED_ENTRIES) -> None:
     for number in range(files):
         stack.top.release(await stack.create(b"listed-%d" % number))
 
 
-def steps_of_create(brick: Stack, names: Stack) -> Case:
-    """What a unify that has its disks to itself asks of them for a new file: no such unify takes less. The intent is
-    written into an open file; the name is entered with the file's label; the file is made; the intent goes."""
-    call, disk, made = names.call, names.top, list[Loc]()
-    label, brief = "trusted.volgraph.pool.label", call.with_xdata(None)
-    brief.attributes = False
+def create_fops(brick: Stack, namespace: Stack) -> Case:
+    """Replay the fops that a unify with exclusive bricks sends for a create, as a lower bound on its time.
+
+    It journals the intent, creates the labelled namespace entry, creates the file and clears the intent.
+    """
+    call, disk, created = namespace.call, namespace.top, list[Loc]()
+    label, no_attributes = "trusted.volgraph.pool.label", call.with_xdata(None)
+    no_attributes.attributes = False
 
     async def run(count: int) -> None:
-        journal = await names.create(b"journal")
+        journal = await namespace.create(b"journal")
         for number in range(count):
-            loc, gfid = Loc(parent=ROOT_GFID, name=b"%d" % number), names.graph.seams.new_gfid()
-            await disk.writev(brief, journal, bytes(80), 0)
+            loc, gfid = Loc(parent=ROOT_GFID, name=b"%d" % number), namespace.graph.seams.new_gfid()
+            await disk.writev(no_attributes, journal, bytes(80), 0)
             await disk.mknod(call.with_xdata({"gfid-req": gfid, label: bytes(33)}), loc, S_IFREG | 0o644, 0, 0)
             brick.top.release(await brick.create(loc.name))
-            await disk.writev(brief, journal, bytes(18), 0)
-            made.append(loc)
+            await disk.writev(no_attributes, journal, bytes(18), 0)
+            created.append(loc)
         disk.release(journal)
         await disk.unlink(call, Loc(parent=ROOT_GFID, name=b"journal"))
 
     async def clean() -> None:
-        for loc in made:
+        for loc in created:
             await disk.unlink(call, loc)
             await brick.top.unlink(call, loc)
-        made.clear()
+        created.clear()
 
     return Case(run, clean)
 
 
 def listing(stack: Stack) -> Case:
-    """The root, with the attributes of all names."""
+    """List the root with attributes."""
     top, call = stack.top, stack.call
 
     async def run(count: int) -> None:
@@ -145,7 +150,7 @@ def listing(stack: Stack) -> Case:
     return Case(run)
 
 
-def missing(stack: Stack) -> Case:
+def negative_lookup(stack: Stack) -> Case:
     top, call, loc = stack.top, stack.call, Loc(parent=ROOT_GFID, name=b"free")
 
     async def run(count: int) -> None:

@@ -32,7 +32,7 @@ def test_cluster_benchmarks_report_ratio_to_glusterfs(tmp_path: Path, table: str
 
 def test_heal_benchmark_reports_ratio_to_self_heal_daemon(tmp_path):
     _, tables = quick_run(tmp_path, "served heal")
-    row = tables["served heal"]["beside GlusterFS"]
+    row = tables["served heal"]["against GlusterFS"]
 
     if row["not_run"]:
         pytest.skip(f"NOT RUN: {row['not_run']}")

@@ -1,7 +1,7 @@
-"""Names made, moved and removed in a brick: ours, and GlusterFS's storage/posix in process through libgfapi.
+"""Create, rename and unlink in a brick, against GlusterFS's storage/posix in process through libgfapi.
 
-On a disk most of the time is the file system's, for the folders that handles stand in, and it varies from minute to
-minute: so they work in memory where `trusted.*` attributes can be kept there.
+On a disk, the file system's work on the handle directories dominates and varies widely. The bricks are therefore on
+tmpfs if it supports `trusted.*` attributes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ TURNS = 6
 PEER = "GlusterFS's posix"
 ROWS = {"create": "create + 4 KiB write + close", "rename": "rename", "unlink": "unlink"}
 
-MEMORY = "/dev/shm"
+TMPFS = "/dev/shm"
 
 Turn = Callable[[int], Awaitable[dict[str, tuple[float, float]]]]
 Clocks = tuple[Callable[[], float], Callable[[], float]]
@@ -44,17 +44,17 @@ WALL_AND_CPU: Clocks = (time.perf_counter, time.process_time)
 class Contender:
     name: str
     turn: Turn
-    found: dict[str, Series] = attrs.field(factory=lambda: defaultdict(Series))
+    results: dict[str, Series] = attrs.field(factory=lambda: defaultdict(Series))
 
     async def take_turn(self, files: int) -> None:
         for key, figures in (await self.turn(files)).items():
-            self.found[key].add(*figures)
+            self.results[key].add(*figures)
 
 
-async def names(scale: Scale) -> Table:
-    """The same by fops, as libgfapi winds them to its storage/posix, and by paths, as a program does."""
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
-        directories = {name: Path(folder, name) for name in ("fops", "paths", "theirs")}
+async def entry_ops(scale: Scale) -> Table:
+    """Measure the operations as fops, which is how libgfapi sends them, and through the Volume API."""
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=tmpfs_directory()) as workdir:
+        directories = {name: Path(workdir, name) for name in ("fops", "paths", "theirs")}
         for directory in directories.values():
             directory.mkdir()
         brick = Posix("brick", directory=str(directories["fops"]))
@@ -63,7 +63,7 @@ async def names(scale: Scale) -> Table:
             ours = [Contender("fops", by_fops(stack)), Contender("Volume API", by_paths(vol))]
             peer, missing = None, ""
             try:
-                peer = Contender(PEER, by_gfapi(Path(folder), directories["theirs"]))
+                peer = Contender(PEER, by_gfapi(Path(workdir), directories["theirs"]))
             except Missing as reason:
                 missing = str(reason).removeprefix("NOT RUN: ")
             contenders = [*ours, *([peer] if peer else [])]
@@ -72,31 +72,31 @@ async def names(scale: Scale) -> Table:
                     await contender.take_turn(scale.fewer(6).calls)
     rows = []
     for contender in ours:
-        for key, words in ROWS.items():
-            name, found = f"{words}, {contender.name}", contender.found[key]
+        for key, label in ROWS.items():
+            name, results = f"{label}, {contender.name}", contender.results[key]
             bounded = contender is ours[0]
             if peer is None:
-                rows.append(Row(name, found, bound=f"<= {BOUND:g} x" if bounded else "", not_run=missing))
+                rows.append(Row(name, results, bound=f"<= {BOUND:g} x" if bounded else "", not_run=missing))
             elif bounded:
-                rows.append(at_most(BOUND, "cpu", name, found, peer.name, peer.found[key]))
+                rows.append(at_most(BOUND, "cpu", name, results, peer.name, peer.results[key]))
             else:
-                rows.append(Row(name, found, peer.name, peer.found[key]))
-    about = "names of a brick, against GlusterFS's in process through libgfapi (CPU time of all threads)"
+                rows.append(Row(name, results, peer.name, peer.results[key]))
+    about = "entry operations of a brick, against GlusterFS's in process through libgfapi (CPU time of all threads)"
     return Table("names", about, "cpu", rows)
 
 
-def in_memory() -> str | None:
-    """A folder of a file system in memory that bricks can be on; None: the usual temporary one."""
-    if not os.access(MEMORY, os.W_OK):
+def tmpfs_directory() -> str | None:
+    """Return a tmpfs directory that supports bricks, or None for the default temporary directory."""
+    if not os.access(TMPFS, os.W_OK):
         return None
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=MEMORY) as probe:
-        return MEMORY if trusted_allowed(Disk(), os.fsencode(probe)) else None
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=TMPFS) as probe:
+        return TMPFS if trusted_allowed(Disk(), os.fsencode(probe)) else None
 
 
 def by_fops(stack: Stack, clocks: Clocks = WALL_AND_CPU) -> Turn:
     top, call = stack.top, stack.call
 
-    async def make(number: int) -> None:
+    async def create(number: int) -> None:
         fd = await stack.create(b"file-%d" % number)
         await top.writev(call, fd, BLOCK, 0)
         await top.flush(call, fd)
@@ -109,16 +109,16 @@ def by_fops(stack: Stack, clocks: Clocks = WALL_AND_CPU) -> Turn:
     async def unlink(number: int) -> None:
         await top.unlink(call, Loc(parent=ROOT_GFID, name=b"moved-%d" % number))
 
-    return turn_of(make, rename, unlink, clocks=clocks)
+    return turn_of(create, rename, unlink, clocks=clocks)
 
 
 def by_paths(vol: volgraph.Volume) -> Turn:
-    async def make(number: int) -> None:
+    async def create(number: int) -> None:
         async with vol.open(f"/file-{number}", "xb") as file:
             await file.write(BLOCK)
 
     return turn_of(
-        make,
+        create,
         lambda number: vol.rename(f"/file-{number}", f"/moved-{number}"),
         lambda number: vol.unlink(f"/moved-{number}"),
     )
@@ -126,12 +126,12 @@ def by_paths(vol: volgraph.Volume) -> Turn:
 
 def turn_of(*calls: Callable[[int], Awaitable[object]], clocks: Clocks = WALL_AND_CPU) -> Turn:
     async def turn(files: int) -> dict[str, tuple[float, float]]:
-        return {key: await each(call, files, clocks) for key, call in zip(ROWS, calls, strict=True)}
+        return {key: await time_loop(call, files, clocks) for key, call in zip(ROWS, calls, strict=True)}
 
     return turn
 
 
-async def each(
+async def time_loop(
     call: Callable[[int], Awaitable[object]], count: int, clocks: Clocks = WALL_AND_CPU
 ) -> tuple[float, float]:
     first, second = (clock() for clock in clocks)
@@ -140,18 +140,21 @@ async def each(
     return (clocks[0]() - first) / count, (clocks[1]() - second) / count
 
 
-def by_gfapi(folder: Path, directory: Path) -> Turn:
-    """Each turn in a process of its own. Over storage/posix alone libgfapi finds no root: md-cache helps. The names of
-    an object in its attributes are optional, and ours does not write them either. Missing."""
+def by_gfapi(workdir: Path, directory: Path) -> Turn:
+    """Run each turn in a child process. Raise `Missing` if GlusterFS is unavailable.
+
+    libgfapi needs md-cache above storage/posix to find the root. gfid2path is off because volgraph does not write those
+    attributes either.
+    """
     require_posix_in_process()
-    require_gluster(folder)
-    volfile = folder / "theirs.vol"
+    require_gluster(workdir)
+    volfile = workdir / "theirs.vol"
     options: dict[str, str | int | Path] = {"directory": directory, "gfid2path": "off", "health-check-interval": 0}
     posix = volume("posix", "storage/posix", options)
     volfile.write_text(posix + volume("md-cache", "performance/md-cache", {}, "posix"))
 
     async def turn(files: int) -> dict[str, tuple[float, float]]:
-        took = in_child(volfile, gfapi_turn.names_turn, files, log=folder / "gfapi.log")
-        return {key: (wall, cpu) for key, (wall, cpu) in took.items()}
+        elapsed = in_child(volfile, gfapi_turn.entry_ops_turn, files, log=workdir / "gfapi.log")
+        return {key: (wall, cpu) for key, (wall, cpu) in elapsed.items()}
 
     return turn

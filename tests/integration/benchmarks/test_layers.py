@@ -1,8 +1,8 @@
-"""`python -m benchmarks.where` profiles an operation by layer, and counts its system calls exactly."""
+"""`python -m benchmarks.layers` profiles an operation by layer, and counts its system calls exactly."""
 
 import pytest
 
-from benchmarks.where import OPERATIONS, WARM_UP, main
+from benchmarks.layers import OPERATIONS, WARM_UP, main
 
 
 def test_profile_breaks_down_every_operation_by_layer(capsys: pytest.CaptureFixture[str]) -> None:

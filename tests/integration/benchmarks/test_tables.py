@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.inodes import as_row, by_name, touched
+from benchmarks.inodes import as_row, by_name, synthetic_target
 from benchmarks.jobs import jobs
 from benchmarks.measure import FULL, QUICK
 from benchmarks.strict import strict_writes
@@ -12,11 +12,11 @@ from tests.support.benchmarks import quick_run
 
 
 def reads_and_writes(size: str) -> list[str]:
-    return [f"{size} {fop}{how}" for how in (", no attributes", "", ", its calls") for fop in ("read", "write")]
+    return [f"{size} {fop}{how}" for how in (", no attributes", "", ", same system calls") for fop in ("read", "write")]
 
 
 LOCAL_ROWS = {
-    "pass-through": ["10 layers that leave it alone", "10 layers of async def + await"],
+    "pass-through": ["10 pass-through layers", "10 layers of async def + await"],
     "storage/memory": ["stat", "lookup by name", "open + close", "4 KiB read", "4 KiB write", "create + close"],
     "storage/posix": [
         "stat",
@@ -33,7 +33,7 @@ LOCAL_ROWS = {
         "4 KiB write",
         "128 KiB read",
         "128 KiB write",
-        "16 stats at once",
+        "16 concurrent stats",
         "create + close",
     ],
     "copies": ["copied in", "copied out"],
@@ -42,21 +42,21 @@ LOCAL_ROWS = {
         "4 KiB random write, 16 writers",
         "4 KiB random read",
         "stat",
-        "1 MiB in sequence",
+        "1 MiB sequential write",
         "create + close",
     ],
     "trees": [
         "copy_in of 5 files",
-        "copy_in of 5 files, again",
+        "copy_in of 5 files, against cp",
         "heal of 13 files",
-        "the same with sidecars, as without root",
+        "heal with sidecars (unprivileged)",
     ],
     "sharing": [
-        "4 KiB write, others may come in",
-        "4 KiB write, through its owner",
-        "stat, through its owner",
-        "create + close, through its owner",
-        "4 KiB write beside a heal of 3 files",
+        "4 KiB write, with a control socket",
+        "4 KiB write, through the owner",
+        "stat, through the owner",
+        "create + close, through the owner",
+        "4 KiB write during a heal of 3 files",
     ],
     "start": ["volgraph --help", "volgraph ls of a mirror"],
     "specs": ["50 volumes, YAML", "100 volumes", "200 volumes", "200 volumes, collector off"],
@@ -76,9 +76,9 @@ MIRRORED = [
         "create + 4 KiB write + close",
         "rename",
         "unlink",
-        "1 MiB in sequence",
+        "1 MiB sequential write",
     )
-] + [f"{what}, system calls alone" for what in ("create + 4 KiB write + close", "rename", "unlink")]
+] + [f"{what}, system calls only" for what in ("create + 4 KiB write + close", "rename", "unlink")]
 SHAPES = [
     f"{fop}, {shape}"
     for fop in ("4 KiB eager write", "4 KiB read", "create + close")
@@ -97,7 +97,7 @@ PATHS = {
         "rename",
         "unlink",
         "1 MiB read",
-        "stat, six folders deep",
+        "stat, six directories deep",
     ],
     "served paths": [
         "create + 4 KiB write + close",
@@ -125,7 +125,7 @@ def test_local_tables_have_all_rows_with_figure_and_baseline(tmp_path: Path) -> 
             assert f"  {name} " in printed
             assert row["ours"]["cpu"], name
             assert row["ratio"] or row["not_run"], name
-    assert tables["pass-through"]["10 layers that leave it alone"]["met"] is True  # by identity, not by time
+    assert tables["pass-through"]["10 pass-through layers"]["met"] is True  # by identity, not by time
     assert "the leaf's own method  met" in printed
 
 
@@ -141,7 +141,7 @@ def test_inode_table_reports_memory_curves_within_bound(tmp_path: Path) -> None:
 
 @pytest.mark.anyio
 async def test_synthetic_brick_passes_the_periodic_health_check(tmp_path: Path) -> None:
-    async with touched(str(tmp_path), by_name) as graph:
+    async with synthetic_target(str(tmp_path), by_name) as graph:
         await graph.top.check_health()
         await by_name(graph, 0, 3)
 
@@ -231,7 +231,7 @@ def test_served_heal_is_measured_without_its_peers(tmp_path):
     _, tables = quick_run(tmp_path, "served heal", path=str(tmp_path))
     rows = tables["served heal"]
 
-    assert [name for name, row in rows.items() if row["not_run"]] == ["beside rsync -a", "beside GlusterFS"]
+    assert [name for name, row in rows.items() if row["not_run"]] == ["against rsync -a", "against GlusterFS"]
     assert rows["CPU of client + servers"]["ours"]["cpu"][0] > 0
 
 
