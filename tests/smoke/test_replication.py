@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.proofs.mutants.hunts import mirror
+from tests.proofs.mutants.detectors import mirror
 from tests.support.simulation.clusters import TREES, simulate_seed
 from tests.support.simulation.sweeps import EACH_KIND, assert_no_violations, name_of
 from volgraph.testing import check_faults

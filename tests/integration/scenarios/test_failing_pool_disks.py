@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
@@ -131,15 +131,15 @@ def test_hint_of_file_command_names_spec(capsys: pytest.CaptureFixture[str]) -> 
     assert "volgraph adopt p.vol" in capsys.readouterr().err
 
 
-class OutOfInodesDisk(SickDisk):
+class OutOfInodesDisk(InterceptingDisk):
     """Fails to create files. With one inode left, tmpfs creates a file but no link."""
 
     has_one_inode = False
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if name == "link" or (name == "open" and args[1] & os.O_EXCL and not self.has_one_inode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 def test_disk_without_inodes_is_readable_and_counts_as_full() -> None:
@@ -154,11 +154,11 @@ def test_disk_without_inodes_is_readable_and_counts_as_full() -> None:
 class FullDisk(HangingDisk):
     """Fails mkdir with ENOSPC, and reports no free space."""
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-        if name == "mkdir" and len(args[0]) > 24 and self._is_below(args, more):
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
+        if name == "mkdir" and len(args[0]) > 24 and self._is_below(args, kwargs):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        found = call(*args, **more)
-        if name == "fstatvfs" and self._is_below(args, more):
+        found = call(*args, **kwargs)
+        if name == "fstatvfs" and self._is_below(args, kwargs):
             return os.statvfs_result((*found[:3], 0, 0, *found[5:]))
         return found
 

@@ -10,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
 from tests.support.cluster.bench import Bench, afr_of, mirror
 from volgraph.graph import (
     ROOT_GFID,
@@ -273,7 +273,7 @@ async def test_fd_opened_during_outage_writes_to_returned_replica() -> None:
 
 def test_two_writing_fds_do_not_wait_for_post_op_delay() -> None:
     async def scenario() -> float:
-        async with stage(2, post_op_delay=3.0) as (one,):
+        async with mirror_clients(2, post_op_delay=3.0) as (one,):
             fds = [await one.make(b"f", b"0123456789"), await one.open(b"f")]
             began = anyio.current_time()
             for number in range(10):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from volgraph.graph import Fd, Translator, link
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.sweeps.invariants import Majority
@@ -37,7 +37,7 @@ async def errno_of(work: Coroutine[Any, Any, object]) -> int:
     return 0
 
 
-def disconnect(client: Person, *children: int) -> None:
+def disconnect(client: MirrorClient, *children: int) -> None:
     for child in children:
         client.connections[child].go_down()
 
@@ -47,7 +47,7 @@ def disconnect(client: Person, *children: int) -> None:
 
 async def read_from_stale_replica(options: dict[str, Any]) -> tuple[int, int, bytes | None]:
     """One client writes without reaching the last replica. The other client reaches only that replica."""
-    async with stage(clients=2, **options) as (one, two):
+    async with mirror_clients(clients=2, **options) as (one, two):
         fd, other = await one.make(b"f", OLD), await two.open(b"f")
         last = options["copies"] - 1
         disconnect(one, last)
@@ -59,7 +59,7 @@ async def read_from_stale_replica(options: dict[str, Any]) -> tuple[int, int, by
 
 async def read_through_open_fd(options: dict[str, Any], offline: int = 0) -> tuple[int, bytes]:
     """One client has the file open and reaches all replicas. The other client writes without one of them."""
-    async with stage(clients=2, **options) as (one, two):
+    async with mirror_clients(clients=2, **options) as (one, two):
         fd, other = await one.make(b"f", OLD), await two.open(b"f")
         assert await two.read(other) == OLD
         disconnect(one, offline)
@@ -129,7 +129,7 @@ def assert_acked_writes_survive(copies: int, quorum: Callable[[Collection[int]],
 
 async def read_after_losing_first_replica(options: dict[str, Any]) -> tuple[int, bytes]:
     """The last replica misses a write and returns. Then the first replica is lost permanently."""
-    async with stage(**options) as (one,):
+    async with mirror_clients(**options) as (one,):
         fd = await one.make(b"f", OLD)
         last = options["copies"] - 1
         disconnect(one, last)
@@ -169,7 +169,7 @@ def test_write_to_three_replicas_survives_loss_of_one() -> None:
 def test_strict_read_heals_stale_replica_after_losing_another() -> None:
 
     async def scenario() -> None:
-        async with stage(**STRICT) as (one,):
+        async with mirror_clients(**STRICT) as (one,):
             fd = await one.make(b"f", OLD)
             disconnect(one, 2)
             await one.write_and_flush(fd, NEW)
@@ -186,7 +186,7 @@ def test_read_fails_until_only_current_replica_returns(options: dict[str, Any]) 
     """A stale replica that awaited its heal counted towards the quorum of the last write."""
 
     async def scenario() -> None:
-        async with stage(**options) as (one,):
+        async with mirror_clients(**options) as (one,):
             fd = await one.make(b"f", OLD)
             disconnect(one, 1)
             await one.write_and_flush(fd, NEW)
@@ -210,7 +210,7 @@ def test_read_fails_until_only_current_replica_returns(options: dict[str, Any]) 
 async def written_on_every_side(options: dict[str, Any]) -> tuple[list[int], int]:
     """Each replica is written by a client that reaches only it. Then a client that reaches all opens the file."""
     copies = options["copies"]
-    async with stage(clients=copies + 1, **options) as clients:
+    async with mirror_clients(clients=copies + 1, **options) as clients:
         *writers, reader = clients
         await reader.make(b"f", OLD)
         opened: list[Fd] = [await client.open(b"f") for client in writers]
@@ -259,7 +259,7 @@ def available_without(options: dict[str, Any], *offline: int) -> bool:
     found: list[bool] = []
 
     async def scenario() -> None:
-        async with stage(**options) as (one,):
+        async with mirror_clients(**options) as (one,):
             fd = await one.make(b"f", OLD)
             disconnect(one, *offline)
             read = await errno_of(one.read(fd))

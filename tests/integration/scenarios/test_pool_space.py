@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from tests.support.storage.disk_faults import seams_with
 from volgraph.command import main
 from volgraph.translators.storage.posix.disk import recovery
@@ -88,12 +88,12 @@ def test_handle_of_file_deleted_on_disk_stays_until_volume_unlink() -> None:
     assert nameless_on_a() == 0
 
 
-class CountingDisk(SickDisk):
+class CountingDisk(InterceptingDisk):
     calls = 0
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         self.calls += 1
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 @pytest.mark.anyio

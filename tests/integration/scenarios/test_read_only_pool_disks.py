@@ -33,9 +33,9 @@ class ReadOnlyPoolDisk(HangingDisk):
 
     refuses, bad, changes_left = True, b"", float("inf")
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         changes = name in CHANGING_CALLS or (name == "open" and args[1] & CHANGING_FLAGS)
-        if changes and not self._is_below(args, more):
+        if changes and not self._is_below(args, kwargs):
             self.changes_left -= 1
             if self.changes_left < 0:
                 raise OSError(errno.EPERM, "killed")
@@ -43,7 +43,7 @@ class ReadOnlyPoolDisk(HangingDisk):
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         if self.bad and name.startswith("pread") and os.pread(args[0], len(self.bad), 0) == self.bad:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 def pool(disks: str = "ab") -> Unify:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.states import scratch_folder
+from tests.proofs.power_loss.states import scratch_directory
 from tests.support.cluster.strict_healing import StrictVolume
 from tests.support.storage.bricks import MODES
 from volgraph.testing import FaultInjector
@@ -50,7 +50,7 @@ class PosixVolume(StrictVolume):
 
 @pytest.fixture(params=MODES)
 async def s(request):
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as scratch:
+    with tempfile.TemporaryDirectory(dir=scratch_directory()) as scratch:
         bricks = {
             name: Posix(f"disk-{name}", directory=tempfile.mkdtemp(dir=scratch), metadata=request.param)
             for name in "abc"

@@ -1,14 +1,14 @@
-"""Historic bugs (and some of our own devising, L1 and on), planted one at a time: the tests are worth what they kill.
+"""Mutation tests for replication: plant one bug at a time, and check that it is detected.
 
     python -m tests.proofs.mutants
 
-Each mutant breaks one function, mostly of cluster/afr, in the way a real replication system once had it, and names the
-hunt that must kill it. Unbroken code passes the same hunts. F01 and on number bugs that GlusterFS, mostly, once had and
-mended; those of storage/posix are in `tests.proofs.power_loss.mutants`. The invariants that a search reports are
+Each mutant breaks one function, mostly of cluster/afr, and names the detector that must kill it. The correct code
+passes the same detectors. Ids with F are historical bugs, mostly of GlusterFS, and the others are volgraph's own.
+The mutants of storage/posix are in `tests.proofs.power_loss.mutants`. The invariants that a search reports are
 defined in `volgraph.testing.sweeps.invariants`.
 
-One of the historic bugs cannot be planted. F25 (a policy decides a split-brain by size, and sizes are equal): no policy
-decides here, a split-brain waits for a person.
+One historical bug cannot be planted. F25 (a policy decides a split-brain by size, and sizes are equal): no policy
+applies by default, so a split-brain waits for the operator.
 """
 
 from __future__ import annotations
@@ -17,41 +17,41 @@ import time
 
 import attrs
 
-from tests.proofs.mutants.below import BELOW
-from tests.proofs.mutants.by_hand import BY_HAND_MUTANTS
-from tests.proofs.mutants.changes import CHANGES
+from tests.proofs.mutants.arbiters import ARBITERS
+from tests.proofs.mutants.bricks_and_protocol import BRICKS_AND_PROTOCOL
+from tests.proofs.mutants.client_crashes import CLIENT_CRASHES
+from tests.proofs.mutants.detectors import Mutant, majority, mirror
+from tests.proofs.mutants.durability import DURABILITY
 from tests.proofs.mutants.edits import EDITS
-from tests.proofs.mutants.half_made import HALF_MADE
-from tests.proofs.mutants.healing import HEALING
-from tests.proofs.mutants.hunts import Mutant, majority, mirror
-from tests.proofs.mutants.keeping import KEEPING
-from tests.proofs.mutants.laggards import LAGGARDS
+from tests.proofs.mutants.fencing import FENCING
+from tests.proofs.mutants.heals import HEALS
 from tests.proofs.mutants.locks import LOCKS
-from tests.proofs.mutants.power import POWER
-from tests.proofs.mutants.reading import READING
+from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
+from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
-from tests.proofs.mutants.stand_ins import STAND_INS
 from tests.proofs.mutants.strict import STRICT
+from tests.proofs.mutants.suspects import SUSPECTS
+from tests.proofs.mutants.transactions import TRANSACTIONS
 from tests.proofs.mutants.trees import TREES
 
-__all__ = ["MUTANTS", "Hunted", "Mutant", "hunt", "majority", "mirror"]
+__all__ = ["MUTANTS", "Mutant", "Outcome", "majority", "mirror", "run_mutant"]
 
 MUTANTS = tuple(
     sorted(
         (
-            *CHANGES,
-            *KEEPING,
-            *HALF_MADE,
-            *HEALING,
-            *LAGGARDS,
-            *POWER,
-            *READING,
+            *TRANSACTIONS,
+            *DURABILITY,
+            *CLIENT_CRASHES,
+            *HEALS,
+            *FENCING,
+            *SUSPECTS,
+            *READS,
             *LOCKS,
-            *BELOW,
-            *BY_HAND_MUTANTS,
+            *BRICKS_AND_PROTOCOL,
+            *OUT_OF_BAND_CHANGES,
             *EDITS,
             *SEVERAL_CLIENTS,
-            *STAND_INS,
+            *ARBITERS,
             *STRICT,
             *TREES,
         ),
@@ -61,36 +61,38 @@ MUTANTS = tuple(
 
 
 @attrs.frozen
-class Hunted:
+class Outcome:
     mutant: Mutant
-    found: str
+    violation: str
     seconds: float
 
     @property
     def killed(self) -> bool:
-        return bool(self.found)
+        return bool(self.violation)
 
     def __str__(self) -> str:
-        how = f"killed in {self.seconds:.2f} s by {self.found}" if self.killed else f"SURVIVED {self.seconds:.2f} s"
-        return f"{self.mutant.id}: {self.mutant.broken}\n    {how}"
+        verdict = (
+            f"killed in {self.seconds:.2f} s by {self.violation}" if self.killed else f"SURVIVED {self.seconds:.2f} s"
+        )
+        return f"{self.mutant.id}: {self.mutant.description}\n    {verdict}"
 
 
-def hunt(mutant: Mutant) -> Hunted:
-    """Plant it, and see whether it is found."""
+def run_mutant(mutant: Mutant) -> Outcome:
+    """Plant the bug and run its detector."""
     started = time.perf_counter()
     with mutant.plant():
-        found = mutant.hunt()
-    return Hunted(mutant, found, time.perf_counter() - started)
+        violation = mutant.detect()
+    return Outcome(mutant, violation, time.perf_counter() - started)
 
 
 def main() -> None:
     started = time.perf_counter()
-    hunted = [hunt(mutant) for mutant in MUTANTS]
-    for each in hunted:
+    outcomes = [run_mutant(mutant) for mutant in MUTANTS]
+    for each in outcomes:
         print(each)
-    killed = sum(each.killed for each in hunted)
-    print(f"{killed} of {len(hunted)} killed in {time.perf_counter() - started:.1f} s")
-    raise SystemExit(killed != len(hunted))
+    killed = sum(each.killed for each in outcomes)
+    print(f"{killed} of {len(outcomes)} killed in {time.perf_counter() - started:.1f} s")
+    raise SystemExit(killed != len(outcomes))
 
 
 if __name__ == "__main__":

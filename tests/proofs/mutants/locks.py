@@ -1,4 +1,4 @@
-"""Planted bugs in locks, and in who waits for whom."""
+"""Planted bugs in locking: leaks, missing exclusion, deadlocks and application locks."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from unittest import mock
 import anyio
 
 from tests.proofs.lock_histories import ROUGH, lock_history
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_settling
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
+from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, without_settling
 from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand, LockType, NewAttributes
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.simulation.plan import brick
@@ -28,87 +28,87 @@ from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.protocol.client.fds import OpenFds
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-# --- locks that stay -------------------------------------------------------------------------------------------------
+# --- leaked locks ----------------------------------------------------------------------------------------------------
 
 
 @contextmanager
-def unlocks_as_somebody_else_after_an_error() -> Iterator[None]:
+def unlocks_with_wrong_owner() -> Iterator[None]:
     unlock = Transaction._unlock
 
-    def renamed(self: Transaction) -> Any:
+    def mutated(self: Transaction) -> Any:
         if self.error is not None or self.outcome_unknown or self.failures:
             self.call = Call(lk_owner=b"somebody", attributes=False)
         return unlock(self)
 
-    with mock.patch.object(Transaction, "_unlock", renamed):
+    with mock.patch.object(Transaction, "_unlock", mutated):
         yield
 
 
-async def disks_that_are_full_for_a_moment() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def write_to_full_bricks() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"old")
         for connection in one.connections:
             connection.refuses["writev"] = failing(errno.ENOSPC)
         connection.refuses["writev"] = failing(errno.EDQUOT)
-        must(await refused(one.write(fd, b"new")), "quorum-in-every-phase", "written to full disks")
+        require(await fails(one.write(fd, b"new")), "quorum-in-every-phase", "written to full disks")
         await one.afr.flush(one.call, fd)
-        must(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
+        require(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
 
 
 @contextmanager
-def loses_count_of_one_lock() -> Iterator[None]:
+def leaks_one_lock() -> Iterator[None]:
     unlock = Transaction._unlock
 
-    def short(self: Transaction) -> Any:
+    def mutated(self: Transaction) -> Any:
         del self.granted[-1:]
         return unlock(self)
 
-    with mock.patch.object(Transaction, "_unlock", short):
+    with mock.patch.object(Transaction, "_unlock", mutated):
         yield
 
 
-async def locks_that_are_answered_at_once() -> None:
-    async with stage(3) as (one,):
+async def simultaneous_lock_replies() -> None:
+    async with mirror_clients(3) as (one,):
         for connection in one.connections:
             connection.after["finodelk"] = 1.0
         fd = await one.make(b"f", b"text")
         await one.write_and_flush(fd, b"TEXT")
         await anyio.sleep(2)
-        must(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
+        require(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
 
 
 @contextmanager
-def a_failed_lock_keeps_its_place() -> Iterator[None]:
-    over = OpenTransactions._over
+def failed_lock_stays_queued() -> Iterator[None]:
+    real = OpenTransactions._over
 
-    def kept(self: OpenTransactions, transaction: OpenTransaction) -> None:
+    def mutated(self: OpenTransactions, transaction: OpenTransaction) -> None:
         if transaction.error is None:
-            over(self, transaction)
+            real(self, transaction)
 
-    with mock.patch.object(OpenTransactions, "_over", kept):
+    with mock.patch.object(OpenTransactions, "_over", mutated):
         yield
 
 
-async def locks_that_are_lost_once() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def retry_after_lost_lock_requests() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"old")
         for connection in one.connections:
             connection.refuses["finodelk"] = REQUEST_LOST
-        must(await refused(one.write(fd, b"new")), "quorum-in-every-phase", "written without a lock")
+        require(await fails(one.write(fd, b"new")), "quorum-in-every-phase", "written without a lock")
         for connection in one.connections:
             connection.refuses.clear()
         await one.write(fd, b"new")
 
 
-# --- locks that are not held -----------------------------------------------------------------------------------------
+# --- missing exclusion -----------------------------------------------------------------------------------------------
 
 
 def all_changes_have_one_owner() -> AbstractContextManager[object]:
     return mock.patch.object(Replicas, "new_lock_owner", return_value=b"zero")
 
 
-async def two_changes_that_overtake_each_other() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def reordered_setattrs() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         fd = await one.make(b"f")
         first, second = one.connections
 
@@ -121,15 +121,19 @@ async def two_changes_that_overtake_each_other() -> None:
             await anyio.sleep(1.0)
             first.before["setattr"], second.before["setattr"] = 0.0, 2.0
             group.start_soon(change, 0o640)
-        must(one.alike or one.marked, "differences-recorded", "two changes were made in another order on each copy")
+        require(
+            one.alike or one.marked,
+            "differences-recorded",
+            "two changes were applied in different orders on the replicas",
+        )
 
 
-def names_that_overlap_do_not_wait() -> AbstractContextManager[object]:
+def ignores_overlapping_entries() -> AbstractContextManager[object]:
     return mock.patch.object(EntryClaim, "overlaps", return_value=False)
 
 
-async def a_name_that_is_removed_and_made_again() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def concurrent_unlink_and_create() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         await one.make(b"other")
         await one.make(b"n")
         one.connections[0].before["unlink"] = 2.0
@@ -138,19 +142,19 @@ async def a_name_that_is_removed_and_made_again() -> None:
             await anyio.sleep(1.0)
             group.start_soon(one.make, b"n")
         await one.afr.rest()
-        must(
+        require(
             one.alike and not one.marked,
             "differences-recorded",
-            "a name was made on one copy before it was removed there",
+            "a create overtook an unlink on one replica",
         )
 
 
-def a_child_that_was_away_takes_part_still() -> AbstractContextManager[object]:
+def reconnected_replica_stays_participant() -> AbstractContextManager[object]:
     return mock.patch.object(OpenTransactions, "child_state_changed", return_value=None)
 
 
-async def children_that_are_away_for_a_moment() -> None:
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+async def reconnect_under_eager_lock() -> None:
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         fd = await one.make(b"f", b"old")
         other = await two.open(b"f")
         await one.write(fd, b"A")
@@ -159,31 +163,31 @@ async def children_that_are_away_for_a_moment() -> None:
             connection.come_up()
         await two.write(other, b"B")
         async with anyio.create_task_group() as group:
-            for person, open_fd, seconds, data in ((one, fd, (1.0, 3.0), b"one"), (two, other, (2.0, 2.0), b"two")):
-                for connection, delay in zip(person.connections, seconds, strict=True):
+            for client, open_fd, seconds, data in ((one, fd, (1.0, 3.0), b"one"), (two, other, (2.0, 2.0), b"two")):
+                for connection, delay in zip(client.connections, seconds, strict=True):
                     connection.before["writev"] = delay
-                group.start_soon(person.write, open_fd, data)
-        for person, open_fd in ((one, fd), (two, other)):
-            await person.afr.flush(person.call, open_fd)
-        must(one.alike or one.marked, "differences-recorded", "a client wrote without the locks that it had lost")
+                group.start_soon(client.write, open_fd, data)
+        for client, open_fd in ((one, fd), (two, other)):
+            await client.afr.flush(client.call, open_fd)
+        require(one.alike or one.marked, "differences-recorded", "a client wrote without the locks that it had lost")
 
 
 # --- waiting ---------------------------------------------------------------------------------------------------------
 
 
-def keeps_a_lock_that_others_want() -> AbstractContextManager[object]:
+def ignores_contention() -> AbstractContextManager[object]:
     return mock.patch.object(Assembly, "_contended", return_value=None)
 
 
-async def a_lock_that_another_client_wants() -> None:
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+async def contended_eager_lock() -> None:
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         fd = await one.make(b"f", b"old")
         await one.write(fd, b"one")
         await two.write_and_flush(await two.open(b"f"), b"two")
 
 
-async def a_directory_that_another_client_wants() -> None:
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+async def contended_eager_entry_lock() -> None:
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         await one.make(b"f")
         await one.rename(b"f", b"g")
         await two.rename(b"g", b"h")
@@ -193,43 +197,43 @@ def entry_locks_have_no_order() -> AbstractContextManager[object]:
     return mock.patch.object(EntryLock, "order", property(lambda self: (b"", b"")))
 
 
-async def two_renames_that_meet() -> None:
-    async with stage(2, clients=2, quorum_type="none", eager_entry_lock="off") as (one, two):
+async def opposing_renames() -> None:
+    async with mirror_clients(2, clients=2, quorum_type="none", eager_entry_lock="off") as (one, two):
         await one.make(b"a")
         await one.make(b"b")
-        for person in (one, two):
-            for connection in person.connections:
+        for client in (one, two):
+            for connection in client.connections:
                 connection.before["entrylk"] = 0.1
         async with anyio.create_task_group() as group:
             group.start_soon(one.rename, b"a", b"b")
-            group.start_soon(refused, two.rename(b"b", b"a"))
+            group.start_soon(fails, two.rename(b"b", b"a"))
 
 
 def waits_for_every_child() -> AbstractContextManager[object]:
-    tell = Assembly._notify_parents
+    real = Assembly._notify_parents
 
-    def late(self: Assembly, better: bool) -> None:
+    def mutated(self: Assembly, better: bool) -> None:
         if all(member.heard for member in self.replicas.members):
-            tell(self, better)
+            real(self, better)
 
-    return mock.patch.object(Assembly, "_notify_parents", late)
+    return mock.patch.object(Assembly, "_notify_parents", mutated)
 
 
 class Silent(FaultInjector):
-    """A child that never says whether it is up."""
+    """A child that never reports its state."""
 
     def notify(self, event: Event) -> None:
         pass
 
 
-async def a_child_that_says_nothing() -> None:
+async def start_with_unresponsive_child() -> None:
     stores = [MemoryStore() for _ in range(3)]
-    for third in (FaultInjector, Silent):  # at first all are needed, to make them known to each other
+    for third in (FaultInjector, Silent):  # the first start needs all replicas, to record the membership
         kinds: list[type[FaultInjector]] = [FaultInjector, FaultInjector, third]
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         children = [kind(f"b{number}", [brick]) for number, (kind, brick) in enumerate(zip(kinds, bricks, strict=True))]
         async with Graph(Afr("mirror", children, self_heal_daemon=False), simulated(0)) as graph:
-            must(
+            require(
                 await graph.up(wait=30), "bounded-time", "two children of three are up, and the afr waits for the third"
             )
 
@@ -238,54 +242,54 @@ async def a_child_that_says_nothing() -> None:
 
 
 @contextmanager
-def opens_what_was_locked_again() -> Iterator[None]:
+def reopens_fd_without_its_locks() -> Iterator[None]:
     disconnected = OpenFds.disconnected
 
-    def forgetful(self: OpenFds) -> None:
+    def mutated(self: OpenFds) -> None:
         self._locks.clear()
         disconnected(self)
 
-    with mock.patch.object(OpenFds, "disconnected", forgetful):
+    with mock.patch.object(OpenFds, "disconnected", mutated):
         yield
 
 
-def a_lock_that_went_with_its_connection() -> str:
-    wrong = lock_history(brick("a"), ROUGH, 3, seconds=200).violations()
-    return wrong[0] if wrong else ""
+def lock_lost_on_disconnect() -> str:
+    violations = lock_history(brick("a"), ROUGH, 3, seconds=200).violations()
+    return violations[0] if violations else ""
 
 
-def holds_what_a_child_has_forgotten() -> AbstractContextManager[object]:
+def ignores_lock_loss() -> AbstractContextManager[object]:
     return mock.patch.object(ApplicationLocks, "child_down", return_value=None)
 
 
-def takes_nothing_once_more() -> AbstractContextManager[object]:
-    async def nowhere(self: ApplicationLocks, fd: Fd, children: frozenset[int]) -> frozenset[int]:
+def never_reacquires() -> AbstractContextManager[object]:
+    async def mutated(self: ApplicationLocks, fd: Fd, children: frozenset[int]) -> frozenset[int]:
         return children
 
-    return mock.patch.object(ApplicationLocks, "reacquire", nowhere)
+    return mock.patch.object(ApplicationLocks, "reacquire", mutated)
 
 
-def keeps_an_fd_whose_lock_is_lost() -> AbstractContextManager[object]:
+def keeps_fd_after_lock_loss() -> AbstractContextManager[object]:
     return mock.patch.object(ApplicationLocks, "_lost", return_value=None)
 
 
-async def a_lock_while_children_go_and_come() -> None:
-    async with stage(3, clients=2) as (one, two):
+async def lock_across_rolling_outages() -> None:
+    async with mirror_clients(3, clients=2) as (one, two):
         fd = await one.make(b"f", b"text")
         other = await two.open(b"f")
         await one.afr.lk(one.call, fd, LockCommand.SET, Flock(LockType.WRITE))
         for child in range(3):
-            for person in (one, two):
-                person.connections[child].go_down()
-                person.connections[child].come_up()
+            for client in (one, two):
+                client.connections[child].go_down()
+                client.connections[child].come_up()
             await anyio.sleep(1)
-        taken = not await refused(two.afr.lk(two.call, other, LockCommand.SET, Flock(LockType.WRITE)))
-        must(not taken, "sound-locks", "another client got what a quorum held all the time")
+        taken = not await fails(two.afr.lk(two.call, other, LockCommand.SET, Flock(LockType.WRITE)))
+        require(not taken, "sound-locks", "another client got a lock that was always held on a quorum")
         await one.write_and_flush(fd, b"TEXT")
 
 
-async def a_lock_that_a_quorum_has_forgotten() -> None:
-    async with stage(3, clients=2) as (one, two):
+async def lock_lost_on_quorum() -> None:
+    async with mirror_clients(3, clients=2) as (one, two):
         fd = await one.make(b"f", b"text")
         other = await two.open(b"f")
         await one.afr.lk(one.call, fd, LockCommand.SET, Flock(LockType.WRITE))
@@ -295,116 +299,119 @@ async def a_lock_that_a_quorum_has_forgotten() -> None:
         await two.afr.lk(two.call, other, LockCommand.SET, Flock(LockType.WRITE))
         for child in (0, 1):
             one.connections[child].come_up()
-        must(
-            await refused(one.write(fd, b"mine")), "sound-locks", "two clients write, and each has locked out the other"
+        require(
+            await fails(one.write(fd, b"mine")), "sound-locks", "two clients write, and each has locked out the other"
         )
         await two.write_and_flush(other, b"mine")
 
 
-async def a_folder_that_one_copy_gets_later() -> None:
-    """The second client removes it while the first one is still making it."""
-    async with stage(copies=2, clients=2, eager_entry_lock="off") as (one, two):
-        folder, new = Gfid(bytes([1] * 16)), Gfid(bytes(15) + b"\2")
-        await one.afr.mkdir(one.call.with_xdata({"gfid-req": folder}), one.at(b"folder"), 0o755, 0)
+async def rmdir_races_slow_mkdir() -> None:
+    """The second client removes the directory while the first is still creating it."""
+    async with mirror_clients(copies=2, clients=2, eager_entry_lock="off") as (one, two):
+        parent, new = Gfid(bytes([1] * 16)), Gfid(bytes(15) + b"\2")
+        await one.afr.mkdir(one.call.with_xdata({"gfid-req": parent}), one.at(b"folder"), 0o755, 0)
         one.connections[1].before["mkdir"] = 1.0
-        place = Loc(parent=folder, name=b"new")
+        loc = Loc(parent=parent, name=b"new")
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(one.afr.mkdir, one.call.with_xdata({"gfid-req": new}), place, 0o755, 0)
+            tasks.start_soon(one.afr.mkdir, one.call.with_xdata({"gfid-req": new}), loc, 0o755, 0)
             await anyio.sleep(0.5)
-            await two.afr.rmdir(two.call, Loc(new, folder, b"new"), 0)
-        must(not two.marked, "differences-recorded", "a copy is blamed that has missed nothing")
+            await two.afr.rmdir(two.call, Loc(new, parent, b"new"), 0)
+        require(not two.marked, "differences-recorded", "a replica that missed nothing is blamed")
 
 
-def leaves_out_who_comes_late() -> AbstractContextManager[object]:
-    def never(self: Transaction) -> Iterator[Any]:
+def excludes_late_replica() -> AbstractContextManager[object]:
+    def mutated(self: Transaction) -> Iterator[Any]:
         self._not_found = {}
         return False
         yield
 
-    return mock.patch.object(Transaction, "_found_late", never)
+    return mock.patch.object(Transaction, "_found_late", mutated)
 
 
 LOCKS = (
     Mutant(
         "F65",
-        "after an error locks are given back under another name",
-        unlocks_as_somebody_else_after_an_error,
-        by_scenario(disks_that_are_full_for_a_moment),
+        "after an error, locks are released with the wrong owner",
+        unlocks_with_wrong_owner,
+        by_scenario(write_to_full_bricks),
     ),
     Mutant(
         "F66",
         "all changes of a client have one lock owner",
         all_changes_have_one_owner,
-        without_settling(by_scenario(two_changes_that_overtake_each_other)),
+        without_settling(by_scenario(reordered_setattrs)),
     ),
     Mutant(
         "F67",
-        "of several locks that are granted at once one is forgotten",
-        loses_count_of_one_lock,
-        by_scenario(locks_that_are_answered_at_once),
+        "one of several simultaneously granted locks is leaked",
+        leaks_one_lock,
+        by_scenario(simultaneous_lock_replies),
     ),
     Mutant(
         "F68",
-        "a change that got no lock stays the first in the queue",
-        a_failed_lock_keeps_its_place,
-        by_scenario(locks_that_are_lost_once),
+        "a transaction that failed to lock stays at the head of the queue",
+        failed_lock_stays_queued,
+        by_scenario(retry_after_lost_lock_requests),
     ),
     Mutant(
         "F69",
-        "a lock kept for changes to come is not given up for others",
-        keeps_a_lock_that_others_want,
-        by_scenario(a_lock_that_another_client_wants),
+        "an eager lock is not released on contention",
+        ignores_contention,
+        by_scenario(contended_eager_lock),
     ),
     Mutant(
         "F72",
-        "an fd is opened again after a reconnect, though what was locked through it is not",
-        opens_what_was_locked_again,
-        a_lock_that_went_with_its_connection,
+        "an fd is reopened after a reconnect although its locks are lost",
+        reopens_fd_without_its_locks,
+        lock_lost_on_disconnect,
     ),
-    Mutant("F73", "entry locks are taken in no order", entry_locks_have_no_order, by_scenario(two_renames_that_meet)),
+    Mutant("F73", "entry locks are taken in no order", entry_locks_have_no_order, by_scenario(opposing_renames)),
     Mutant(
         "F74",
-        "a child that came back takes part though its lock is gone",
-        a_child_that_was_away_takes_part_still,
-        by_scenario(children_that_are_away_for_a_moment),
+        "a reconnected replica stays in a transaction although its lock is lost",
+        reconnected_replica_stays_participant,
+        by_scenario(reconnect_under_eager_lock),
     ),
     Mutant(
-        "F75", "a silent child keeps everybody waiting", waits_for_every_child, by_scenario(a_child_that_says_nothing)
+        "F75",
+        "one unresponsive child blocks start-up",
+        waits_for_every_child,
+        by_scenario(start_with_unresponsive_child),
     ),
     Mutant(
         "L8",
-        "a lock counts as held on children that have forgotten it",
-        holds_what_a_child_has_forgotten,
-        by_scenario(a_lock_that_a_quorum_has_forgotten),
+        "a lock counts as held on replicas that have lost it",
+        ignores_lock_loss,
+        by_scenario(lock_lost_on_quorum),
     ),
     Mutant(
         "L9",
-        "a lock is not taken once more on children that come back",
-        takes_nothing_once_more,
-        by_scenario(a_lock_while_children_go_and_come),
+        "a lock is not reacquired on returning replicas",
+        never_reacquires,
+        by_scenario(lock_across_rolling_outages),
     ),
     Mutant(
         "L10",
-        "an fd is good though what was locked through it is lost",
-        keeps_an_fd_whose_lock_is_lost,
-        by_scenario(a_lock_that_a_quorum_has_forgotten),
+        "an fd stays valid after its lock is lost",
+        keeps_fd_after_lock_loss,
+        by_scenario(lock_lost_on_quorum),
     ),
     Mutant(
         "L11",
-        "changes of one name in a directory that is kept locked overtake each other",
-        names_that_overlap_do_not_wait,
-        by_scenario(a_name_that_is_removed_and_made_again),
+        "operations on one entry are reordered under an eager entry lock",
+        ignores_overlapping_entries,
+        by_scenario(concurrent_unlink_and_create),
     ),
     Mutant(
         "L12",
-        "a directory that is kept locked is not given up for others",
-        keeps_a_lock_that_others_want,
-        by_scenario(a_directory_that_another_client_wants),
+        "an eager entry lock is not released on contention",
+        ignores_contention,
+        by_scenario(contended_eager_entry_lock),
     ),
     Mutant(
         "L31",
-        "a copy that gets a new object later than the others is left out of its next change",
-        leaves_out_who_comes_late,
-        by_scenario(a_folder_that_one_copy_gets_later),
+        "a replica that creates an object late is excluded from the next change to it",
+        excludes_late_replica,
+        by_scenario(rmdir_races_slow_mkdir),
     ),
 )

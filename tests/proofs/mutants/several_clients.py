@@ -5,8 +5,8 @@ import os
 from functools import partial
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
+from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
 from volgraph.graph import Flock, LockCommand
 from volgraph.testing import failing
 from volgraph.translators.cluster.afr.locks.forwarded import CallerLocks
@@ -15,27 +15,29 @@ from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 
 async def read_under_lock_after_missed_write():
-    async with stage(3, clients=2, read_subvolume="b0") as (one, two):
+    async with mirror_clients(3, clients=2, read_subvolume="b0") as (one, two):
         first, second = await one.make(b"f", b"old"), await two.open(b"f")
         one.connections[0].go_down()
         await one.write_and_flush(first, b"new")
         await two.afr.lk(two.call, second, LockCommand.SET, Flock())
-        must(await two.read(second) == b"new", "no-stale-reads", "the lock holder read a stale replica")
+        require(await two.read(second) == b"new", "no-stale-reads", "the lock holder read a stale replica")
 
 
 async def append_after_failed_append():
-    async with stage(3, clients=2, read_subvolume="b0") as (one, two):
+    async with mirror_clients(3, clients=2, read_subvolume="b0") as (one, two):
         first, second = await one.make(b"f"), await two.open(b"f", os.O_RDWR | os.O_APPEND)
         for connection in one.connections[:2]:
             connection.refuses["writev"] = failing(errno.EIO)
-        await refused(one.write(first, b"failed;"))
+        await fails(one.write(first, b"failed;"))
         await two.write_and_flush(second, b"last;")
         await two.afr.heal()
-        must(await two.read(second) in (b"last;", b"failed;last;"), "posix-semantics", "part of a failed append stayed")
+        require(
+            await two.read(second) in (b"last;", b"failed;last;"), "posix-semantics", "part of a failed append stayed"
+        )
 
 
 async def lookup_after_rename_and_back():
-    async with stage(3, strict_reads=True) as (one,):
+    async with mirror_clients(3, strict_reads=True) as (one,):
         await one.make(b"new", b"job")
         for connection, names in zip(one.connections, [(b"new", b"cur"), (b"cur", b"new")], strict=False):
             connection.go_down()
@@ -47,7 +49,7 @@ async def lookup_after_rename_and_back():
         try:
             await one.find(b"new")
         except OSError as error:
-            must(error.errno == errno.EIO, "no-stale-reads", "an existing file was reported as missing")
+            require(error.errno == errno.EIO, "no-stale-reads", "an existing file was reported as missing")
 
 
 SEVERAL_CLIENTS = (

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Mutant
+from tests.proofs.mutants.detectors import Mutant
 from tests.support.simulation.schedules import failures
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.strict import names, rules

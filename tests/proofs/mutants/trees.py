@@ -1,6 +1,6 @@
 """Planted bugs in tiered trees and in the use of stamps.
 
-Each is hunted by the regression scenario of its rule. The no-bug controls are the unit tests that run the same
+Each is detected by the regression scenario of its rule. The no-bug controls are the unit tests that run the same
 scenarios with the same arguments.
 """
 
@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Hunt, Mutant
+from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr import afr, journal, quorum
@@ -27,15 +27,15 @@ from volgraph.translators.cluster.afr.txn import dir_write, inode_write, transac
 Plant = Callable[[], AbstractContextManager[object]]
 
 
-def by_test(invariant: str, test: Callable[..., None], *args: Any) -> Hunt:
-    def hunt() -> str:
+def by_test(invariant: str, test: Callable[..., None], *args: Any) -> Detector:
+    def detect() -> str:
         try:
             test(*args)
         except (AssertionError, OSError, ExceptionGroup) as error:
             return f"{invariant}: {test.__name__} fails with {type(error).__name__}"
         return ""
 
-    return hunt
+    return detect
 
 
 def replacing(owner: object, name: str, new: object) -> Plant:

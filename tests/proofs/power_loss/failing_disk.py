@@ -1,4 +1,4 @@
-"""Sick disks: one fails a chosen call, and one hangs until told to go on.
+"""Disks that inject faults: one fails a chosen system call, and one hangs until it is resumed.
 
 Both replace the disk of the blocking seam: `seams.blocking.disk = FailingDisk()`.
 """
@@ -16,80 +16,82 @@ from volgraph.graph.runtime.syscalls import Disk
 
 R = TypeVar("R")
 
-MADE_OF_OTHERS = frozenset(("mounts", "boot_id", "mounting_id"))
+NOT_INTERCEPTED = frozenset(("mounts", "boot_id", "mounting_id"))
 """Calls of a `Disk` that consist of other calls, or do not touch the disk."""
-OPENING = frozenset(("open", "dup"))
+RETURNS_FD = frozenset(("open", "dup"))
 """Calls that return a descriptor."""
 MAY_BE_SHORT = frozenset(("pread", "preadv", "pwrite", "copy_file_range"))
 SHORT = 0
-"""Used in the place of an errno: half of what was asked for is done and reported."""
+"""Pass this instead of an errno for a short read or write of half the requested length."""
 
 
-class SickDisk(Disk):
-    """A disk whose every call passes `called` first."""
+class InterceptingDisk(Disk):
+    """A disk that routes every system call through `intercept`."""
 
-    def called(self, name: str, call: Callable[..., R], args: tuple[Any, ...], more: dict[str, Any]) -> R:
-        return call(*args, **more)
+    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        return call(*args, **kwargs)
 
     def __getattribute__(self, name: str) -> Any:
-        found = object.__getattribute__(self, name)
-        if name.startswith("_") or name in MADE_OF_OTHERS or not hasattr(Disk, name):
-            return found
-        return lambda *args, **more: self.called(name, found, args, more)
+        attribute = object.__getattribute__(self, name)
+        if name.startswith("_") or name in NOT_INTERCEPTED or not hasattr(Disk, name):
+            return attribute
+        return lambda *args, **kwargs: self.intercept(name, attribute, args, kwargs)
 
 
-class FailingDisk(SickDisk):
-    """Fails one call. Counts descriptors, so that a test finds one that is never closed.
+class FailingDisk(InterceptingDisk):
+    """Fails one call. Also tracks open descriptors, so that a test can detect leaks.
 
-    disk.arm(7, errno.EIO)      # of the calls from now on, number 7 (the first is 0) fails
+    disk.arm(7, errno.EIO)      # the eighth call from now fails
     ...
-    assert disk.failed == "rename" and disk.open_now == before
+    assert disk.failed == "rename" and disk.open_fds == before
 
-    disk.arm(7, errno.EIO, done=True)   # the call takes effect and still fails, as if its answer was lost
+    disk.arm(7, errno.EIO, done=True)   # the call takes effect and still fails, as if its reply was lost
     """
 
     def __init__(self) -> None:
-        self._left = -1
+        self._remaining = -1
         self._code = 0
         self._done = False
         self.failed = ""
-        """The name of the call that failed; "" until then."""
-        self.open_now: set[int] = set()
+        """The name of the call that failed, or "" if none has."""
+        self.open_fds: set[int] = set()
         """The descriptors that were opened and not closed through this disk."""
 
     def arm(self, number: int, code: int, done: bool = False) -> None:
-        """From now on, fail the call with this number. `SHORT`: make it come short, and count only calls that can.
-        `done`: the call takes effect before it fails."""
-        self._left, self._code, self._done, self.failed = number, code, done, ""
+        """Fail the call with this index, counted from now.
+
+        With `SHORT`, only calls that can be short are counted. With `done`, the call takes effect before it fails.
+        """
+        self._remaining, self._code, self._done, self.failed = number, code, done, ""
 
     def disarm(self) -> None:
-        self._left = -1
+        self._remaining = -1
 
-    def called(self, name: str, call: Callable[..., R], args: tuple[Any, ...], more: dict[str, Any]) -> R:
-        if self._left < 0 or (self._code == SHORT and not _can_be_short(name, args)):
-            return self._made(name, call(*args, **more), args)
-        self._left -= 1
-        if self._left >= 0:
-            return self._made(name, call(*args, **more), args)
+    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        if self._remaining < 0 or (self._code == SHORT and not _can_be_short(name, args)):
+            return self._track_fds(name, call(*args, **kwargs), args)
+        self._remaining -= 1
+        if self._remaining >= 0:
+            return self._track_fds(name, call(*args, **kwargs), args)
         self.failed = name
         if self._code == SHORT:
-            return call(*_halved(name, args), **more)
+            return call(*_halved(name, args), **kwargs)
         if name == "close":
-            self._made(name, call(*args, **more), args)  # Linux closes a descriptor even if it reports an error
+            self._track_fds(name, call(*args, **kwargs), args)  # Linux closes a descriptor even if it reports an error
         elif self._done:
-            result = call(*args, **more)
-            if name in OPENING:
-                os.close(result)  # type: ignore[arg-type]  # what was made stays; a descriptor that nobody got does not
+            result = call(*args, **kwargs)
+            if name in RETURNS_FD:
+                os.close(result)  # type: ignore[arg-type]  # keep the file, but do not leak its descriptor
             elif name in ("database", "scandir"):
                 result.close()  # type: ignore[attr-defined]
         raise OSError(self._code, os.strerror(self._code))
 
-    def _made(self, name: str, result: R, args: tuple[Any, ...]) -> R:
-        if name in OPENING:
+    def _track_fds(self, name: str, result: R, args: tuple[Any, ...]) -> R:
+        if name in RETURNS_FD:
             assert isinstance(result, int)
-            self.open_now.add(result)
+            self.open_fds.add(result)
         elif name == "close":
-            self.open_now.discard(args[0])
+            self.open_fds.discard(args[0])
         return result
 
 
@@ -116,49 +118,49 @@ def _halved(name: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
     return (*args[:2], half, *args[3:])
 
 
-class HangingDisk(SickDisk):
-    """Calls below `directory` wait while the disk hangs; all others go on."""
+class HangingDisk(InterceptingDisk):
+    """A disk that can block the calls below `directory`. Other calls are unaffected."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._directory = os.fsencode(os.path.realpath(directory))
         self._names: frozenset[str] | None = None
-        self._goes = threading.Event()
-        self._goes.set()
-        self._meeting = threading.Condition()
+        self._running = threading.Event()
+        self._running.set()
+        self._waiting_changed = threading.Condition()
         self._waiting = 0
 
     @contextmanager
     def hanging(self, *names: str) -> Iterator[None]:
-        """Within the context, calls of these names wait, or all calls if none is given. At the end they go on."""
+        """Block the named calls, or all calls if none is given, until the context exits."""
         self._names = frozenset(names) or None
-        self._goes.clear()
+        self._running.clear()
         try:
             yield
         finally:
-            self.go_on()
+            self.resume()
 
-    def go_on(self) -> None:
-        self._goes.set()
+    def resume(self) -> None:
+        self._running.set()
 
     def wait_for(self, count: int, seconds: float = 10.0) -> bool:
-        """Return once this many calls wait; False if that takes too long. Not on the event loop."""
-        with self._meeting:
-            return self._meeting.wait_for(lambda: self._waiting >= count, seconds)
+        """Block until `count` calls are hung. Return False on timeout. Do not call this on the event loop."""
+        with self._waiting_changed:
+            return self._waiting_changed.wait_for(lambda: self._waiting >= count, seconds)
 
-    def called(self, name: str, call: Callable[..., R], args: tuple[Any, ...], more: dict[str, Any]) -> R:
-        if not self._goes.is_set() and (self._names is None or name in self._names) and self._is_below(args, more):
+    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        if not self._running.is_set() and (self._names is None or name in self._names) and self._is_below(args, kwargs):
             self._count(1)
-            self._goes.wait()
+            self._running.wait()
             self._count(-1)
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
     def _count(self, change: int) -> None:
-        with self._meeting:
+        with self._waiting_changed:
             self._waiting += change
-            self._meeting.notify_all()
+            self._waiting_changed.notify_all()
 
-    def _is_below(self, args: tuple[Any, ...], more: dict[str, Any]) -> bool:
-        for value in (*args[:1], more.get("dir_fd"), more.get("src_dir_fd"), more.get("dst_dir_fd")):
+    def _is_below(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        for value in (*args[:1], kwargs.get("dir_fd"), kwargs.get("src_dir_fd"), kwargs.get("dst_dir_fd")):
             path = _path(value)
             if path == self._directory or path.startswith(self._directory + b"/"):
                 return True

@@ -1,4 +1,4 @@
-"""Bricks that sync too little, or in the wrong order. Each such fault is planted alone, and power loss has to show it.
+"""Planted bugs that omit or misorder syncs. The power-loss simulation must detect each one.
 
     python -m tests.proofs.power_loss.mutants
 
@@ -18,8 +18,8 @@ from unittest import mock
 import attrs
 
 from tests.proofs.power_loss.session import Recorded
-from tests.proofs.power_loss.states import Report, explore, scratch_folder
-from tests.proofs.power_loss.workloads import recordings, starts
+from tests.proofs.power_loss.states import Report, explore, scratch_directory
+from tests.proofs.power_loss.workloads import recordings, startup_recordings
 from volgraph.graph import Acknowledged, Gfid, Iatt
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
@@ -37,18 +37,20 @@ from volgraph.translators.storage.posix.fops import file_ops
 
 @attrs.frozen
 class Mutant:
-    """`plant` breaks the code while its context is entered. The workloads are words of letters; none means the very
-    first start."""
+    """A bug that is active within the context `plant()`.
+
+    Each of `sequences` is a workload, as keys of `OPERATIONS`. Without any, the start-up workloads run.
+    """
 
     id: str
-    broken: str
+    description: str
     plant: Callable[[], AbstractContextManager[object]]
-    words: tuple[tuple[str, ...], ...] = ()
+    sequences: tuple[tuple[str, ...], ...] = ()
     mode: str = "xattr"
 
 
 @attrs.frozen
-class Hunted:
+class Outcome:
     mutant: Mutant
     report: Report
 
@@ -59,10 +61,10 @@ class Hunted:
     def __str__(self) -> str:
         mutant, report = self.mutant, self.report
         if not self.killed:
-            return f"{mutant.id}: SURVIVED {report.distinct} states: {mutant.broken}"
+            return f"{mutant.id}: SURVIVED {report.distinct} states: {mutant.description}"
         found = report.violations[0]
         return (
-            f"{mutant.id}: killed in {report.seconds:.2f} s, state {report.distinct}: {mutant.broken}\n"
+            f"{mutant.id}: killed in {report.seconds:.2f} s, state {report.distinct}: {mutant.description}\n"
             f"    {found.workload}: {found.fault}"
         )
 
@@ -74,19 +76,19 @@ def _fsyncdir_does_nothing() -> AbstractContextManager[object]:
     return mock.patch.object(file_ops, "_sync_names", return_value=Acknowledged())
 
 
-def _fsyncdir_leaves_the_handles() -> AbstractContextManager[object]:
+def _fsyncdir_skips_handles() -> AbstractContextManager[object]:
     return mock.patch.object(HandlesToSync, "sync", lambda self, disk, fd: setattr(self, "synced", True))
 
 
-def _fsync_of_data_alone() -> AbstractContextManager[object]:
+def _fsync_skips_metadata() -> AbstractContextManager[object]:
     sync = file_ops._sync
 
-    def less(
-        descriptor: int, disk: Disk, beside: InodeMetadata, gfid: Any, hidden: int, datasync: int, more: bool
+    def data_only(
+        descriptor: int, disk: Disk, metadata: InodeMetadata, gfid: Any, hidden: int, datasync: int, more: bool
     ) -> Any:
-        return sync(descriptor, disk, beside, gfid, hidden, 1, more)
+        return sync(descriptor, disk, metadata, gfid, hidden, 1, more)
 
-    return mock.patch.object(file_ops, "_sync", less)
+    return mock.patch.object(file_ops, "_sync", data_only)
 
 
 def _sidecar_is_not_synced() -> AbstractContextManager[object]:
@@ -100,12 +102,12 @@ def _orphan_when_a_link_fails() -> AbstractContextManager[object]:
 def _rename_removes_the_handle_first() -> AbstractContextManager[object]:
     move = Brick.move
 
-    def hasty(self: Brick, source: Any, *rest: Any) -> None:
+    def mutated(self: Brick, source: Any, *rest: Any) -> None:
         if source.is_dir:
             self.handles.remove(source.gfid)
         move(self, source, *rest)
 
-    return mock.patch.object(Brick, "move", hasty)
+    return mock.patch.object(Brick, "move", mutated)
 
 
 def _rename_in_two_steps() -> AbstractContextManager[object]:
@@ -117,8 +119,8 @@ def _rename_in_two_steps() -> AbstractContextManager[object]:
     return mock.patch.object(Brick, "move", move)
 
 
-def _named_before_it_is_whole() -> AbstractContextManager[object]:
-    def hasty(self: Creation) -> Iatt:
+def _linked_before_metadata() -> AbstractContextManager[object]:
+    def mutated(self: Creation) -> Iatt:
         brick, handle = self.brick, handle_name(self.gfid)
         brick.handles.prepare(self.gfid)
         self._create_staged(handle)
@@ -126,7 +128,7 @@ def _named_before_it_is_whole() -> AbstractContextManager[object]:
         self.hidden = 1
         return Iatt(self.gfid, self._set_metadata(brick.fd, handle), 1)
 
-    return mock.patch.object(Creation, "_make_by_handle", hasty)
+    return mock.patch.object(Creation, "_make_by_handle", mutated)
 
 
 @contextmanager
@@ -137,10 +139,10 @@ def _clean_before_the_sync() -> Iterator[None]:
             self.disk.syncfs(self.fd)
             self.abandon()
 
-    async def at_once(self: Posix) -> bool:
+    async def skip_write_back(self: Posix) -> bool:
         return True
 
-    with mock.patch.object(BrickOwner, "release", release), mock.patch.object(Posix, "_write_back", at_once):
+    with mock.patch.object(BrickOwner, "release", release), mock.patch.object(Posix, "_write_back", skip_write_back):
         yield
 
 
@@ -164,11 +166,11 @@ def _mode_file_is_not_synced() -> AbstractContextManager[object]:
     return mock.patch.object(open, "_record_mode", unsynced)
 
 
-def _begins_unsynced() -> AbstractContextManager[object]:
+def _new_brick_is_not_synced() -> AbstractContextManager[object]:
     return mock.patch.object(BrickOwner, "begin", lambda self: self._write(clean=False))
 
 
-def _trees_go_piecemeal() -> AbstractContextManager[object]:
+def _tree_removal_is_not_synced() -> AbstractContextManager[object]:
     empty_trash = create.empty_trash
 
     def unsynced(brick: Any) -> None:
@@ -178,31 +180,31 @@ def _trees_go_piecemeal() -> AbstractContextManager[object]:
     return mock.patch.object(create, "empty_trash", unsynced)
 
 
-def _nothing_is_swept() -> AbstractContextManager[object]:
+def _recovery_is_skipped() -> AbstractContextManager[object]:
     return mock.patch.object(recovery, "_check", return_value=None)
 
 
-def _marks_are_not_listed() -> AbstractContextManager[object]:
+def _heal_index_is_not_updated() -> AbstractContextManager[object]:
     def unlisted(self: XattrWriter, gfid: Gfid, at: Where, change: Any, flags: int = 0) -> None:
         self.metadata.set_all(gfid, at, change.values, flags)
 
     return mock.patch.object(XattrWriter, "count", unlisted)
 
 
-def _lost_entries_stay_lost() -> AbstractContextManager[object]:
+def _heal_index_is_not_rebuilt() -> AbstractContextManager[object]:
     return mock.patch.object(XattrWriter, "relist", return_value=None)
 
 
-def _rename_is_not_noted() -> AbstractContextManager[object]:
+def _rename_is_not_journaled() -> AbstractContextManager[object]:
     return mock.patch.object(SidecarMetadata, "before_rename", return_value=None)
 
 
-def _rename_is_noted_in_memory_alone() -> AbstractContextManager[object]:
-    note = SidecarMetadata.before_rename
+def _rename_journal_is_not_synced() -> AbstractContextManager[object]:
+    before_rename = SidecarMetadata.before_rename
 
     def unsynced(self: SidecarMetadata, found: Found, new: Place) -> None:
         with mock.patch.object(SidecarMetadata, "sync", return_value=None):
-            note(self, found, new)
+            before_rename(self, found, new)
 
     return mock.patch.object(SidecarMetadata, "before_rename", unsynced)
 
@@ -215,12 +217,12 @@ MUTANTS = (
     Mutant("F60", "fsyncdir does nothing", _fsyncdir_does_nothing, (("mkdir", "fsyncdir"),)),
     Mutant(
         "handles",
-        "fsyncdir leaves the handles of what it names",
-        _fsyncdir_leaves_the_handles,
+        "fsyncdir does not sync the handles of its entries",
+        _fsyncdir_skips_handles,
         (("mkdir", "fsyncdir"),),
     ),
-    Mutant("fsync", "fsync syncs the data alone", _fsync_of_data_alone, (("setxattr", "fsync"),)),
-    Mutant("sidecar", "fsync leaves the sidecar", _sidecar_is_not_synced, (("blame", "fsync"),), "sidecar"),
+    Mutant("fsync", "fsync syncs only the data", _fsync_skips_metadata, (("setxattr", "fsync"),)),
+    Mutant("sidecar", "fsync does not sync the sidecar", _sidecar_is_not_synced, (("blame", "fsync"),), "sidecar"),
     Mutant(
         "F62",
         "a create whose link fails leaves its handle",
@@ -234,33 +236,41 @@ MUTANTS = (
         (("rename directory over a full one",),),
     ),
     Mutant("I14", "a rename is a link and an unlink", _rename_in_two_steps, (("rename",),)),
-    Mutant("half", "a file gets its name before its gfid and owner", _named_before_it_is_whole, (("create",),)),
-    Mutant("clean", "the brick is said to be clean before it is synced", _clean_before_the_sync, (("rename", "stop"),)),
+    Mutant("half", "a file is linked before it has a gfid and owner", _linked_before_metadata, (("create",),)),
+    Mutant(
+        "clean", "the brick is recorded as clean before it is synced", _clean_before_the_sync, (("rename", "stop"),)
+    ),
     Mutant("owner", "the owner's record is not synced", _owner_is_not_synced),
-    Mutant("mode", "the file that says how metadata are kept is renamed unsynced", _mode_file_is_not_synced),
-    Mutant("begin", "the folders of a new brick are not synced before it is used", _begins_unsynced),
+    Mutant("mode", "the metadata mode file is renamed before it is synced", _mode_file_is_not_synced),
+    Mutant("begin", "the directories of a new brick are not synced before it is used", _new_brick_is_not_synced),
     Mutant(
         "tree",
         "a tree's contents are removed before its own removal is synced",
-        _trees_go_piecemeal,
+        _tree_removal_is_not_synced,
         (("remove tree",),),
     ),
-    Mutant("orphans", "nothing is swept after a crash", _nothing_is_swept, (("create",), ("unlink",))),
-    Mutant("listed", "the heal index does not list what bears marks", _marks_are_not_listed, (("blame", "stop"),)),
-    Mutant("listed again", "an entry that the heal index lost stays lost", _lost_entries_stay_lost, (("blame",),)),
+    Mutant("orphans", "crash recovery checks nothing", _recovery_is_skipped, (("create",), ("unlink",))),
     Mutant(
-        "noted", "the sidecar is told of a rename afterwards", _rename_is_not_noted, (("rename directory",),), "sidecar"
+        "listed", "the heal index omits objects with pending counters", _heal_index_is_not_updated, (("blame", "stop"),)
+    ),
+    Mutant("listed again", "lost heal index entries are not restored", _heal_index_is_not_rebuilt, (("blame",),)),
+    Mutant(
+        "noted",
+        "the sidecar records a rename only afterwards",
+        _rename_is_not_journaled,
+        (("rename directory",),),
+        "sidecar",
     ),
     Mutant(
         "noted durably",
-        "the sidecar is told of a rename before, but the disk is not",
-        _rename_is_noted_in_memory_alone,
+        "the sidecar journals a rename but does not sync the record",
+        _rename_journal_is_not_synced,
         (("rename directory",),),
         "sidecar",
     ),
     Mutant(
         "earlier move",
-        "a directory is moved once more before the disk knows of the move before",
+        "a directory is moved again before its previous move is durable",
         _earlier_moves_are_not_synced,
         (("rename directory", "rename moved directory"),),
         "sidecar",
@@ -268,30 +278,30 @@ MUTANTS = (
 )
 
 
-def hunt(mutant: Mutant, planted: bool = True) -> Hunted:
-    """Plant the fault, and see whether it is found. Without `planted`: see that the unbroken brick passes."""
+def run_mutant(mutant: Mutant, planted: bool = True) -> Outcome:
+    """Run the mutant's workloads. With `planted=False`, run them on the correct code as a control."""
     with ExitStack() as stack:
-        scratch = stack.enter_context(tempfile.TemporaryDirectory(dir=scratch_folder()))
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(dir=scratch_directory()))
         if planted:
             stack.enter_context(mutant.plant())
-        return Hunted(mutant, explore(_workloads(mutant, scratch), scratch, 1, 200, stop_at_first=True))
+        return Outcome(mutant, explore(_workloads(mutant, scratch), scratch, 1, 200, stop_at_first=True))
 
 
 def _workloads(mutant: Mutant, scratch: str) -> Iterable[Recorded]:
-    if mutant.words:
-        return recordings(mutant.mode, scratch, mutant.words)
-    return starts(mutant.mode, scratch)
+    if mutant.sequences:
+        return recordings(mutant.mode, scratch, mutant.sequences)
+    return startup_recordings(mutant.mode, scratch)
 
 
 def main() -> None:
     started = time.perf_counter()
-    hunted = []
+    outcomes = []
     for mutant in MUTANTS:
-        hunted.append(hunt(mutant))
-        print(hunted[-1], flush=True)
-    killed = sum(each.killed for each in hunted)
-    print(f"{killed} of {len(hunted)} killed in {time.perf_counter() - started:.1f} s")
-    raise SystemExit(killed != len(hunted))
+        outcomes.append(run_mutant(mutant))
+        print(outcomes[-1], flush=True)
+    killed = sum(each.killed for each in outcomes)
+    print(f"{killed} of {len(outcomes)} killed in {time.perf_counter() - started:.1f} s")
+    raise SystemExit(killed != len(outcomes))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A brick at work on a recording disk: what it looks like after each fop, and what each fop promises to keep."""
+"""Run fops on a brick with a recording disk, and record the state and the durability guarantee after each."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import attrs
 
-from tests.proofs.power_loss.view import View, done, view
+from tests.proofs.power_loss.view import View, result_of, view
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams, XattropKind
 from volgraph.graph.features import InlineFile
 from volgraph.graph.runtime.syscalls import Disk
@@ -43,25 +43,24 @@ def opened(directory: str, mode: str, disk: Disk) -> Iterator[Posix]:
 
 @attrs.frozen
 class Step:
-    """A fop that was answered: how many calls the disk had seen by then, and what the brick looked like."""
+    """A completed fop: the number of system calls so far, and the brick's state."""
 
     calls: int
     view: View
-    promised: tuple[str, Gfid] | None = None
-    """What is on the disk: ("object", gfid), ("data", gfid) or ("names", gfid of the directory); ("all", ...) is
-    everything."""
+    synced: tuple[str, Gfid] | None = None
+    """What the fop made durable: ("object", gfid), ("data", gfid), ("names", directory gfid) or ("all", ...)."""
 
 
 def gfid_of(name: str) -> Gfid:
-    """The gfid of a name in a workload. Half of the gfids share a folder of handles."""
+    """Return the gfid for an object's label. Half of the gfids share a handle directory."""
     first = b"\xab\xcd" if len(name) % 2 else bytes((ord(name[0]), ord(name[-1])))
     return Gfid(first + b"\x11" * 6 + name.encode().rjust(8, b"_"))
 
 
 class Session:
-    """Fops in the words of a workload: objects are named by the letters under which they were made.
+    """Runs the fops of a workload. Objects are identified by the labels that they were created with.
 
-    A fop that fails is a step too: it must have changed nothing. Without a recording disk no steps are kept.
+    A failed fop is also a step, and must change nothing. Steps are recorded only with a recording disk.
     """
 
     def __init__(self, brick: Posix, disk: RecordingDisk | None = None) -> None:
@@ -70,34 +69,34 @@ class Session:
         self.steps: list[Step] = []
         self._open: dict[str, Fd] = {}
 
-    def step(self, fop: Callable[[], Any], promised: tuple[str, Gfid] | None = None) -> bool:
+    def step(self, fop: Callable[[], Any], synced: tuple[str, Gfid] | None = None) -> bool:
         try:
-            done(fop())
-            good = True
+            result_of(fop())
+            succeeded = True
         except OSError as error:
             if error.errno == errno.EIO:
                 raise
-            good = False
-        self._stepped(promised if good else None)
-        return good
+            succeeded = False
+        self._record_step(synced if succeeded else None)
+        return succeeded
 
-    def _stepped(self, promised: tuple[str, Gfid] | None = None) -> None:
+    def _record_step(self, synced: tuple[str, Gfid] | None = None) -> None:
         if self.disk is not None:
-            self.steps.append(Step(self.disk.log.calls, view(self.brick), promised))
+            self.steps.append(Step(self.disk.log.calls, view(self.brick), synced))
 
     def loc(self, path: str) -> Loc:
-        """`a` in the root, `d/x` in the directory made as `d`."""
-        above, _, name = path.rpartition("/")
-        return Loc(parent=gfid_of(above) if above else ROOT_GFID, name=name.encode())
+        """Resolve a path: `a` is in the root, and `d/x` is in the directory labelled `d`."""
+        parent, _, name = path.rpartition("/")
+        return Loc(parent=gfid_of(parent) if parent else ROOT_GFID, name=name.encode())
 
     # --- fops --------------------------------------------------------------------------------------------------------
 
     def create(
-        self, path: str, gfid: str, data: bytes = b"", keep: bool = False, marked: bool = False, mode: int = 0o640
+        self, path: str, gfid: str, data: bytes = b"", keep: bool = False, pending: bool = False, mode: int = 0o640
     ) -> None:
-        """`marked`: the file gets a counter of afr when it is made. `keep`: it stays open."""
+        """Create a file, with a pending counter if `pending`. With `keep`, leave it open."""
         fd = Fd(flags=os.O_RDWR)
-        call = self._creation(gfid, {PENDING: ONE} if marked else {})
+        call = self._create_call(gfid, {PENDING: ONE} if pending else {})
         if self.step(lambda: self.brick.create(call, self.loc(path), os.O_RDWR | os.O_EXCL, mode, 0, fd)):
             fd.gfid = gfid_of(gfid)
             if data:
@@ -106,21 +105,21 @@ class Session:
             if not keep:
                 self.release(gfid)
 
-    def make_whole(self, path: str, gfid: str, data: bytes) -> None:
-        """A file that gets its name together with its contents and a time of 1970."""
-        call = self._creation(gfid, dict(InlineFile(data, mtime_ns=7).xdata))
+    def create_inline(self, path: str, gfid: str, data: bytes) -> None:
+        """Create a file atomically with inline contents and an mtime in 1970."""
+        call = self._create_call(gfid, dict(InlineFile(data, mtime_ns=7).xdata))
         self.step(lambda: self.brick.mknod(call, self.loc(path), 0o100640, 0, 0))
 
     def mkdir(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.mkdir(self._creation(gfid, {}), self.loc(path), 0o750, 0))
+        self.step(lambda: self.brick.mkdir(self._create_call(gfid, {}), self.loc(path), 0o750, 0))
 
     def symlink(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.symlink(self._creation(gfid, {}), b"target", self.loc(path), 0))
+        self.step(lambda: self.brick.symlink(self._create_call(gfid, {}), b"target", self.loc(path), 0))
 
     def mkfifo(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.mknod(self._creation(gfid, {}), self.loc(path), 0o010600, 0, 0))
+        self.step(lambda: self.brick.mknod(self._create_call(gfid, {}), self.loc(path), 0o010600, 0, 0))
 
-    def _creation(self, gfid: str, xattrs: dict[str, Any]) -> Call:
+    def _create_call(self, gfid: str, xattrs: dict[str, Any]) -> Call:
         return Call(gid=8, xdata={"gfid-req": gfid_of(gfid), **xattrs})
 
     def open(self, gfid: str) -> None:
@@ -131,13 +130,13 @@ class Session:
         fd = self._open.pop(gfid, None)
         if fd is not None:
             self.brick.release(fd)
-            self._stepped()
+            self._record_step()
 
     def write(self, gfid: str, data: bytes, offset: int) -> None:
         self.step(lambda: self.brick.writev(Call(), self._fd(gfid), data, offset))
 
     def heal(self, gfid: str, data: bytes) -> None:
-        """A write of the system itself. An ordinary user's brick has to widen the file's mode for it."""
+        """Write as the healer. An unprivileged brick must temporarily widen the file's mode for that."""
         self.step(lambda: self.brick.writev(Call(pid=-6), Fd(gfid_of(gfid)), data, 0))
 
     def truncate(self, gfid: str, size: int) -> None:
@@ -156,21 +155,21 @@ class Session:
         self.step(lambda: self.brick.rmdir(Call(), self.loc(path), int(tree)))
 
     def blame(self, gfid: str, amount: bytes = ONE) -> None:
-        """An xattrop of afr's."""
+        """Add `amount` to the object's pending counters."""
         self.step(lambda: self.brick.xattrop(Call(), Loc(gfid_of(gfid)), XattropKind.ADD_ARRAY, {PENDING: amount}))
 
     def setxattr(self, gfid: str, key: str, value: bytes) -> None:
         self.step(lambda: self.brick.setxattr(Call(), Loc(gfid_of(gfid)), {key: value}))
 
-    # --- to the disk -------------------------------------------------------------------------------------------------
+    # --- syncs -------------------------------------------------------------------------------------------------------
 
     def fsync(self, gfid: str, data_only: bool = False) -> None:
-        promised = ("data" if data_only else "object", gfid_of(gfid))
-        self.step(lambda: self.brick.fsync(Call(), self._fd(gfid), int(data_only)), promised)
+        synced = ("data" if data_only else "object", gfid_of(gfid))
+        self.step(lambda: self.brick.fsync(Call(), self._fd(gfid), int(data_only)), synced)
 
     def fsyncdir(self, gfid: str = "") -> None:
-        where = gfid_of(gfid) if gfid else ROOT_GFID
-        self.step(lambda: self.brick.fsyncdir(Call(), Fd(where)), ("names", where))
+        directory = gfid_of(gfid) if gfid else ROOT_GFID
+        self.step(lambda: self.brick.fsyncdir(Call(), Fd(directory)), ("names", directory))
 
     def _fd(self, gfid: str) -> Fd:
         return self._open.get(gfid) or Fd(gfid_of(gfid))
@@ -178,8 +177,10 @@ class Session:
 
 @attrs.define(eq=False)
 class Recorded:
-    """A workload that was run: the log of the disk, and the steps. The first step is what was there before. Crashes
-    come after the first `first` calls."""
+    """A recorded workload: the disk's log and the steps, starting with the initial state.
+
+    Crashes are injected only after `first` calls.
+    """
 
     name: str
     mode: str
@@ -191,8 +192,8 @@ class Recorded:
 Workload = Callable[[Session], None]
 
 
-def settled(session: Session) -> None:
-    """A brick with one object of each kind."""
+def populate(session: Session) -> None:
+    """Create the objects that the workloads start from."""
     session.mkdir("d", "d")
     session.create("d/x", "xxx", b"inner")
     session.mkdir("e", "e")
@@ -204,18 +205,20 @@ def settled(session: Session) -> None:
     session.create("d/r", "rr", b"read-only", mode=0o400)
 
 
-def furnished(mode: str, scratch: str) -> Image:
-    """What such a brick leaves on the disk when it is closed."""
+def base_image(mode: str, scratch: str) -> Image:
+    """Return the disk image of a populated brick after a clean shutdown."""
     with tempfile.TemporaryDirectory(dir=scratch) as directory:
         disk = recording(directory, BOOT)
         with opened(directory, mode, disk) as brick:
-            settled(Session(brick, disk))
+            populate(Session(brick, disk))
         return disk.log.image(range(len(disk.log.effects)))
 
 
 def record(name: str, mode: str, base: Image, scratch: str, before: Workload, then: Workload) -> Recorded:
-    """Run both parts in an open brick whose contents were all on the disk at first. Crashes come in the second part;
-    with `stop` for it, they come while the brick is closed."""
+    """Run `before` and `then` on a fully synced brick.
+
+    Crashes are injected during `then`, or during shutdown if `then` is `stop`.
+    """
     with tempfile.TemporaryDirectory(dir=scratch) as directory:
         image = attrs.evolve(base.copy(), objects=dict(base.objects))
         objects = rebuild(image, directory)
@@ -236,4 +239,4 @@ def record(name: str, mode: str, base: Image, scratch: str, before: Workload, th
 
 
 def stop(session: Session) -> None:
-    """The brick was closed cleanly."""
+    """The marker workload for a clean shutdown."""

@@ -1,11 +1,11 @@
 """Power loss of storage/posix: rebuilds every state in which a disk may be left, and starts a brick on it.
 
-    report = explore(recordings("xattr", scratch), scratch, seed=1, per_workload=40)
+    report = explore(recordings("xattr", scratch), scratch, seed=1, limit=40)
     assert not report.violations
 
-A workload runs on a `RecordingDisk`. Each cut after a system call is a crash. If only the process ends, everything
-stays. If the machine ends, a legal subset of what was not synced stays. The brick that is started on the state has to
-keep what was promised. Everything else is old or new, and gfid, handle and name of each object agree.
+A workload runs on a `RecordingDisk`. A crash can follow any system call. If only the process dies, every effect
+survives. After a power loss, a legal subset of the unsynced effects survives. The restarted brick must
+keep all that was synced. Anything else may be old or new, but each object's gfid, handle and entries must agree.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from contextlib import contextmanager, suppress
 
 import attrs
 
-from tests.proofs.power_loss.judge import Expected
+from tests.proofs.power_loss.oracle import Expected
 from tests.proofs.power_loss.session import BOOT, Recorded, opened
-from tests.proofs.power_loss.view import View, listed, view
+from tests.proofs.power_loss.view import View, heal_index, view
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing.crash.images import rebuild
@@ -37,9 +37,8 @@ NEXT_BOOT = "next boot"
 LAST_BOOT = "the boot after"
 
 
-def scratch_folder() -> str | None:
-    """The folder where states are rebuilt fastest: in memory, if that file system takes a brick's attributes. None: any
-    folder."""
+def scratch_directory() -> str | None:
+    """Return a tmpfs directory if it supports a brick's xattrs, or None for the default temporary directory."""
     with suppress(OSError), tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         os.setxattr(directory, "user.probe" if os.geteuid() else "trusted.probe", b"1")
         return "/dev/shm"
@@ -61,67 +60,74 @@ class Violation:
 class Report:
     workloads: int = 0
     states: int = 0
-    """The legal states that were met; the same one may count more than once."""
+    """The number of crash states generated, including duplicates."""
     distinct: int = 0
     """The states that were rebuilt and started."""
-    crashes_in_mending: int = 0
+    crashes_in_recovery: int = 0
     violations: list[Violation] = attrs.field(factory=list)
     seconds: float = 0.0
 
     def __str__(self) -> str:
         return (
-            f"{self.workloads} workloads, {self.states} states, {self.distinct} distinct, {self.crashes_in_mending} of"
-            f" them crashes while mending, {len(self.violations)} violations, {self.seconds:.1f} s"
+            f"{self.workloads} workloads, {self.states} states, {self.distinct} distinct, {self.crashes_in_recovery} of"
+            f" them crashes during recovery, {len(self.violations)} violations, {self.seconds:.1f} s"
         )
 
 
 @attrs.frozen
 class Crash:
-    """A crash after this many calls: of the machine, with these effects kept, or only of the process."""
+    """A crash after `calls` system calls: a power loss that keeps the effects `kept`, or a killed process."""
 
     calls: int
     kept: frozenset[int]
     torn: int | None = None
     killed: bool = False
 
-    def described(self, log: Log) -> str:
+    def describe(self, log: Log) -> str:
         if self.killed:
             return f"killed after call {self.calls}"
         lost = [number for number in range(log.made(self.calls)) if number not in self.kept]
-        what = "; ".join(_words(log, number) for number in lost[:12])
-        torn = "" if self.torn is None else f", torn: {_words(log, self.torn)}"
+        what = "; ".join(_describe_effect(log, number) for number in lost[:12])
+        torn = "" if self.torn is None else f", torn: {_describe_effect(log, self.torn)}"
         return f"power lost after call {self.calls}, without {len(lost)} effects ({what}){torn}"
 
 
-def _words(log: Log, number: int) -> str:
+def _describe_effect(log: Log, number: int) -> str:
     return ", ".join(
         f"{key[0]} {' '.join(str(part) for part in key[1:])}={str(value)[:60]}" if key[0] != "database" else "commit"
         for key, value in log.effects[number].changes.items()
     )
 
 
-def crashes(recorded: Recorded, rng: random.Random, most: int, every_max: int = 64) -> Iterator[Crash]:
-    """Every crash of the process, and at most this many of the machine."""
+def crashes(recorded: Recorded, rng: random.Random, limit: int, exhaustive_max: int = 64) -> Iterator[Crash]:
+    """Yield every process crash, and at most `limit` power losses."""
     log, last = recorded.log, recorded.steps[-1].calls
     for calls in range(recorded.first, last + 1):
         yield Crash(calls, frozenset(range(log.made(calls))), killed=True)
     found: dict[Crash, None] = {}
     for calls in range(last, recorded.first - 1, -1):
-        for kept, torn in log.states(calls, rng, most // 4, every_max):
+        for kept, torn in log.states(calls, rng, limit // 4, exhaustive_max):
             found[Crash(calls, frozenset(kept), torn)] = None
-    every = list(found)
-    yield from every if len(every) <= most else rng.sample(every, most)
+    candidates = list(found)
+    yield from candidates if len(candidates) <= limit else rng.sample(candidates, limit)
 
 
 def explore(
-    recordings: Iterable[Recorded], scratch: str, seed: int, most: int, mendings: int = 1, stop_at_first: bool = False
+    recordings: Iterable[Recorded],
+    scratch: str,
+    seed: int,
+    limit: int,
+    recovery_crashes: int = 1,
+    stop_at_first: bool = False,
 ) -> Report:
-    """Judge every crash of the process, and at most `most` of the machine in each workload. `mendings`: how many of the
-    starts after a crash are cut off too."""
+    """Check every process crash and at most `limit` power losses per workload.
+
+    `recovery_crashes` is the number of recoveries per workload that are interrupted by a second crash.
+    """
     report, started = Report(), time.perf_counter()
     for recorded in recordings:
         rng = random.Random(f"{seed}/{recorded.name}/{recorded.mode}")
-        _Trial(recorded, scratch, rng, report).run(most, mendings, stop_at_first)
+        _Trial(recorded, scratch, rng, report).run(limit, recovery_crashes, stop_at_first)
         report.workloads += 1
         if stop_at_first and report.violations:
             break
@@ -137,48 +143,50 @@ class _Trial:
     scratch: str
     rng: random.Random
     report: Report
-    _met: set[object] = attrs.field(factory=set)
+    _visited: set[object] = attrs.field(factory=set)
 
-    def run(self, most: int, mendings: int, stop_at_first: bool) -> None:
-        every = list(crashes(self.recorded, self.rng, most))
-        cut_again = set(self.rng.sample(range(len(every)), min(mendings, len(every))))
-        for number, crash in enumerate(every):
-            self._judge(crash, number in cut_again)
+    def run(self, limit: int, recovery_crashes: int, stop_at_first: bool) -> None:
+        candidates = list(crashes(self.recorded, self.rng, limit))
+        crash_again = set(self.rng.sample(range(len(candidates)), min(recovery_crashes, len(candidates))))
+        for number, crash in enumerate(candidates):
+            self._check(crash, number in crash_again)
             if stop_at_first and self.report.violations:
                 return
 
-    def _judge(self, crash: Crash, cut_again: bool) -> None:
+    def _check(self, crash: Crash, crash_again: bool) -> None:
         log = self.recorded.log
         image = log.image(crash.kept, crash.torn)
         expected = self._expected(crash)
         self.report.states += 1
         if self._is_new(image, expected, crash.killed):
             boot = BOOT if crash.killed else NEXT_BOOT
-            self._start(image, boot, expected, crash.described(log))
-            if cut_again:
-                self._cut_mending(image, boot, crash)
+            self._start(image, boot, expected, crash.describe(log))
+            if crash_again:
+                self._crash_recovery(image, boot, crash)
 
-    def _cut_mending(self, image: Image, boot: str, first: Crash) -> None:
-        """Cut off the start after the crash too, by a crash of the process or of the machine. What a machine lost in
-        the first crash stays lost; what a process left behind may still be lost."""
-        log = self._mended(image, boot, self.recorded.log.until(first.calls) if first.killed else None)
+    def _crash_recovery(self, image: Image, boot: str, first: Crash) -> None:
+        """Interrupt recovery with a second crash of either kind.
+
+        Effects lost in a first power loss stay lost. Unsynced effects of a killed process can still be lost.
+        """
+        log = self._record_recovery(image, boot, self.recorded.log.until(first.calls) if first.killed else None)
         calls = self.rng.randrange(first.calls if first.killed else 0, log.calls + 1)
         kept, torn = self.rng.choice(list(log.states(calls, self.rng, 8, 1)))
         killed = self.rng.random() < 0.5
         if killed:
             kept, torn = set(range(log.made(calls))), None
         second = Crash(calls, frozenset(kept), torn, killed)
-        self.report.crashes_in_mending += 1
-        crash = f"{first.described(self.recorded.log)}; then {second.described(log)}"
+        self.report.crashes_in_recovery += 1
+        crash = f"{first.describe(self.recorded.log)}; then {second.describe(log)}"
         expected = self._expected(attrs.evolve(first, killed=first.killed and killed))
         self._start(log.image(kept, torn), boot if killed else LAST_BOOT, expected, crash)
 
-    def _mended(self, image: Image, boot: str, before: Log | None) -> Log:
-        """The effects of a start on a state, after the effects `before` that may not be durable yet."""
+    def _record_recovery(self, image: Image, boot: str, before: Log | None) -> Log:
+        """Record the effects of recovery, appended to the possibly unsynced effects in `before`."""
         with self._rebuilt(image) as (directory, objects):
             disk = RecordingDisk(before or Log(attrs.evolve(image, objects=dict(image.objects))), objects, boot)
             with opened(directory, "auto", disk) as node:
-                swept(node)
+                recover(node)
                 calls = disk.log.calls
             return disk.log.until(calls)
 
@@ -189,19 +197,19 @@ class _Trial:
 
     def _is_new(self, image: Image, expected: Expected, killed: bool) -> bool:
         known = (image.key(), len(expected.steps), expected.in_flight is None, killed)
-        if known in self._met:
+        if known in self._visited:
             return False
-        self._met.add(known)
+        self._visited.add(known)
         return True
 
     # --- one start ---------------------------------------------------------------------------------------------------
 
     def _start(self, image: Image, boot: str, expected: Expected, crash: str) -> None:
-        """Rebuild, start, judge."""
+        """Rebuild the image, start a brick on it and record violations."""
         self.report.distinct += 1
         with self._rebuilt(image) as (directory, _):
             try:
-                found = list(faults(directory, self.recorded.mode, _Booted(boot), expected))
+                found = list(check_brick(directory, self.recorded.mode, _DiskWithBootId(boot), expected))
             except OSError as error:
                 found = [f"{type(error).__name__}: {error}"]
         recorded = self.recorded
@@ -216,13 +224,13 @@ class _Trial:
             shutil.rmtree(directory)
 
 
-def swept(node: Posix) -> None:
-    """Run the sweep after a crash to its end."""
+def recover(node: Posix) -> None:
+    """Run crash recovery to completion."""
     for _ in sweep(node.brick):
         pass
 
 
-class _Booted(Disk):
+class _DiskWithBootId(Disk):
     def __init__(self, boot: str) -> None:
         self._boot = boot
 
@@ -230,84 +238,86 @@ class _Booted(Disk):
         return self._boot
 
 
-def faults(directory: str, mode: str, disk: Disk, expected: Expected) -> Iterator[str]:
-    """Start a brick on what a crash has left, and report what is wrong with it."""
+def check_brick(directory: str, mode: str, disk: Disk, expected: Expected) -> Iterator[str]:
+    """Start a brick on a crash state, and yield its violations."""
     with opened(directory, "auto", disk) as node:
-        yield from _reachable(node, expected)
+        yield from _check_reachable(node, expected)
         if not node.brick.owner.swept:
-            swept(node)
+            recover(node)
         found, suspect = view(node), node.suspect
-        yield from expected.names(found)
-        yield from expected.objects(found)
-        yield from expected.unlisted(found, listed(node))
+        yield from expected.check_entries(found)
+        yield from expected.check_objects(found)
+        yield from expected.check_heal_index(found, heal_index(node))
         if not suspect:
-            yield from expected.lost(found)
+            yield from expected.check_nothing_lost(found)
         elif expected.killed:
-            yield "suspect, though only the process ended"
-        before = _inside(directory)
-        swept(node)
-        if _inside(directory) != before:
-            yield "a second sweep finds something to do"
-    yield from _whole(directory, mode, found)
+            yield "suspect, though only the process died"
+        before = _all_paths(directory)
+        recover(node)
+        if _all_paths(directory) != before:
+            yield "recovery is not idempotent"
+    yield from _check_layout(directory, mode, found)
 
 
-def _reachable(node: Posix, expected: Expected) -> Iterator[str]:
-    for gfid in expected.sure():
+def _check_reachable(node: Posix, expected: Expected) -> Iterator[str]:
+    for gfid in expected.durable():
         try:
             node.brick.find(gfid)
         except OSError as error:
-            yield f"its names are on the disk, but it is not found by its gfid: {error}"
+            yield f"an object with durable entries is not reachable by gfid: {error}"
 
 
-def _inside(directory: str) -> list[str]:
-    return sorted(f"{above}/{name}" for above, folders, names in os.walk(directory) for name in (*folders, *names))
+def _all_paths(directory: str) -> list[str]:
+    return sorted(
+        f"{parent}/{name}" for parent, subdirectories, names in os.walk(directory) for name in (*subdirectories, *names)
+    )
 
 
-def _whole(directory: str, mode: str, found: View) -> Iterator[str]:
-    """In a closed brick, every handle belongs to an object with a name, and nothing is left over."""
-    inside = f"{directory}/.glusterfs"
-    for folder in ("unlink", "landfill", "volgraph.new"):
-        if left := os.listdir(f"{inside}/{folder}"):
-            yield f"left in {folder}: {left}"
+def _check_layout(directory: str, mode: str, found: View) -> Iterator[str]:
+    """Check that a closed brick has no orphaned handles, temporary files or sidecar rows."""
+    internal = f"{directory}/.glusterfs"
+    for subdirectory in ("unlink", "landfill", "volgraph.new"):
+        if left := os.listdir(f"{internal}/{subdirectory}"):
+            yield f"left in {subdirectory}: {left}"
     inodes = set()
-    for above, folders, names in os.walk(directory):
-        if above == directory:
-            folders.remove(".glusterfs")
-        inodes |= {os.lstat(f"{above}/{name}").st_ino for name in (*folders, *names)}
-    for outer in os.listdir(inside):
+    for parent, subdirectories, names in os.walk(directory):
+        if parent == directory:
+            subdirectories.remove(".glusterfs")
+        inodes |= {os.lstat(f"{parent}/{name}").st_ino for name in (*subdirectories, *names)}
+    for outer in os.listdir(internal):
         if len(outer) != 2:
             continue
-        for inner in os.listdir(f"{inside}/{outer}"):
-            for name in os.listdir(f"{inside}/{outer}/{inner}"):
-                yield from _handle(f"{inside}/{outer}/{inner}/{name}", Gfid.from_text(name), inodes, found)
-    if mode == "sidecar" and _says(inside) == "sidecar":
-        yield from _rows(inside, found)
+        for inner in os.listdir(f"{internal}/{outer}"):
+            for name in os.listdir(f"{internal}/{outer}/{inner}"):
+                yield from _check_handle(f"{internal}/{outer}/{inner}/{name}", Gfid.from_text(name), inodes, found)
+    if mode == "sidecar" and _metadata_mode(internal) == "sidecar":
+        yield from _check_sidecar(internal, found)
 
 
-def _handle(path: str, gfid: Gfid, inodes: set[int], found: View) -> Iterator[str]:
+def _check_handle(path: str, gfid: Gfid, inodes: set[int], found: View) -> Iterator[str]:
     if gfid == ROOT_GFID:
         return
     st = os.lstat(path)
     if mode_bits.S_ISLNK(st.st_mode) and st.st_nlink == 1:
         if not os.path.exists(path):
-            yield f"handle {gfid.text} leads nowhere: {os.readlink(path)}"
+            yield f"handle {gfid.text} is dangling: {os.readlink(path)}"
     elif st.st_ino not in inodes:
-        yield f"handle {gfid.text} is of an object without a name"
+        yield f"handle {gfid.text} belongs to an unlinked object"
     if gfid not in found.objects:
-        yield f"handle {gfid.text} is of no object that callers see"
+        yield f"handle {gfid.text} belongs to no visible object"
 
 
-def _says(inside: str) -> str:
-    with open(f"{inside}/volgraph.metadata") as file:
+def _metadata_mode(internal: str) -> str:
+    with open(f"{internal}/volgraph.metadata") as file:
         return file.read().strip()
 
 
-def _rows(inside: str, found: View) -> Iterator[str]:
-    database = sqlite3.connect(f"{inside}/volgraph.sidecar")
+def _check_sidecar(internal: str, found: View) -> Iterator[str]:
+    database = sqlite3.connect(f"{internal}/volgraph.sidecar")
     try:
         for table in ("objects", "xattrs", "lent"):
             for (gfid,) in database.execute(f"SELECT DISTINCT gfid FROM {table}"):
                 if Gfid(gfid) not in found.objects:
-                    yield f"the sidecar's {table} has {Gfid(gfid).text}, which is no object"
+                    yield f"the sidecar's {table} has {Gfid(gfid).text}, which does not exist"
     finally:
         database.close()

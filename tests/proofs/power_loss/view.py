@@ -1,4 +1,4 @@
-"""What callers see of a brick, read through its fops."""
+"""A snapshot of a brick's visible state, read through its fops."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from volgraph.testing.sweeps.harness import as_coroutine, run_inline
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix import Posix
 
-Place: TypeAlias = tuple[Gfid, bytes]
+EntryKey: TypeAlias = tuple[Gfid, bytes]
 
 CONTENT_MAX = 4096
 
 
-def done(reply: Any) -> Any:
-    """The answer to a fop that does not wait."""
+def result_of(reply: Any) -> Any:
+    """Return the result of a fop that does not suspend."""
     return run_inline(as_coroutine(reply))
 
 
 @attrs.define
-class Seen:
-    """One object."""
+class ObjectState:
+    """The attributes and contents of one object."""
 
     kind: int
     nlink: int
@@ -37,50 +37,52 @@ class Seen:
 
 @attrs.define
 class View:
-    """Everything in a brick."""
+    """All entries and objects of a brick."""
 
-    names: dict[Place, Gfid] = attrs.field(factory=dict)
-    objects: dict[Gfid, Seen] = attrs.field(factory=dict)
+    names: dict[EntryKey, Gfid] = attrs.field(factory=dict)
+    objects: dict[Gfid, ObjectState] = attrs.field(factory=dict)
     adopted: set[Gfid] = attrs.field(factory=set)
-    """The objects that had no gfid until the lookups of this view offered one."""
+    """The objects that had no gfid until this snapshot's lookups assigned one."""
 
 
 def view(brick: Posix) -> View:
-    """List every directory, then reach every object by its gfid. OSError an object cannot be reached."""
-    found = View()
+    """List every directory and read every object by gfid. Raise `OSError` if one is unreachable."""
+    snapshot = View()
     todo = [ROOT_GFID]
-    found.objects[ROOT_GFID] = seen(brick, ROOT_GFID)
+    snapshot.objects[ROOT_GFID] = read_object(brick, ROOT_GFID)
     while todo:
         parent = todo.pop()
-        for entry in done(brick.readdirp(Call(), Fd(parent), 1 << 20, 0)).entries:
+        for entry in result_of(brick.readdirp(Call(), Fd(parent), 1 << 20, 0)).entries:
             gfid = entry.gfid
             if gfid is None:
-                gfid = _adopted(brick, parent, entry.name)
-                found.adopted.add(gfid)
-            found.names[parent, entry.name] = gfid
-            if gfid not in found.objects:
-                found.objects[gfid] = seen(brick, gfid)
-                if mode_bits.S_ISDIR(found.objects[gfid].kind):
+                gfid = _adopt(brick, parent, entry.name)
+                snapshot.adopted.add(gfid)
+            snapshot.names[parent, entry.name] = gfid
+            if gfid not in snapshot.objects:
+                snapshot.objects[gfid] = read_object(brick, gfid)
+                if mode_bits.S_ISDIR(snapshot.objects[gfid].kind):
                     todo.append(gfid)
-    return found
+    return snapshot
 
 
-def _adopted(brick: Posix, parent: Gfid, name: bytes) -> Gfid:
-    """As a lookup from a node above does it."""
+def _adopt(brick: Posix, parent: Gfid, name: bytes) -> Gfid:
+    """Assign a gfid to an entry, as a lookup from a parent translator does."""
     wanted = brick.seams.new_gfid()
-    return done(brick.lookup(Call(xdata={"gfid-req": wanted}), Loc(parent=parent, name=name))).iatt.gfid  # type: ignore[no-any-return]
+    return result_of(brick.lookup(Call(xdata={"gfid-req": wanted}), Loc(parent=parent, name=name))).iatt.gfid  # type: ignore[no-any-return]
 
 
-def seen(brick: Posix, gfid: Gfid) -> Seen:
-    iatt = done(brick.stat(Call(), Loc(gfid))).iatt
+def read_object(brick: Posix, gfid: Gfid) -> ObjectState:
+    iatt = result_of(brick.stat(Call(), Loc(gfid))).iatt
     kind = mode_bits.S_IFMT(iatt.mode)
-    data = done(brick.readv(Call(), Fd(gfid), CONTENT_MAX, 0)).data if kind == mode_bits.S_IFREG else b""
-    target = done(brick.readlink(Call(), Loc(gfid), 4096)).target if kind == mode_bits.S_IFLNK else b""
-    xattrs = done(brick.getxattr(Call(), Loc(gfid), None)).values
-    return Seen(kind, iatt.nlink, mode_bits.S_IMODE(iatt.mode), (iatt.uid, iatt.gid), bytes(data), target, dict(xattrs))
+    data = result_of(brick.readv(Call(), Fd(gfid), CONTENT_MAX, 0)).data if kind == mode_bits.S_IFREG else b""
+    target = result_of(brick.readlink(Call(), Loc(gfid), 4096)).target if kind == mode_bits.S_IFLNK else b""
+    xattrs = result_of(brick.getxattr(Call(), Loc(gfid), None)).values
+    return ObjectState(
+        kind, iatt.nlink, mode_bits.S_IMODE(iatt.mode), (iatt.uid, iatt.gid), bytes(data), target, dict(xattrs)
+    )
 
 
-def listed(brick: Posix) -> set[Gfid]:
-    """The entries of the index of pending heals."""
-    entries = done(brick.readdir(Call(), Fd(XATTROP_INDEX_GFID), 1 << 20, 0)).entries
+def heal_index(brick: Posix) -> set[Gfid]:
+    """Return the gfids in the heal index."""
+    entries = result_of(brick.readdir(Call(), Fd(XATTROP_INDEX_GFID), 1 << 20, 0)).entries
     return {Gfid.from_text(entry.name.decode()) for entry in entries}

@@ -1,4 +1,4 @@
-"""The alphabet of the workloads, and all short words over it."""
+"""The operations that make up crash workloads, and all short sequences of them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.proofs.power_loss.session import (
     Session,
     Step,
     Workload,
-    furnished,
+    base_image,
     opened,
     record,
     stop,
@@ -27,8 +27,8 @@ from volgraph.testing.crash.model import Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
 
 
-def _refuse(call: str, make: Workload = lambda session: session.create("n", "nnn", b"new")) -> Workload:
-    """A file is made, and this call fails: the disk is full at that point."""
+def _with_enospc(call: str, make: Workload = lambda session: session.create("n", "nnn", b"new")) -> Workload:
+    """Return a workload that creates a file while the system call `call` fails with ENOSPC."""
 
     def create(session: Session) -> None:
         assert session.disk is not None
@@ -39,8 +39,8 @@ def _refuse(call: str, make: Workload = lambda session: session.create("n", "nnn
     return create
 
 
-def _make_whole(session: Session) -> None:
-    session.make_whole("n", "nnn", b"new")
+def _create_inline(session: Session) -> None:
+    session.create_inline("n", "nnn", b"new")
 
 
 def _save(session: Session) -> None:
@@ -58,13 +58,13 @@ def _unlink_open(session: Session) -> None:
     session.unlink("d/b2")
 
 
-LETTERS: Mapping[str, Workload] = {
+OPERATIONS: Mapping[str, Workload] = {
     "create": lambda s: s.create("n", "nnn", b"new"),
-    "create inside, marked": lambda s: s.create("d/m", "mm", b"marked", marked=True),
-    "create, link refused": _refuse("link"),
-    "make whole": _make_whole,
-    "make whole, write refused": _refuse("pwrite", _make_whole),
-    "create, xattr refused": _refuse("setxattr"),
+    "create inside, marked": lambda s: s.create("d/m", "mm", b"marked", pending=True),
+    "create, link refused": _with_enospc("link"),
+    "make whole": _create_inline,
+    "make whole, write refused": _with_enospc("pwrite", _create_inline),
+    "create, xattr refused": _with_enospc("setxattr"),
     "mkdir": lambda s: s.mkdir("k", "k"),
     "mkdir inside": lambda s: s.mkdir("d/k", "kk"),
     "create in it": lambda s: s.create("k/i", "i", b"inside"),
@@ -100,29 +100,31 @@ LETTERS: Mapping[str, Workload] = {
 }
 
 
-def words(length: int) -> Iterator[tuple[str, ...]]:
-    """All sequences of this many letters. The end of the brick comes last, or not at all."""
-    for word in product(LETTERS, repeat=length):
-        if "stop" not in word[:-1]:
-            yield word
+def sequences(length: int) -> Iterator[tuple[str, ...]]:
+    """Yield all sequences of `length` operations in which "stop" is last or absent."""
+    for sequence in product(OPERATIONS, repeat=length):
+        if "stop" not in sequence[:-1]:
+            yield sequence
 
 
 def recordings(mode: str, scratch: str, chosen: Iterable[tuple[str, ...]]) -> Iterator[Recorded]:
-    """Run each word on a brick of its own. Crashes come only while its last letter runs, because the earlier letters
-    are words too."""
-    base = furnished(mode, scratch)
-    for word in chosen:
+    """Record each sequence on a new brick.
 
-        def before(session: Session, letters: tuple[str, ...] = word[:-1]) -> None:
-            for letter in letters:
-                LETTERS[letter](session)
+    Crashes are injected only during the last operation, because each prefix is a sequence of its own.
+    """
+    base = base_image(mode, scratch)
+    for sequence in chosen:
 
-        yield record(", ".join(word), mode, base, scratch, before, LETTERS[word[-1]])
+        def before(session: Session, prefix: tuple[str, ...] = sequence[:-1]) -> None:
+            for operation in prefix:
+                OPERATIONS[operation](session)
+
+        yield record(", ".join(sequence), mode, base, scratch, before, OPERATIONS[sequence[-1]])
 
 
-def starts(mode: str, scratch: str) -> Iterator[Recorded]:
-    """Start and use a brick twice, at first in a directory that was never synced. Crashes come from the start on."""
-    for name, base in (("first start", None), ("later start", furnished(mode, scratch))):
+def startup_recordings(mode: str, scratch: str) -> Iterator[Recorded]:
+    """Record a first start in an unsynced directory, and a later start. Crashes are injected during start-up too."""
+    for name, base in (("first start", None), ("later start", base_image(mode, scratch))):
         with tempfile.TemporaryDirectory(dir=scratch) as directory:
             disk = recording(directory, BOOT)
             if base is not None:

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, InterceptingDisk
 from tests.support.cluster.bench import FaultyLink
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
@@ -206,12 +206,12 @@ class FailingOneKind(Unsynced):
         super().__init__()
         self.kind, self.kinds = kind, set()
 
-    def called(self, name, call, args, more):
-        if self._left >= 0:
+    def intercept(self, name, call, args, kwargs):
+        if self._remaining >= 0:
             self.kinds.add(name)
         if name == self.kind:
-            return super().called(name, call, args, more)
-        return self._made(name, call(*args, **more), args)
+            return super().intercept(name, call, args, kwargs)
+        return self._made(name, call(*args, **kwargs), args)
 
 
 @each_mode
@@ -226,7 +226,7 @@ async def test_direct_copy_recovers_from_failure_of_any_system_call(tmp_path, mo
                 await vol.heal()
             disk.disarm()
             await assert_heals_to(vol, directory, FILES)
-        assert not disk.open_now
+        assert not disk.open_fds
         return disk
 
     failed = set()
@@ -241,10 +241,10 @@ async def test_direct_copy_recovers_from_failure_of_any_system_call(tmp_path, mo
 class HookedDisk(Unsynced):
     before = None
 
-    def called(self, name, call, args, more):
+    def intercept(self, name, call, args, kwargs):
         if self.before is not None and name in CHANGING:
             self.before(name, args)
-        return SickDisk.called(self, name, call, args, more)
+        return InterceptingDisk.intercept(self, name, call, args, kwargs)
 
 
 async def heal_with(directory, mode, monkeypatch, before):

@@ -7,7 +7,7 @@ again, so unlocks are never refused: the lock would leak.
 from collections.abc import Sequence
 
 from tests.proofs.chaining import chaining
-from tests.proofs.mutants import hunts
+from tests.proofs.mutants import detectors
 from tests.support.simulation.sweeps import (
     CHANGES,
     EACH_KIND,
@@ -27,11 +27,11 @@ FATES = WITHOUT_UNLOCK_ERRORS
 
 
 def chained_mirror(children: Sequence[Translator]) -> Translator:
-    return hunts.mirror(chaining(children))
+    return detectors.mirror(chaining(children))
 
 
 def chained_majority(children: Sequence[Translator]) -> Translator:
-    return hunts.majority(chaining(children))
+    return detectors.majority(chaining(children))
 
 
 VARIANTS = named(

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.proofs.mutants.__main__ import MUTANTS, Mutant, hunt, majority, mirror
-from tests.proofs.mutants.hunts import half
+from tests.proofs.mutants.__main__ import MUTANTS, Mutant, majority, mirror, run_mutant
+from tests.proofs.mutants.detectors import with_arbiter
 from tests.proofs.mutants.trees import TREES
 from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
@@ -124,14 +124,14 @@ def test_three_replicas_keep_invariants_under_random_faults(operation: Operation
 def test_two_replicas_with_arbiter_tolerate_single_faults(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
-    verify(sweep(half, operation, 3, faults_max=faults_max, invariants=WITHOUT_QUORUMS))
+    verify(sweep(with_arbiter, operation, 3, faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
 @sweeps("faults_max", ci={1: MORE_KINDS}, soak={1: CHANGES})
 def test_one_replica_with_arbiter_tolerates_single_faults(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
-    verify(sweep(half, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_QUORUMS))
+    verify(sweep(with_arbiter, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
 # --- late replies ----------------------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ def test_heal_of_three_replicas_tolerates_single_faults(operation: Operation, dr
     "operation", soak_except([*MORE_KINDS, *MANY_FILES], ci=[*EACH_KIND, WRITE_THREE]), ids=name_of
 )
 def test_heal_with_arbiter_tolerates_single_faults(operation: Operation, verify: Verify) -> None:
-    verify(sweep_heal(half, operation, 3))
+    verify(sweep_heal(with_arbiter, operation, 3))
 
 
 @pytest.mark.soak
@@ -226,7 +226,7 @@ def test_batch_heal_tolerates_two_random_faults(operation: Operation, verify: Ve
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.id)
 def test_planted_replication_bug_is_detected(mutant: Mutant) -> None:
-    found = hunt(mutant)
+    found = run_mutant(mutant)
     print(found)
 
     assert found.killed, str(found)
@@ -235,4 +235,4 @@ def test_planted_replication_bug_is_detected(mutant: Mutant) -> None:
 @pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in TREES], ids=lambda mutant: mutant.id)
 def test_planted_bug_check_passes_on_unmodified_code(mutant: Mutant) -> None:
     """The controls of `TREES` are unit tests, which run the same scenarios."""
-    assert mutant.hunt() == ""
+    assert mutant.detect() == ""

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from tests.proofs.power_loss.session import BOOT, seams_on
-from tests.proofs.power_loss.states import NEXT_BOOT, Crash, scratch_folder
+from tests.proofs.power_loss.states import NEXT_BOOT, Crash, scratch_directory
 from tests.support.cases import soak
 from tests.support.storage.bricks import in_both_modes
 from tests.support.storage.parking import (
@@ -110,7 +110,7 @@ async def test_posix_brick_survives_crash_after_each_system_call(mode: str, samp
     def posix(directory: str) -> Posix:
         return Posix("brick", directory=directory, metadata=mode, reserve="0")
 
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+    with tempfile.TemporaryDirectory(dir=scratch_directory()) as directory:
         disk = recording(directory, BOOT)
         log = disk.log
         async with Graph(brick := posix(directory), seams_on(disk)):
@@ -127,7 +127,7 @@ async def test_posix_brick_survives_crash_after_each_system_call(mode: str, samp
         crashes = [(NEXT_BOOT, *each) for each in rng.sample(states, min(samples, len(states)))]
         for boot, kept, torn in [(BOOT, set(range(log.made(calls))), None), *crashes]:
             image = log.image(kept, torn)
-            with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+            with tempfile.TemporaryDirectory(dir=scratch_directory()) as directory:
                 disk = RecordingDisk(Log(image), rebuild(image, directory), boot)
                 async with Graph(brick := posix(directory), seams_on(disk)):
                     list(sweep(brick.brick))

@@ -116,7 +116,7 @@ def _statements_fail_too(monkeypatch: pytest.MonkeyPatch) -> None:
         def through(self: SidecarMetadata, statement: str, *values: object, _original: Any = original) -> Any:
             if statement == "ROLLBACK" or not isinstance(self.disk, FailingDisk):
                 return _original(self, statement, *values)
-            return self.disk.called("sqlite", partial(_original, self), (statement, *values), {})
+            return self.disk.intercept("sqlite", partial(_original, self), (statement, *values), {})
 
         monkeypatch.setattr(SidecarMetadata, name, through)
 
@@ -154,7 +154,7 @@ async def one_failure(directory: Path, mode: str, case: Case, number: int, code:
             assert known, f"{disk.failed} failed; the retry gave: {again}"
         assert await case.effect(world), f"{disk.failed} failed, the fop gave {error}, and the change is missing"
         await assert_consistent(world)
-    assert disk.open_now == set()
+    assert disk.open_fds == set()
     async with running(directory, mode, health_check_interval=0, io_mode="inline") as bench:
         later = PopulatedBrick(bench.brick, directory, disk)
         later.d, later.f, later.new = world.d, world.f, world.new
@@ -202,7 +202,7 @@ async def read_failures(directory: Path, mode: str, case: Case, code: int) -> li
             assert await error_of(case, world) is None, f"{disk.failed} had failed, and the retry fails"
             assert world.leaked() == set(), f"{disk.failed} fails, and leaves a descriptor"
         await assert_consistent(world)
-    assert disk.open_now == set()
+    assert disk.open_fds == set()
     return failed
 
 
@@ -284,7 +284,7 @@ def test_failed_release_of_unlinked_file_leaves_nothing_after_restart(base_dir: 
                 disk.arm(number, errno.EIO, done)
                 bench.brick.release(fd)
                 disk.disarm()
-            assert disk.open_now == set()
+            assert disk.open_fds == set()
             async with running(directory, mode, health_check_interval=0, io_mode="inline") as bench:
                 await assert_no_leftovers(PopulatedBrick(bench.brick, directory, disk))
                 assert gfid not in bench.brick.brick.metadata.gfids(Gfid(), 10)
@@ -360,7 +360,7 @@ async def failed_start(directory: Path, mode: str, number: int, code: int, done:
         raised = error
     is_reported = raised is None or (raised.errno == code and str(directory) in str(raised))
     assert is_reported, f"{disk.failed} fails with {os.strerror(code)}, the start with {raised}"
-    assert disk.open_now == set(), f"{disk.failed} failed, and descriptors are left open"
+    assert disk.open_fds == set(), f"{disk.failed} failed, and descriptors are left open"
     failed = disk.failed
     brick = Posix("brick", directory=str(directory), metadata=mode, io_mode="inline", health_check_interval=0)
     disk.arm(number, code, done)
@@ -369,5 +369,5 @@ async def failed_start(directory: Path, mode: str, number: int, code: int, done:
         if brick.state is State.DOWN:
             assert str(directory) in brick.down_reason
             assert os.strerror(code) in brick.down_reason
-    await until(lambda: not disk.open_now)  # a health check may still run on its thread
+    await until(lambda: not disk.open_fds)  # a health check may still run on its thread
     return failed

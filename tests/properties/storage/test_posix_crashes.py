@@ -10,9 +10,9 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from tests.proofs.power_loss.killed import kill_rounds
 from tests.proofs.power_loss.session import Session, gfid_of, opened
-from tests.proofs.power_loss.states import scratch_folder
+from tests.proofs.power_loss.sigkill import kill_workers
+from tests.proofs.power_loss.states import scratch_directory
 from tests.support.cases import soak
 from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
 from tests.support.storage.crashes import RecordingDisk, mark_unclean, seams_on
@@ -34,7 +34,7 @@ ONE = b"\0\0\0\1" * 3
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+    with tempfile.TemporaryDirectory(dir=scratch_directory()) as directory:
         yield directory
 
 
@@ -44,7 +44,7 @@ def test_fops_are_atomic_when_process_is_killed(
     mode: str, kills: int, seed: int | None, scratch: str, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed or int.from_bytes(os.urandom(4), "big")
-    report = kill_rounds(mode, scratch, seed, kills)
+    report = kill_workers(mode, scratch, seed, kills)
     record_property("killed bricks", f"{mode}, seed {seed}: {report}")
     assert not report.violations, "\n".join(map(str, report.violations))
 

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.proofs.power_loss.mutants import MUTANTS, Mutant, hunt
-from tests.proofs.power_loss.states import Report, explore, scratch_folder
-from tests.proofs.power_loss.workloads import recordings, starts, words
+from tests.proofs.power_loss.mutants import MUTANTS, Mutant, run_mutant
+from tests.proofs.power_loss.states import Report, explore, scratch_directory
+from tests.proofs.power_loss.workloads import recordings, sequences, startup_recordings
 from tests.support.cases import soak
 from tests.support.storage.bricks import in_both_modes, needs_xattrs
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
@@ -22,7 +22,7 @@ RecordProperty = Callable[[str, object], None]
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+    with tempfile.TemporaryDirectory(dir=scratch_directory()) as directory:
         yield directory
 
 
@@ -35,7 +35,7 @@ def check_report(record_property: RecordProperty, what: str, mode: str, report: 
 def test_single_fops_are_atomic_and_durable_across_power_loss(
     mode: str, scratch: str, record_property: RecordProperty
 ) -> None:
-    report = explore(recordings(mode, scratch, words(1)), scratch, SEED, most=25)
+    report = explore(recordings(mode, scratch, sequences(1)), scratch, SEED, limit=25)
     check_report(record_property, "single fops", mode, report)
     assert report.distinct > 400
 
@@ -44,9 +44,9 @@ def test_single_fops_are_atomic_and_durable_across_power_loss(
 @pytest.mark.parametrize(
     ("length", "drawn", "seed", "limits"),
     [
-        pytest.param(2, 30, SEED, {"most": 12}, id="30 pairs"),
-        soak(2, None, SEED, {"most": 40, "mendings": 3}, id="all pairs"),
-        soak(3, 1000, None, {"most": 40, "mendings": 3}, id="1000 triples"),
+        pytest.param(2, 30, SEED, {"limit": 12}, id="30 pairs"),
+        soak(2, None, SEED, {"limit": 40, "recovery_crashes": 3}, id="all pairs"),
+        soak(3, 1000, None, {"limit": 40, "recovery_crashes": 3}, id="1000 triples"),
     ],
 )
 def test_fop_sequences_are_atomic_and_durable_across_power_loss(
@@ -59,7 +59,7 @@ def test_fop_sequences_are_atomic_and_durable_across_power_loss(
     record_property: RecordProperty,
 ) -> None:
     seed = seed or random.SystemRandom().randrange(1 << 32)
-    every = list(words(length))
+    every = list(sequences(length))
     chosen = random.Random(f"{seed}, {mode}").sample(every, drawn) if drawn else every
     report = explore(recordings(mode, scratch, chosen), scratch, seed, **limits)
     check_report(record_property, f"{len(chosen)} sequences of {length} fops, seed {seed}", mode, report)
@@ -69,7 +69,12 @@ def test_fop_sequences_are_atomic_and_durable_across_power_loss(
 def test_brick_recovers_from_power_loss_during_startup(
     mode: str, scratch: str, record_property: RecordProperty
 ) -> None:
-    check_report(record_property, "starts", mode, explore(starts(mode, scratch), scratch, SEED, most=120, mendings=20))
+    check_report(
+        record_property,
+        "starts",
+        mode,
+        explore(startup_recordings(mode, scratch), scratch, SEED, limit=120, recovery_crashes=20),
+    )
 
 
 def test_unprivileged_brick_survives_power_loss() -> None:
@@ -77,9 +82,9 @@ def test_unprivileged_brick_survives_power_loss() -> None:
 
     def explore_all() -> str:
         with tempfile.TemporaryDirectory(dir=directory) as scratch:
-            alone = [word for word in words(1) if word != ("heal",)]
-            report = explore(recordings("sidecar", scratch, alone), scratch, SEED, most=8)
-            healing = explore(recordings("sidecar", scratch, [("heal",)]), scratch, SEED, most=0, mendings=0)
+            alone = [sequence for sequence in sequences(1) if sequence != ("heal",)]
+            report = explore(recordings("sidecar", scratch, alone), scratch, SEED, limit=8)
+            healing = explore(recordings("sidecar", scratch, [("heal",)]), scratch, SEED, limit=0, recovery_crashes=0)
             return "\n".join([str(report), str(healing), *map(str, report.violations + healing.violations)])
 
     with user_directory(IN_MEMORY) as directory:
@@ -95,12 +100,12 @@ PLANTED = [pytest.param(mutant, marks=[needs_xattrs] if mutant.mode == "xattr" e
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
 def test_planted_missing_or_late_sync_is_detected(mutant: Mutant) -> None:
-    assert hunt(mutant).killed
+    assert run_mutant(mutant).killed
 
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
 def test_planted_sync_bug_check_passes_on_unmodified_brick(mutant: Mutant) -> None:
-    assert not hunt(mutant, planted=False).report.violations
+    assert not run_mutant(mutant, planted=False).report.violations
 
 
 # --- the model of the disk --------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import Person
+from tests.proofs.mutants.clients import MirrorClient
 from volgraph.graph import Fd, Flock, LockCommand, LockType, NewAttributes, ReplyFuture
 from volgraph.testing.runtime.loop import BACKENDS, run
 
@@ -43,33 +43,33 @@ async def errno_of(reply: Awaitable[object]) -> int:
     return 0
 
 
-async def lock(client: Person, fd: Fd, flock: Flock = WHOLE_FILE, command: LockCommand = SET) -> int:
+async def lock(client: MirrorClient, fd: Fd, flock: Flock = WHOLE_FILE, command: LockCommand = SET) -> int:
     return await errno_of(client.afr.lk(client.call, fd, command, flock))
 
 
-async def disconnect(child: int, *clients: Person) -> None:
+async def disconnect(child: int, *clients: MirrorClient) -> None:
     for client in clients:
         client.connections[child].go_down()
     await anyio.sleep(0.1)
 
 
-async def reconnect(child: int, *clients: Person) -> None:
+async def reconnect(child: int, *clients: MirrorClient) -> None:
     for client in clients:
         client.connections[child].come_up()
     await anyio.sleep(0.1)
 
 
-async def open_on_both(one: Person, two: Person) -> tuple[Fd, Fd]:
+async def open_on_both(one: MirrorClient, two: MirrorClient) -> tuple[Fd, Fd]:
     """Create a file, and open it on both clients."""
     return await one.make(b"f", b"text"), await two.open(b"f")
 
 
-def locks_held_by(client: Person, fd: Fd) -> list[int]:
+def locks_held_by(client: MirrorClient, fd: Fd) -> list[int]:
     """Return the number of locks that this client holds on each brick."""
     return [sum(lock.owner == client.call.lk_owner for lock in b.locks.holders(fd.gfid)) for b in client.bricks]
 
 
-async def is_lost(client: Person, fd: Fd) -> bool:
+async def is_lost(client: MirrorClient, fd: Fd) -> bool:
     """Return whether the fd fails with EBADFD. Assert that either all fops do or none does."""
     call, afr = client.call, client.afr
     fops: list[Callable[[], Awaitable[Any]]] = [
@@ -87,5 +87,5 @@ async def is_lost(client: Person, fd: Fd) -> bool:
     return errnos == {errno.EBADFD}
 
 
-def start_blocking_lock(client: Person, fd: Fd, flock: Flock = WHOLE_FILE) -> ReplyFuture[int]:
+def start_blocking_lock(client: MirrorClient, fd: Fd, flock: Flock = WHOLE_FILE) -> ReplyFuture[int]:
     return client.afr.tasks.start(lock(client, fd, flock, WAIT))

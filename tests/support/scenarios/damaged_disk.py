@@ -5,13 +5,13 @@ import os
 from pathlib import Path
 from typing import Any
 
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import InterceptingDisk
 
 DIR_FD_KEYWORDS = (("dir_fd", "src_dir_fd"), ("dst_dir_fd",))
 """The keywords that give the directory fd for the first and the second path of a `Disk` call."""
 
 
-class DamagedDisk(SickDisk):
+class DamagedDisk(InterceptingDisk):
     """Fails every call whose path passes through a damaged object."""
 
     def __init__(self, code: int = errno.EBADMSG) -> None:
@@ -29,7 +29,7 @@ class DamagedDisk(SickDisk):
     def fsck(self) -> None:
         self._damaged.clear()
 
-    def called(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         for path, keywords in zip(args, DIR_FD_KEYWORDS, strict=False) if self._damaged and name != "pwrite" else ():
             if isinstance(path, bytes | str) and self._leads_to_damage(
                 path, next(filter(None, map(kwargs.get, keywords)), None)

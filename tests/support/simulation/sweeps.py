@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.proofs.mutants.hunts import impatient
+from tests.proofs.mutants.detectors import with_fencing
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES, SETATTR
 from tests.support.cases import soak_except
 from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Fate, Phase
@@ -76,5 +76,5 @@ def sweep_late_replies(
 ) -> SweepReport:
     """Sweep with late replies, on a mirror that does not wait for stragglers."""
     needed = any_child if quorum == "none" else Majority(copies)
-    replicate = partial(impatient, quorum=quorum)
+    replicate = partial(with_fencing, quorum=quorum)
     return sweep(replicate, operation, copies, quorum=needed, fates=fates, invariants=WITHOUT_STRICT_READS, **options)

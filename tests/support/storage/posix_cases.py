@@ -73,7 +73,7 @@ class PopulatedBrick(PosixBench):
         known.update(brick.stamps._segments.values())
         if isinstance(brick.metadata, SidecarMetadata):
             known.add(brick.metadata._log)
-        return self.disk.open_now - known - {slot.fd for slot in self.brick._open_slots}
+        return self.disk.open_fds - known - {slot.fd for slot in self.brick._open_slots}
 
 
 def at(parent: Gfid, name: bytes) -> Loc:

@@ -225,10 +225,10 @@ def test_out_of_band_edit_survives_damage_and_fsck(disk: DamagedDisk, a: Path, b
 class BadSector(DamagedDisk):
     """As on Linux, a read that reaches the bad sector is short, and only the next read fails."""
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if name == "pread" and os.fstat(args[0]).st_ino == self._with_bad_sector and not args[2]:
             return call(args[0], 2, 0)
-        return super().called(name, call, args, more)
+        return super().intercept(name, call, args, kwargs)
 
 
 def test_short_read_at_bad_sector_is_not_a_conflict(a: Path, b: Path) -> None:

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import FailingDisk, InterceptingDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
@@ -45,13 +45,13 @@ async def readable_files(vol: Any) -> set[str]:
     return names - {"first"}
 
 
-class HookedDisk(SickDisk):
+class HookedDisk(InterceptingDisk):
     before_change: Callable[[], object] = staticmethod(lambda: None)
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if name in CHANGING_CALLS:
             self.before_change()
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 async def test_close_records_size_of_new_file_in_namespace(tmp_path: Path) -> None:
@@ -114,10 +114,10 @@ async def test_create_and_rename_recover_from_crash_at_any_step(tmp_path: Path) 
 class FullOnWriteDisk(FailingDisk):
     """A disk that injects ENOSPC only into modifying calls."""
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if self._code == errno.ENOSPC and name not in ("open", *CHANGING_CALLS):
-            return call(*args, **more)
-        return super().called(name, call, args, more)
+            return call(*args, **kwargs)
+        return super().intercept(name, call, args, kwargs)
 
 
 @pytest.mark.parametrize(("code", "done"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, False)])

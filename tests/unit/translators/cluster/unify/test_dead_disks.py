@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
@@ -20,15 +20,15 @@ pytestmark = pytest.mark.anyio
 FILES = [f"{number:02}" for number in range(40)]
 
 
-class DyingDisk(SickDisk):
+class DyingDisk(InterceptingDisk):
     dead: Path | None = None
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if self.dead is not None and name not in ("close", "dup"):
-            for target in (*args[:1], *(value for key, value in more.items() if key.endswith("dir_fd"))):
+            for target in (*args[:1], *(value for key, value in kwargs.items() if key.endswith("dir_fd"))):
                 if _path_of(target).is_relative_to(self.dead):
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 def _path_of(target: object) -> Path:

@@ -12,7 +12,7 @@ import anyio.to_thread
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.clock import jump
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.storage.bricks import PosixBench, fails, running
@@ -156,14 +156,14 @@ async def test_worker_mode_grants_blocked_inodelk_after_unlock(tmp_path: Path) -
 async def test_long_queue_of_short_calls_does_not_trigger_io_timeout(tmp_path: Path) -> None:
     begun, may_return = threading.Semaphore(0), threading.Semaphore(0)
 
-    class SlowSyncDisk(SickDisk):
+    class SlowSyncDisk(InterceptingDisk):
         is_slow = False
 
-        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
             if self.is_slow and name == "fdatasync":
                 begun.release()
                 may_return.acquire(timeout=SECONDS)
-            return call(*args, **more)
+            return call(*args, **kwargs)
 
     disk = SlowSyncDisk()
     async with running(tmp_path, "xattr" if os.geteuid() == 0 else "auto", seams_with(disk), **_WORKER) as bench:
@@ -206,7 +206,7 @@ async def test_replica_hanging_at_startup_is_down_and_comes_up_later(tmp_path: P
     healthy = Posix("well", directory=str(tmp_path / "well"))
     async with timing_out(disk), Graph(Afr("mirror", [failing, healthy]), seams_with(disk)):
         reason = failing.down_reason
-        disk.go_on()
+        disk.resume()
         await wait_for_state(failing, State.UP)
         await failing.stat(Call(), Loc(ROOT_GFID))
     assert f"{tmp_path}/sick" in reason
@@ -283,7 +283,7 @@ async def test_hung_fsync_does_not_block_fsync_on_another_brick(tmp_path: Path) 
                 with anyio.fail_after(SECONDS):
                     await healthy.fsync(Call(), two)
                 assert results == []
-                disk.go_on()
+                disk.resume()
         assert len(results) == 8
 
 
@@ -295,7 +295,7 @@ async def test_brick_stop_waits_for_running_thread_calls(tmp_path: Path) -> None
         waits.__enter__()
         synced = bench.brick.fsync(Call(), fd, 1)
         await wait_until_hung(disk)
-        threading.Timer(0.2, disk.go_on).start()
+        threading.Timer(0.2, disk.resume).start()
     assert isinstance(synced, ReplyFuture)
     assert synced.settled
 

@@ -14,7 +14,7 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
 from tests.support.storage.disk_faults import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, wait_for_state
 from tests.support.waiting import until
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 # --- the health check -------------------------------------------------------------------------------------------------
 
 
-class FailingCheckDisk(SickDisk):
+class FailingCheckDisk(InterceptingDisk):
     """Fails to open the health check file while an errno is set."""
 
     def __init__(self, code: int = 0) -> None:
@@ -39,10 +39,10 @@ class FailingCheckDisk(SickDisk):
     def fail(self, code: int) -> None:
         self._code = code
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if self._code and name == "open" and args[0] == b"health_check":
             raise OSError(self._code, os.strerror(self._code))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 FREQUENT_CHECKS: dict[str, Any] = {"health_check_interval": 0.02}
@@ -164,15 +164,15 @@ async def test_hung_fsync_fails_with_enotconn_when_brick_goes_down(tmp_path: Pat
 
 
 async def test_enospc_does_not_fail_health_check(tmp_path: Path) -> None:
-    class FullDisk(SickDisk):
+    class FullDisk(InterceptingDisk):
         def __init__(self) -> None:
             self.refused = 0
 
-        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
             if name == "pwrite" and len(args[1]) == 31:
                 self.refused += 1
                 raise OSError(errno.ENOSPC, "full")
-            return call(*args, **more)
+            return call(*args, **kwargs)
 
     disk = FullDisk()
     async with running(tmp_path, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
@@ -181,9 +181,9 @@ async def test_enospc_does_not_fail_health_check(tmp_path: Path) -> None:
 
 
 async def test_health_check_fails_if_read_back_data_differs(tmp_path: Path) -> None:
-    class CorruptingDisk(SickDisk):
-        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-            data = call(*args, **more)
+    class CorruptingDisk(InterceptingDisk):
+        def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
+            data = call(*args, **kwargs)
             return bytes(len(data)) if name == "pread" and args[1] == 31 else data
 
     async with running(tmp_path, "auto", seams_with(CorruptingDisk()), **FREQUENT_CHECKS) as bench:
@@ -244,15 +244,15 @@ async def test_zero_interval_disables_health_checks(tmp_path: Path) -> None:
     assert not (tmp_path / ".glusterfs" / "health_check").exists()
 
 
-class DyingDisk(SickDisk):
+class DyingDisk(InterceptingDisk):
     """Once `dead`, fails every call with EIO, except those that only manage descriptors."""
 
     dead = False
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if self.dead and name not in ("dup", "close"):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 FOPS_ON_A_DEAD_DISK = {
@@ -310,17 +310,17 @@ async def test_brick_comes_up_when_its_disk_is_mounted_late(tmp_path: Path, io_m
         assert await PosixBench(late, mount_point).read(await PosixBench(late, mount_point).find(b"f")) == b"data"
 
 
-class UnmountedDisk(SickDisk):
+class UnmountedDisk(InterceptingDisk):
     """Fails every call below a directory, like a file system that was forcibly unmounted."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = str(directory)
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-        by = more.get("dir_fd")
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
+        by = kwargs.get("dir_fd")
         if by is not None and os.readlink(f"/proc/self/fd/{by}").startswith(self._directory):
             raise OSError(errno.ENOTCONN, "gone")
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
@@ -407,10 +407,10 @@ async def test_brick_closes_descriptors_on_force_unmounted_disk(tmp_path: Path) 
 class UnpluggedDisk(FailingCheckDisk):
     """An unplugged disk: the kernel still caches its directories, but no longer lists the device."""
 
-    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+    def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
         if self._code and name == "stat" and str(args[0]).startswith(f"{DISKS}/"):
             raise FileNotFoundError
-        return super().called(name, call, args, more)
+        return super().intercept(name, call, args, kwargs)
 
 
 async def test_unplugged_disk_is_closed_and_returns_as_suspect(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from tests.support.storage.bricks import PosixBench
 from tests.support.storage.disk_faults import seams_with
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand
@@ -24,13 +24,13 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_worker_mode_makes_all_system_calls_on_one_worker_thread(tmp_path: Path) -> None:
-    class ThreadRecordingDisk(SickDisk):
+    class ThreadRecordingDisk(InterceptingDisk):
         def __init__(self) -> None:
             self._threads: set[int] = set()
 
-        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
             self._threads.add(threading.get_ident())
-            return call(*args, **more)
+            return call(*args, **kwargs)
 
     disk = ThreadRecordingDisk()
     brick = Posix("brick", directory=str(tmp_path), io_mode="worker")
@@ -66,13 +66,13 @@ async def test_subclass_fop_override_may_call_other_fops(tmp_path: Path, io_mode
 async def test_async_and_lock_overrides_run_on_the_event_loop(tmp_path: Path, io_mode: str) -> None:
     loop, threads = threading.get_ident(), {}
 
-    class Recording(SickDisk):
+    class Recording(InterceptingDisk):
         def __init__(self) -> None:
             pass
 
-        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
             threads[name] = threading.get_ident()
-            return call(*args, **more)
+            return call(*args, **kwargs)
 
     class Watching(Posix):
         async def writev(self, call: Call, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from tests.support.storage.bricks import PosixBench, in_both_modes, running
 from tests.support.storage.crashes import mark_unclean
 from tests.support.storage.disk_faults import seams_with
@@ -118,15 +118,15 @@ async def test_sweep_after_crash_removes_orphaned_journal_entries(tmp_path: Path
         assert os.listdir(tmp_path / ".glusterfs/volgraph.new") == []
 
 
-class FullDisk(SickDisk):
+class FullDisk(InterceptingDisk):
     """Fails symlink and mkdir while `code` is set."""
 
     code = 0
 
-    def called(self, name: str, call: Callable[..., R], args: tuple[Any, ...], more: dict[str, Any]) -> R:
+    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         if self.code and name in ("symlink", "mkdir"):
             raise OSError(self.code, os.strerror(self.code))
-        return super().called(name, call, args, more)
+        return super().intercept(name, call, args, kwargs)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EPERM])

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
+from tests.proofs.power_loss.failing_disk import FailingDisk, InterceptingDisk
 from tests.support.storage.bricks import AS_ROOT, fails, in_both_modes, running
 from tests.support.storage.disk_faults import seams_with
 from tests.support.storage.posix_cases import CASES, PopulatedBrick, at
@@ -29,13 +29,13 @@ pytestmark = pytest.mark.anyio
 LOG = "volgraph.posix"
 
 
-class MountedReadOnly(SickDisk):
+class MountedReadOnly(InterceptingDisk):
     """Fails every modifying call with EROFS, like a read-only mount."""
 
-    def called(self, name: str, call: Any, args: tuple[Any, ...], more: dict[str, Any]) -> Any:
+    def intercept(self, name: str, call: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if name in CHANGING_CALLS or (name == "open" and args[1] & CHANGING_FLAGS):
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-        return call(*args, **more)
+        return call(*args, **kwargs)
 
 
 def read_only() -> Seams:
@@ -93,8 +93,8 @@ async def test_read_only_brick_becomes_writable_after_remount(tmp_path: Path, mo
     class Remounted(MountedReadOnly):
         writable = False
 
-        def called(self, name: str, call: Any, args: tuple[Any, ...], more: dict[str, Any]) -> Any:
-            return call(*args, **more) if self.writable else super().called(name, call, args, more)
+        def intercept(self, name: str, call: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+            return call(*args, **kwargs) if self.writable else super().intercept(name, call, args, kwargs)
 
     await populate(tmp_path, mode)
     disk = Remounted()

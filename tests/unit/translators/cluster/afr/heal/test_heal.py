@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
@@ -144,7 +144,7 @@ async def test_third_replica_is_healed_from_two_good_ones() -> None:
 # --- background heal -------------------------------------------------------------------------------------------------
 
 
-async def reconnect_with_failing_source(one: Person, failing_fop: str) -> None:
+async def reconnect_with_failing_source(one: MirrorClient, failing_fop: str) -> None:
     """Reconnect a stale replica while `failing_fop` keeps the source from listing the pending heals."""
     fd = await one.make(b"f", b"old")
     one.connections[1].go_down()
@@ -159,7 +159,7 @@ async def reconnect_with_failing_source(one: Person, failing_fop: str) -> None:
 @pytest.mark.parametrize("failing_fop", ["getxattr", "readdir"])
 def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: str, backend: str) -> None:
     async def main() -> None:
-        async with stage(2, self_heal_daemon=True) as (one,):
+        async with mirror_clients(2, self_heal_daemon=True) as (one,):
             await reconnect_with_failing_source(one, failing_fop)
             assert one.afr.health == "up, the healer failed: Input/output error"
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
@@ -180,7 +180,7 @@ def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: s
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_reconnect_triggers_immediate_heal_despite_backoff(backend: str) -> None:
     async def main() -> None:
-        async with stage(2, self_heal_daemon=True) as (one,):
+        async with mirror_clients(2, self_heal_daemon=True) as (one,):
             await reconnect_with_failing_source(one, "getxattr")
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
             one.connections[0].refuses.clear()

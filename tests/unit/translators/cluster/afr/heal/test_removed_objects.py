@@ -6,14 +6,14 @@ Another client has just removed it or is still creating it, or the replica misse
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Loc, NewAttributes
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
-async def make_directory(client: Person, parent: Gfid, name: bytes, gfid: int) -> Gfid:
+async def make_directory(client: MirrorClient, parent: Gfid, name: bytes, gfid: int) -> Gfid:
     made = Gfid(gfid.to_bytes(16, "big"))
     await client.afr.mkdir(client.call.with_xdata({"gfid-req": made}), Loc(parent=parent, name=name), 0o755, 0)
     return made
@@ -29,7 +29,7 @@ def test_rename_succeeds_over_concurrently_removed_directory(backend: str, copie
     """
 
     async def main() -> None:
-        async with stage(copies=copies, clients=2, eager_entry_lock="off") as (one, two):
+        async with mirror_clients(copies=copies, clients=2, eager_entry_lock="off") as (one, two):
             directory = await make_directory(one, ROOT_GFID, b"folder", 1 << 100)
             moved = await make_directory(one, ROOT_GFID, b"new", 2 << 100)
             gone = await make_directory(one, directory, b"gone", 2)
@@ -54,7 +54,7 @@ def test_rmdir_during_slow_mkdir_removes_directory_from_both_replicas(backend: s
     """The second client finds the directory on the first replica before the other replica has it."""
 
     async def main() -> None:
-        async with stage(copies=2, clients=2, eager_entry_lock="off") as (one, two):
+        async with mirror_clients(copies=2, clients=2, eager_entry_lock="off") as (one, two):
             directory = await make_directory(one, ROOT_GFID, b"folder", 1 << 100)
             one.connections[1].before["mkdir"] = 1.0
             async with anyio.create_task_group() as group:
@@ -74,7 +74,7 @@ def test_rmdir_during_slow_mkdir_removes_directory_from_both_replicas(backend: s
 @pytest.mark.parametrize("known", [True, False], ids=["blamed", "not known yet"])
 def test_file_missing_on_one_replica_can_be_modified_on_others(backend: str, known: bool) -> None:
     async def main() -> None:
-        async with stage(copies=2, quorum_type="none") as (one,):
+        async with mirror_clients(copies=2, quorum_type="none") as (one,):
             if known:
                 one.connections[1].go_down()
             fd = await one.make(b"f", b"old")
@@ -101,7 +101,7 @@ def test_file_missing_on_one_replica_can_be_modified_on_others(backend: str, kno
 @both_backends
 def test_mkdir_succeeds_in_directory_missing_on_one_replica(backend: str) -> None:
     async def main() -> None:
-        async with stage(copies=2, quorum_type="none", eager_entry_lock="off") as (one,):
+        async with mirror_clients(copies=2, quorum_type="none", eager_entry_lock="off") as (one,):
             one.connections[1].go_down()
             directory = await make_directory(one, ROOT_GFID, b"folder", 7)
             one.connections[1].come_up()

@@ -10,7 +10,7 @@ import errno
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cluster.lock_clients import (
     SET,
     UNLOCK,
@@ -34,7 +34,7 @@ from volgraph.testing.runtime.loop import BACKENDS, run
 @pytest.mark.parametrize("first_back", [0, 1, 2])
 def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, backend: str) -> None:
     async def main() -> None:
-        async with stage(3, clients=2) as (one, two):
+        async with mirror_clients(3, clients=2) as (one, two):
             mine, plain = await open_on_both(one, two), await one.open(b"f")
             fd, theirs = mine
             await lock(one, fd)
@@ -61,7 +61,7 @@ def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, bac
 
 @in_virtual_time
 async def test_lock_survives_on_one_replica_when_quorum_needs_both() -> None:
-    async with stage(2, clients=2, quorum_type="fixed", quorum_count=2) as (one, two):
+    async with mirror_clients(2, clients=2, quorum_type="fixed", quorum_count=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
         await disconnect(1, one, two)
@@ -81,7 +81,7 @@ async def test_lock_survives_on_one_replica_when_quorum_needs_both() -> None:
 
 @in_virtual_time
 async def test_without_quorum_lock_survives_until_last_replica_drops_it() -> None:
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
         for child in (0, 1, 0):
@@ -102,7 +102,7 @@ async def test_without_quorum_lock_survives_until_last_replica_drops_it() -> Non
 @in_virtual_time
 async def test_without_quorum_lock_is_lost_on_meeting_conflicting_holder() -> None:
     """Each client holds the lock on one side of a partition. The one that reaches the other's replica loses it."""
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await open_on_both(one, two)
         await disconnect(1, two)
         await disconnect(0, one)
@@ -119,7 +119,7 @@ async def test_without_quorum_lock_is_lost_on_meeting_conflicting_holder() -> No
 @in_virtual_time
 async def test_lock_holder_cannot_write_while_deciding_replica_hangs() -> None:
     """The brick may have restarted and granted the lock to another client long before the connection times out."""
-    async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
+    async with mirror_clients(3, clients=2, laggard_timeout=1.0) as (one, two):
         mine, theirs = await open_on_both(one, two)
         await disconnect(2, one)
         assert await lock(one, mine) == 0
@@ -140,7 +140,7 @@ async def test_lock_holder_cannot_write_while_deciding_replica_hangs() -> None:
 
 @in_virtual_time
 async def test_lock_holder_can_write_while_redundant_replica_hangs() -> None:
-    async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
+    async with mirror_clients(3, clients=2, laggard_timeout=1.0) as (one, two):
         mine, theirs = await open_on_both(one, two)
         assert await lock(one, mine) == 0
         one.connections[1].before["writev"] = 300.0
@@ -151,7 +151,7 @@ async def test_lock_holder_can_write_while_redundant_replica_hangs() -> None:
 
 @in_virtual_time
 async def test_failed_trylock_on_reconnected_replica_does_not_evict_holder() -> None:
-    async with stage(2, clients=2, quorum_type="none") as (one, two):
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
         await disconnect(0, one, two)
@@ -175,7 +175,7 @@ def test_lock_waiter_holds_nothing_on_reconnected_replica(copies: int, backend: 
     """If the waiter kept that grant while it blocks on the next replica, the holder could never reacquire it."""
 
     async def main() -> None:
-        async with stage(copies, clients=2) as (one, two):
+        async with mirror_clients(copies, clients=2) as (one, two):
             mine, theirs = await open_on_both(one, two)
             await lock(one, mine)
             await disconnect(0, one, two)
@@ -197,11 +197,11 @@ def test_lock_waiter_holds_nothing_on_reconnected_replica(copies: int, backend: 
 
 @in_virtual_time
 async def test_every_contending_client_eventually_gets_the_lock() -> None:
-    async with stage(3, clients=3) as (one, two, three):
+    async with mirror_clients(3, clients=3) as (one, two, three):
         fds = [(one, await one.make(b"f")), (two, await two.open(b"f")), (three, await three.open(b"f"))]
         finished = []
 
-        async def lock_repeatedly(client: Person, fd: Fd) -> None:
+        async def lock_repeatedly(client: MirrorClient, fd: Fd) -> None:
             for _ in range(10):
                 for connection in client.connections:
                     connection.before["lk"] = 0.01
@@ -220,7 +220,7 @@ async def test_every_contending_client_eventually_gets_the_lock() -> None:
 
 @in_virtual_time
 async def test_deadlock_between_two_clients_fails_with_edeadlk() -> None:
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         first, second = Flock(LockType.WRITE, 0, 1), Flock(LockType.WRITE, 1, 1)
         await lock(one, mine, first)
@@ -238,7 +238,7 @@ async def test_deadlock_between_two_clients_fails_with_edeadlk() -> None:
 @in_virtual_time
 async def test_failed_lock_upgrade_keeps_original_read_lock() -> None:
     """The replica that granted the upgrade must return to the read lock, not unlock."""
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         assert await lock(one, mine, Flock(LockType.READ, 0, 10)) == 0
         await two.connections[1].lk(two.call, theirs, SET, Flock(LockType.READ, 5, 10, 0, two.call.lk_owner))

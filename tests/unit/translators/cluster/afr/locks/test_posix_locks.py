@@ -8,7 +8,7 @@ import os
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
 from tests.support.cluster.lock_clients import (
     GET,
     SET,
@@ -36,7 +36,7 @@ from volgraph.testing.sweeps.injection import REQUEST_LOST
 @pytest.mark.parametrize("copies", [2, 3])
 def test_lock_is_reacquired_on_each_reconnected_replica(copies: int, backend: str) -> None:
     async def main() -> None:
-        async with stage(copies, clients=2) as (one, two):
+        async with mirror_clients(copies, clients=2) as (one, two):
             mine, theirs = await open_on_both(one, two)
             assert await lock(one, mine, Flock(LockType.WRITE, 0, 10)) == 0
             assert await lock(one, mine, Flock(LockType.READ, 20, 10)) == 0
@@ -62,7 +62,7 @@ def test_lock_is_reacquired_on_each_reconnected_replica(copies: int, backend: st
 
 @in_virtual_time
 async def test_getlk_reports_lock_that_one_replica_has_dropped() -> None:
-    async with stage(3, clients=2, read_subvolume="b0") as (one, two):
+    async with mirror_clients(3, clients=2, read_subvolume="b0") as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine, Flock(LockType.WRITE, 3, 4))
         await disconnect(0, one)
@@ -74,7 +74,7 @@ async def test_getlk_reports_lock_that_one_replica_has_dropped() -> None:
 
 @in_virtual_time
 async def test_reconnect_reacquires_only_ranges_still_locked() -> None:
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine, Flock(LockType.WRITE, 0, 100))
         await disconnect(2, one, two)
@@ -91,7 +91,7 @@ async def test_reconnect_reacquires_only_ranges_still_locked() -> None:
 @pytest.mark.parametrize("how", ["flush", "release", "disconnect"])
 def test_implicitly_released_lock_is_not_reacquired(how: str, backend: str) -> None:
     async def main() -> None:
-        async with stage(3, clients=2) as (one, two):
+        async with mirror_clients(3, clients=2) as (one, two):
             mine, theirs = await open_on_both(one, two)
             await lock(one, mine)
             await disconnect(1, one, two)
@@ -114,7 +114,7 @@ def test_implicitly_released_lock_is_not_reacquired(how: str, backend: str) -> N
 @pytest.mark.parametrize("how", ["unlock", "flush", "release", "disconnect"])
 def test_lock_released_during_reacquisition_is_not_leaked(how: str, backend: str) -> None:
     async def main() -> None:
-        async with stage(3, clients=2) as (one, two):
+        async with mirror_clients(3, clients=2) as (one, two):
             mine, theirs = await open_on_both(one, two)
             await lock(one, mine)
             await disconnect(1, one, two)
@@ -138,7 +138,7 @@ def test_lock_released_during_reacquisition_is_not_leaked(how: str, backend: str
 
 @in_virtual_time
 async def test_fd_opened_during_outage_is_locked_on_reconnected_replica() -> None:
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         _, theirs = await open_on_both(one, two)
         await disconnect(0, one)
         mine = await one.open(b"f")
@@ -153,7 +153,7 @@ async def test_fd_opened_during_outage_is_locked_on_reconnected_replica() -> Non
 
 @in_virtual_time
 async def test_lock_extends_to_replica_once_heal_creates_the_file() -> None:
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         await disconnect(2, one)
         fd = await one.make(b"f", b"text")
         assert await lock(one, fd) == 0
@@ -168,7 +168,7 @@ async def test_lock_extends_to_replica_once_heal_creates_the_file() -> None:
 @in_virtual_time
 async def test_write_on_locked_fd_reaches_just_reconnected_replica() -> None:
     """A replica is not blamed for a write that coincides with its reconnect."""
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
         await lock(one, fd)
         await disconnect(1, one)
@@ -185,7 +185,7 @@ async def test_write_on_locked_fd_reaches_just_reconnected_replica() -> None:
 @in_virtual_time
 async def test_waiter_reacquires_dropped_grants_before_lock_returns() -> None:
     """Two of three replicas grant the lock, and reconnect while the client waits for the third."""
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         for connection in one.connections:
             await connection.lk(one.call, mine, SET, WHOLE_FILE)
@@ -206,7 +206,7 @@ async def test_waiter_reacquires_dropped_grants_before_lock_returns() -> None:
 
 @in_virtual_time
 async def test_lock_granted_by_quorum_later_extends_to_reconnected_replica() -> None:
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         await lock(one, mine)
         reply = start_blocking_lock(two, theirs)
@@ -223,7 +223,7 @@ async def test_lock_granted_by_quorum_later_extends_to_reconnected_replica() -> 
 
 @in_virtual_time
 async def test_lost_lock_request_is_retried_in_background() -> None:
-    async with stage(3, clients=2) as (one, two):
+    async with mirror_clients(3, clients=2) as (one, two):
         mine, theirs = await open_on_both(one, two)
         one.connections[1].refuses["lk"] = REQUEST_LOST
         assert await lock(one, mine) == 0
@@ -240,7 +240,7 @@ async def test_lost_lock_request_is_retried_in_background() -> None:
 
 @in_virtual_time
 async def test_hundreds_of_locked_ranges_are_reacquired_after_reconnect() -> None:
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
         for number in range(200):
             assert await lock(one, fd, Flock(LockType.WRITE, 2 * number, 1)) == 0
@@ -256,7 +256,7 @@ async def test_hundreds_of_locked_ranges_are_reacquired_after_reconnect() -> Non
 
 @in_virtual_time
 async def test_locks_on_hundreds_of_files_are_reacquired_after_reconnect() -> None:
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         fds = [await one.make(b"%d" % number) for number in range(200)]
         for fd in fds:
             await lock(one, fd)
@@ -274,7 +274,7 @@ async def test_locks_on_hundreds_of_files_are_reacquired_after_reconnect() -> No
 
 @in_virtual_time
 async def test_locks_of_two_owners_stay_separate_after_reconnect() -> None:
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         first = await one.make(b"f", b"text")
         second = await one.open(b"f", os.O_RDWR)
         other = one.call.owned_by(b"other")
@@ -293,7 +293,7 @@ async def test_locks_of_two_owners_stay_separate_after_reconnect() -> None:
 
 @in_virtual_time
 async def test_invalid_lock_request_fails_with_einval() -> None:
-    async with stage(3, clients=1) as (one,):
+    async with mirror_clients(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
         null_owner = one.call.owned_by(bytes(8))
         assert await errno_of(one.afr.lk(null_owner, fd, SET, WHOLE_FILE)) == errno.EINVAL

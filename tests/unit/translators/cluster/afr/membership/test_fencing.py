@@ -10,7 +10,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, create_open_file, lock_count, mirror
 from tests.support.cluster.stragglers import (
     BUSY,
@@ -360,7 +360,7 @@ async def test_write_waits_for_only_good_replica_without_fencing() -> None:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_uniformly_slow_replicas_are_not_fenced(backend: str) -> None:
     async def main() -> None:
-        async with stage(3, laggard_timeout=1.0) as (one,):
+        async with mirror_clients(3, laggard_timeout=1.0) as (one,):
             fd = await one.make(b"f", b"old")
             for connection, seconds in zip(one.connections, (20.0, 20.5, 20.9), strict=True):
                 connection.before["writev"] = seconds
@@ -376,7 +376,7 @@ def test_uniformly_slow_replicas_are_not_fenced(backend: str) -> None:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_waiting_for_contended_lock_does_not_fence_replicas(backend: str) -> None:
     async def main() -> None:
-        async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
+        async with mirror_clients(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"old")
             other = await two.open(b"f")
             for connection in one.connections:

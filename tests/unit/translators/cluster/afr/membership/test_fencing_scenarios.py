@@ -11,7 +11,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cluster.bench import Bench, afr_of, awaiting, clients, heal_and_check, lock_count, mirror
 from tests.support.cluster.stragglers import LONG_TIMEOUT, SHORT_TIMEOUT, heal_within_timeout, hold_replies
 from volgraph.graph import (
@@ -49,7 +49,7 @@ def test_late_write_does_not_overwrite_other_clients_newer_write(straggler: int,
     """The late writer keeps its lock. The other client waits for that replica once, and then skips it."""
 
     async def main() -> None:
-        async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
+        async with mirror_clients(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"-----")
             other = await two.open(b"f")
             one.connections[straggler].before["writev"] = LATE_SECONDS
@@ -74,7 +74,7 @@ def test_late_write_does_not_overwrite_other_clients_newer_write(straggler: int,
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_heal_during_late_write_does_not_block_writers(backend: str) -> None:
     async def main() -> None:
-        async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
+        async with mirror_clients(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"-----")
             one.connections[1].before["writev"] = LATE_SECONDS
             await one.write_and_flush(fd, b"late!")
@@ -127,7 +127,7 @@ async def test_fence_persists_while_cleanup_unlock_hangs() -> None:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_fenced_replica_does_not_delay_writes_to_other_files(backend: str) -> None:
     async def main() -> None:
-        async with stage(3, laggard_timeout=1.0) as (one,):
+        async with mirror_clients(3, laggard_timeout=1.0) as (one,):
             fds = [await one.make(name, b"old") for name in (b"f", b"g", b"h")]
             one.connections[1].before["writev"] = LATE_SECONDS
             began = anyio.current_time()
@@ -299,24 +299,24 @@ async def test_two_clients_fencing_same_replica_both_make_progress() -> None:
 # --- files that a straggler opens late -------------------------------------------------------------------------------
 
 
-async def opened(one: Person) -> Fd:
+async def opened(one: MirrorClient) -> Fd:
     return await one.open(b"f")
 
 
-async def opened_as_directory(one: Person) -> Fd:
+async def opened_as_directory(one: MirrorClient) -> Fd:
     fd = Fd(ROOT_GFID, is_dir=True)
     await one.afr.opendir(one.call, Loc(ROOT_GFID), fd)
     return fd
 
 
-async def created(one: Person) -> Fd:
+async def created(one: MirrorClient) -> Fd:
     fd = Fd(one.afr.seams.new_gfid(), os.O_RDWR)
     create_call = one.call.with_xdata({"gfid-req": fd.gfid})
     await one.afr.create(create_call, one.at(b"new"), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644, 0, fd)
     return fd
 
 
-async def reopened(one: Person) -> Fd:
+async def reopened(one: MirrorClient) -> Fd:
     """Open the file while the replica is offline, so that the next read reopens it there."""
     one.connections[2].go_down()
     fd = await one.open(b"f")
@@ -325,7 +325,7 @@ async def reopened(one: Person) -> Fd:
     return fd
 
 
-async def failed_open(one: Person) -> Fd:
+async def failed_open(one: MirrorClient) -> Fd:
     """Fail the open on all other replicas, so that the caller gets no open fd."""
     fd = Fd((await one.find(b"f")).gfid, os.O_RDWR)
     for connection in one.connections[:2]:
@@ -349,10 +349,10 @@ async def failed_open(one: Person) -> Fd:
 )
 @pytest.mark.parametrize("after", [0.0, 60.0], ids=["released before the late open", "released after it"])
 def test_fd_opened_late_by_straggler_is_not_leaked(
-    fop: str, opens: Callable[[Person], Awaitable[Fd]], after: float, backend: str
+    fop: str, opens: Callable[[MirrorClient], Awaitable[Fd]], after: float, backend: str
 ) -> None:
     async def main() -> None:
-        async with stage(3, laggard_timeout=1.0, post_op_delay=0) as (one,):
+        async with mirror_clients(3, laggard_timeout=1.0, post_op_delay=0) as (one,):
             one.afr.release(await one.make(b"f", b"text"))
             one.connections[2].before[fop] = 30.0
             fd = await opens(one)

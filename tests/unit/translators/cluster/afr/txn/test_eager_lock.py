@@ -10,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cluster.bench import (
     Bench,
     FaultyLink,
@@ -88,7 +88,7 @@ async def test_idle_file_lock_is_released_after_post_op_delay() -> None:
         assert bench.pending_counters() == [{}, {}]
 
 
-def record_fops(client: Person) -> list[str]:
+def record_fops(client: MirrorClient) -> list[str]:
     """Return a list that collects the names of the client's fops from now on."""
     fops: list[str] = []
     for connection in client.connections:
@@ -99,7 +99,7 @@ def record_fops(client: Person) -> list[str]:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_eager_lock_expires_within_two_delays_of_last_write(backend: str) -> None:
     async def main() -> None:
-        async with stage(post_op_delay=1.0) as (one,):
+        async with mirror_clients(post_op_delay=1.0) as (one,):
             fd = await one.make(b"f", b"0123456789")
             fops = record_fops(one)
             for _ in range(10):
@@ -119,7 +119,7 @@ def test_eager_lock_expires_within_two_delays_of_last_write(backend: str) -> Non
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_with_zero_delay_last_concurrent_write_releases_lock(backend: str) -> None:
     async def main() -> None:
-        async with stage(post_op_delay=0) as (one,):
+        async with mirror_clients(post_op_delay=0) as (one,):
             fd = await one.make(b"f", b"0123456789")
             fops = record_fops(one)
             for connection in one.connections:

@@ -6,22 +6,22 @@ import os
 
 import pytest
 
-from tests.proofs.mutants.stage import Person, stage
+from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from volgraph.graph import Call, Fd, Loc, NewAttributes
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import REPLY_LOST, REQUEST_LOST, Fate
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 
-async def append(one: Person, fd: Fd) -> None:
+async def append(one: MirrorClient, fd: Fd) -> None:
     await one.write(fd, b"appended", 10)
 
 
-async def truncate(one: Person, fd: Fd) -> None:
+async def truncate(one: MirrorClient, fd: Fd) -> None:
     await one.afr.ftruncate(one.call, fd, 4)
 
 
-async def setattr_size(one: Person, fd: Fd) -> None:
+async def setattr_size(one: MirrorClient, fd: Fd) -> None:
     await one.afr.setattr(one.call, Loc(fd.gfid), NewAttributes(size=4, mode=0o600))
 
 
@@ -35,7 +35,7 @@ def test_lost_write_creates_conflict_copy_only_after_real_edit(
     backend: str, fate: Fate, change: object, edited: bool
 ) -> None:
     async def scenario() -> None:
-        async with stage(2) as (one,):
+        async with mirror_clients(2) as (one,):
             fd = await one.make(b"f", b"0123456789")
             one.connections[1].refuses = dict.fromkeys(("writev", "ftruncate", "truncate"), fate)
             await change(one, fd)  # type: ignore[operator]

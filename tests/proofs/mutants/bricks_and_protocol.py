@@ -1,4 +1,4 @@
-"""Planted bugs below cluster/afr: how a brick lists, and how a connection notices that nobody is there."""
+"""Planted bugs below cluster/afr: a brick's listings and locks, and a client's ping timeout."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from unittest import mock
 
 import anyio
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must
+from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Flock, Graph, Loc, LockCommand, LockType, ReadyReply
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators.protocol.client.client import Client
@@ -27,8 +27,8 @@ PING_SECONDS = 10
 
 
 @contextmanager
-def hidden_names_fill_the_listing() -> Iterator[None]:
-    """The brick's own directory is left out after the page was filled, and nothing is put in its place."""
+def hidden_entries_fill_page() -> Iterator[None]:
+    """Filter out the brick's internal directory after the page is full, without refilling the page."""
     named, readdir = ListingFops._named, ListingFops.readdir
 
     def with_hidden(self: ListingFops, slot: Any) -> Iterator[tuple[bytes, int]]:
@@ -43,104 +43,104 @@ def hidden_names_fill_the_listing() -> Iterator[None]:
         yield
 
 
-async def a_listing_by_the_smallest_pages() -> None:
+async def list_with_smallest_pages() -> None:
     with tempfile.TemporaryDirectory() as directory:
         brick = Posix("brick", directory=directory)
         async with Graph(brick, simulated(0)) as graph:
             await graph.up(30)
             for number in (1, 2, 3):
-                made = Call(xdata={"gfid-req": graph.seams.new_gfid()})
-                await brick.mkdir(made, Loc(parent=ROOT_GFID, name=b"%d" % number), 0o755, 0)
+                call = Call(xdata={"gfid-req": graph.seams.new_gfid()})
+                await brick.mkdir(call, Loc(parent=ROOT_GFID, name=b"%d" % number), 0o755, 0)
             fd, names, offset = Fd(ROOT_GFID, is_dir=True), [], 0
             await brick.opendir(Call(), ROOT_LOC, fd)
             while entries := (await brick.readdir(Call(), fd, 1, offset)).entries:
                 names += [entry.name for entry in entries]
                 offset = entries[-1].offset
             brick.release(fd)
-        must(sorted(names) == [b"1", b"2", b"3"], "posix-semantics", f"of three names were listed: {names}")
+        require(sorted(names) == [b"1", b"2", b"3"], "posix-semantics", f"expected three entries, got: {names}")
 
 
 @contextmanager
-def what_is_sent_counts_as_life() -> Iterator[None]:
+def sending_resets_ping_timer() -> Iterator[None]:
     fop = Calls.fop
 
-    def hopeful(self: Calls, *args: Any) -> Any:
+    def mutated(self: Calls, *args: Any) -> Any:
         self._heard_at = self._now()
         return fop(self, *args)
 
-    with mock.patch.object(Calls, "fop", hopeful):
+    with mock.patch.object(Calls, "fop", mutated):
         yield
 
 
-async def a_server_that_says_nothing_any_more() -> None:
-    """TCP would notice in the end; the ping has to notice before."""
+async def unresponsive_server() -> None:
+    """The ping must time out before TCP does."""
     network = SimNetwork(0, patience=1e9)
     server = Server("server", [Memory("brick")], listen_port=PORT, bind_address="0.0.0.0", auth={"brick": "*"})
     client = Client("client", remote_host="s", remote_port=PORT, remote_subvolume="brick", ping_timeout=PING_SECONDS)
     ended: list[float] = []
 
-    async def asked() -> None:
+    async def look_up() -> None:
         with suppress(OSError):
             await client.lookup(Call(), ROOT_LOC)
         ended.append(anyio.current_time())
 
     async with Graph(server, simulated(0, "s", network)), Graph(client, simulated(0, "c", network)) as graph:
         await graph.up(5)
-        silent = anyio.current_time()
+        cut_at = anyio.current_time()
         network.black_hole("c", "s")
         async with anyio.create_task_group() as group:
             for _ in range(3 * PING_SECONDS):
-                group.start_soon(asked)
+                group.start_soon(look_up)
                 await anyio.sleep(1)
-            must(bool(ended), "bounded-time", f"a server that was silent for {3 * PING_SECONDS} s was not noticed")
-        must(
-            ended[0] - silent <= PING_SECONDS + 1,
+            require(bool(ended), "bounded-time", f"a server that was silent for {3 * PING_SECONDS} s was not noticed")
+        require(
+            ended[0] - cut_at <= PING_SECONDS + 1,
             "bounded-time",
-            f"it was noticed after {ended[0] - silent:.0f} s only",
+            f"the timeout took {ended[0] - cut_at:.0f} s",
         )
 
 
-def forgets_locks_and_says_nothing() -> AbstractContextManager[object]:
+def drops_locks_silently() -> AbstractContextManager[object]:
     def forget(self: Leaf) -> None:
         self.locks = self._new_locks()
 
     return mock.patch.object(Leaf, "_reset_locks", forget)
 
 
-async def a_brick_that_goes_down_and_comes_back() -> None:
+async def write_after_brick_restart() -> None:
     brick, flock = Memory("brick"), Flock(LockType.WRITE)
     async with Graph(brick, simulated(0)) as graph:
         fd = Fd(graph.seams.new_gfid(), os.O_RDWR)
-        made = Call(lk_owner=b"one", xdata={"gfid-req": fd.gfid})
-        await brick.create(made, Loc(parent=ROOT_GFID, name=b"f"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd)
-        await brick.lk(made, fd, LockCommand.SET, flock)
+        call = Call(lk_owner=b"one", xdata={"gfid-req": fd.gfid})
+        await brick.create(call, Loc(parent=ROOT_GFID, name=b"f"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd)
+        await brick.lk(call, fd, LockCommand.SET, flock)
         brick.crash()
         brick.restart()
         await brick.lk(Call(lk_owner=b"another"), Fd(fd.gfid), LockCommand.SET, flock)
         try:
-            await brick.writev(made, fd, b"x", 0)
+            await brick.writev(call, fd, b"x", 0)
         except OSError:
             return
-        must(False, "sound-locks", "who has lost its lock writes on")
+        require(False, "sound-locks", "a client wrote after losing its lock")
 
 
-BELOW = (
+BRICKS_AND_PROTOCOL = (
     Mutant(
         "L14",
-        "a brick that was down forgets locks, and the fds do not tell",
-        forgets_locks_and_says_nothing,
-        by_scenario(a_brick_that_goes_down_and_comes_back),
+        "a restarted brick drops its locks without invalidating their fds",
+        drops_locks_silently,
+        by_scenario(write_after_brick_restart),
     ),
     Mutant(
         "F57",
-        "names that are hidden count for the size of a listing",
-        hidden_names_fill_the_listing,
-        by_scenario(a_listing_by_the_smallest_pages),
+        "hidden entries count towards the size of a readdir page",
+        hidden_entries_fill_page,
+        by_scenario(list_with_smallest_pages),
     ),
     Mutant(
         "F76",
-        "what is sent counts as a sign of life, so a silent server is never given up",
-        what_is_sent_counts_as_life,
-        by_scenario(a_server_that_says_nothing_any_more),
+        "each request resets the ping timer, so an unresponsive server never times out",
+        sending_resets_ping_timer,
+        by_scenario(unresponsive_server),
     ),
 )

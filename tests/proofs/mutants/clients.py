@@ -1,6 +1,6 @@
-"""A stage for short scenarios: clients over shared memory bricks, each with its own connections, in virtual time.
+"""A fixture for short scenarios: clients over shared memory bricks, each with its own connections, in virtual time.
 
-    async with stage(copies=2, clients=2, quorum_type="none") as (one, two):
+    async with mirror_clients(copies=2, clients=2, quorum_type="none") as (one, two):
         fd = await one.make(b"f", b"text")
         one.connections[1].go_down()
         await one.write(fd, b"TEXT")
@@ -29,14 +29,17 @@ P = ParamSpec("P")
 
 @attrs.define(eq=False)
 class Connection(FaultInjector):
-    """One client's connection to one brick. `before` and `after` are seconds, by the fop's name: the time of the fop to
-    the brick, and that of the answer back. Other fops are answered at once."""
+    """One client's connection to one brick.
+
+    `before` and `after` map a fop's name to the delay of its request and of its reply, in seconds. Other fops complete
+    immediately.
+    """
 
     owner: str = ""
     before: dict[str, float] = attrs.field(factory=dict)
     after: dict[str, float] = attrs.field(factory=dict)
     refuses: dict[str, Fate] = attrs.field(factory=dict)
-    """By the fop's name, what happens to every such fop."""
+    """Maps a fop's name to the fault that every such fop gets."""
     seen: list[str] = attrs.field(factory=list, init=False)
     """The names of all fops that were sent here."""
 
@@ -54,13 +57,15 @@ class Connection(FaultInjector):
         call: Any = args[0]
         changed: Any = (attrs.evolve(call, client=self._caller(call.client)), *args[1:])
         if name in self.before or name in self.after:
-            return self._slowly(fop, changed, kwargs)
+            return self._relay_delayed(fop, changed, kwargs)
         return super().relay(fop, *changed, **kwargs)
 
-    async def _slowly(self, fop: Callable[..., Awaitable[R]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    async def _relay_delayed(
+        self, fop: Callable[..., Awaitable[R]], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> R:
         await self.seams.clock.sleep(self.before.get(fop.__name__, 0.0))
-        answer: Awaitable[R] = FaultInjector.relay(self, fop, *args, **kwargs)
-        value = await answer
+        reply: Awaitable[R] = FaultInjector.relay(self, fop, *args, **kwargs)
+        value = await reply
         await self.seams.clock.sleep(self.after.get(fop.__name__, 0.0))
         return value
 
@@ -72,8 +77,8 @@ class Connection(FaultInjector):
 
 
 @attrs.define(eq=False)
-class Person:
-    """A client program: an afr over its own connections."""
+class MirrorClient:
+    """A client with its own afr and connections."""
 
     afr: Afr
     connections: list[Connection]
@@ -81,7 +86,7 @@ class Person:
     call: Call
 
     async def make(self, name: bytes, data: bytes = b"") -> Fd:
-        """Make a file in the root with this content, and return it open. No lock or mark is left by that."""
+        """Create a file in the root and return its open fd. No lock or pending counter remains."""
         fd = Fd(self.afr.seams.new_gfid(), os.O_RDWR)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         await self.afr.create(self.call.with_xdata({"gfid-req": fd.gfid}), self.at(name), flags, 0o644, 0, fd)
@@ -118,7 +123,7 @@ class Person:
     def at(self, name: bytes) -> Loc:
         return Loc(parent=ROOT_GFID, name=name)
 
-    # --- what is on the bricks -----------------------------------------------------------------------------------
+    # --- brick state -------------------------------------------------------------------------------------------------
 
     @property
     def alike(self) -> bool:
@@ -126,7 +131,7 @@ class Person:
         return all(image == first for image in others)
 
     def marks(self, gfid: Gfid) -> list[dict[str, tuple[int, ...]]]:
-        """By brick, the counters of an object that are not zero."""
+        """Return the object's nonzero counters on each brick."""
         return [dict(brick.store.marks().get(gfid, {})) for brick in self.bricks]
 
     @property
@@ -147,27 +152,26 @@ class Person:
 
 
 @attrs.define(eq=False)
-class Everybody(Translator):
+class ClientGroup(Translator):
     """The parent of all clients, as a graph has one top node."""
 
     children_allowed = (1, None)
 
 
 @asynccontextmanager
-async def stage(
+async def mirror_clients(
     copies: int = 2, clients: int = 1, off: Collection[int] = (), **options: Any
-) -> AsyncIterator[list[Person]]:
-    """Start clients over shared bricks. Each has an afr with these options. The bricks in `off` cannot be reached at
-    first."""
+) -> AsyncIterator[list[MirrorClient]]:
+    """Start clients over shared bricks, each with an afr with `options`. The bricks in `off` start unreachable."""
     options = {"self_heal_daemon": False, "post_op_delay": 3600, **options}
     bricks = [Memory(f"m{number}") for number in range(copies)]
-    people = []
+    started = []
     for number in range(clients):
         connections = [
             Connection(f"b{child}", [brick], owner=f"client-{number}", reachable=child not in off)
             for child, brick in enumerate(bricks)
         ]
         call = Call(client=f"client-{number}", lk_owner=b"client-%d" % number)
-        people.append(Person(Afr("mirror", connections, **options), connections, bricks, call))
-    async with Graph(Everybody("everybody", [person.afr for person in people]), simulated(0)):
-        yield people
+        started.append(MirrorClient(Afr("mirror", connections, **options), connections, bricks, call))
+    async with Graph(ClientGroup("everybody", [client.afr for client in started]), simulated(0)):
+        yield started

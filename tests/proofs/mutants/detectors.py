@@ -1,4 +1,4 @@
-"""Ways to find a planted bug: a sweep of an operation, a sweep of a heal, or a short scenario."""
+"""Detectors for planted bugs: a fault sweep of an operation or of a heal, or a short scenario."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
 from volgraph.translators.cluster.afr import Afr, journal
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
-Hunt = Callable[[], str]
-"""Returns what is broken, with the id of the invariant first; "" if nothing is."""
+Detector = Callable[[], str]
+"""Returns the violation, starting with the invariant's name, or "" if there is none."""
 SECONDS_MAX = 60.0
-"""The virtual time in which a scenario must end (bounded-time: everything ends within a bound of time)."""
+"""The limit on a scenario's virtual time, for the invariant bounded-time."""
 
 
 @attrs.frozen
 class Mutant:
-    """A planted bug. `plant` breaks the code while its context is entered. `hunt` must find that."""
+    """A bug that is active within the context `plant()`, and the detector that must find it."""
 
     id: str
-    broken: str
+    description: str
     plant: Callable[[], AbstractContextManager[object]]
-    hunt: Hunt
+    detect: Detector
 
 
 # --- the replicators in which bugs are planted -----------------------------------------------------------------------
@@ -53,97 +53,96 @@ def optimistic(children: Sequence[Translator]) -> Translator:
     return Afr("mirror", children, quorum_type="none", self_heal_daemon=False, optimistic_change_log=True)
 
 
-def half(children: Sequence[Translator]) -> Translator:
-    """An afr of which the last copy holds no bytes."""
+def with_arbiter(children: Sequence[Translator]) -> Translator:
+    """An afr whose last replica is an arbiter for every file."""
     wanted = f"*:{len(children) - 1}"
     return Afr("mirror", children, quorum_type="auto", self_heal_daemon=False, replicate=wanted)
 
 
-def impatient(children: Sequence[Translator], quorum: str = "none") -> Translator:
-    """An afr that does not wait for laggards."""
+def with_fencing(children: Sequence[Translator], quorum: str = "none") -> Translator:
+    """An afr that fences stragglers after one second."""
     return Afr("mirror", children, quorum_type=quorum, self_heal_daemon=False, laggard_timeout=1.0)
 
 
-# --- hunts -----------------------------------------------------------------------------------------------------------
+# --- detectors -------------------------------------------------------------------------------------------------------
 
 
-def by_sweep(replicate: Replicate, operation: Operation, copies: int, **options: Any) -> Hunt:
-    return partial(_swept, partial(sweep, replicate, operation, copies, stop_at_first=True, **options))
+def by_sweep(replicate: Replicate, operation: Operation, copies: int, **options: Any) -> Detector:
+    return partial(_run_sweep, partial(sweep, replicate, operation, copies, stop_at_first=True, **options))
 
 
-def by_sweep_of_heal(replicate: Replicate, operation: Operation, copies: int, **options: Any) -> Hunt:
-    return partial(_swept, partial(sweep_heal, replicate, operation, copies, stop_at_first=True, **options))
+def by_sweep_of_heal(replicate: Replicate, operation: Operation, copies: int, **options: Any) -> Detector:
+    return partial(_run_sweep, partial(sweep_heal, replicate, operation, copies, stop_at_first=True, **options))
 
 
-def _swept(swept: Callable[[], SweepReport]) -> str:
-    report = swept()
+def _run_sweep(run_sweep: Callable[[], SweepReport]) -> str:
+    report = run_sweep()
     if not report.violations:
         return ""
-    found = report.violations[0]
-    return f"{found.invariant} (schedule {report.schedules}, {found.faults} faults): {found.wrong}"
+    violation = report.violations[0]
+    return f"{violation.invariant} (schedule {report.schedules}, {violation.faults} faults): {violation.wrong}"
 
 
-def by_scenario(play: Callable[[], Coroutine[Any, Any, None]]) -> Hunt:
-    """Run a scenario in virtual time. An OSError that the scenario does not catch counts as a bug; `must` checks all
-    other rules."""
-    return partial(_played, play)
+def by_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> Detector:
+    """Run a scenario in virtual time. An uncaught `OSError` is a violation, as is a failed `require`."""
+    return partial(_run_scenario, scenario)
 
 
-def without_stamps(hunt: Hunt) -> Hunt:
-    """Hunt as on bricks of an older release, for a bug whose effect a stamp would hide."""
+def without_stamps(detect: Detector) -> Detector:
+    """Run a detector as on bricks of an older release, for a bug whose effect a stamp would hide."""
 
     def unstamped() -> str:
         with mock.patch.object(journal, "stamp_rules_out_edit", return_value=False):
-            return hunt()
+            return detect()
 
     return unstamped
 
 
-def without_settling(hunt: Hunt) -> Hunt:
-    """Hunt with transactions that ignore foreign dirty flags, for a bug whose effect their heal would hide."""
+def without_settling(detect: Detector) -> Detector:
+    """Run a detector while transactions ignore foreign dirty flags, for a bug that their heal would hide."""
 
     def unsettled() -> str:
         with mock.patch.object(Transaction, "_unsettled_copies", return_value=frozenset()):
-            return hunt()
+            return detect()
 
     return unsettled
 
 
-def _played(play: Callable[[], Coroutine[Any, Any, None]]) -> str:
+def _run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> str:
     async def bounded() -> None:
         with anyio.fail_after(SECONDS_MAX):
-            await play()
+            await scenario()
 
     try:
         run(bounded, seed=0)
     except Exception as raised:
         error = innermost(raised)
-        if isinstance(error, Broken):
+        if isinstance(error, InvariantViolation):
             return str(error)
         if isinstance(error, (SimDeadlock, TimeoutError)):
             return f"bounded-time: the scenario does not end: {error}"
         if isinstance(error, OSError):
-            return f"acked-writes-kept: a fop failed without need: {error}"
+            return f"acked-writes-kept: a fop failed unexpectedly: {error}"
         raise
     return ""
 
 
-class Broken(Exception):
+class InvariantViolation(Exception):
     """An invariant does not hold."""
 
 
-def must(holds: bool, invariant: str, otherwise: str) -> None:
+def require(holds: bool, invariant: str, message: str) -> None:
     if not holds:
-        broken(invariant, otherwise)
+        violated(invariant, message)
 
 
-def broken(invariant: str, what: str) -> NoReturn:
+def violated(invariant: str, message: str) -> NoReturn:
     assert invariant in MEANINGS
-    raise Broken(f"{invariant}: {what}")
+    raise InvariantViolation(f"{invariant}: {message}")
 
 
-async def refused(work: Coroutine[Any, Any, object]) -> bool:
-    """True if the work ends in an OSError."""
+async def fails(work: Coroutine[Any, Any, object]) -> bool:
+    """Return whether `work` raises `OSError`."""
     try:
         await work
     except OSError:
@@ -152,7 +151,7 @@ async def refused(work: Coroutine[Any, Any, object]) -> bool:
 
 
 def innermost(error: BaseException) -> BaseException:
-    """The only error in a group, at any depth: task groups wrap each error that leaves one of their tasks."""
+    """Unwrap the nested exception groups that task groups put around a single error."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

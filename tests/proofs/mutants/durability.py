@@ -1,4 +1,4 @@
-"""Planted bugs in what is kept of a change: on the disks, on record until it is healed, and by the heal."""
+"""Planted bugs in the durability of a change and of its pending counters."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, by_sweep_of_heal, mirror, must
-from tests.proofs.mutants.stage import stage
+from tests.proofs.mutants.clients import mirror_clients
+from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep_of_heal, mirror, require
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
@@ -24,23 +24,23 @@ from volgraph.translators.cluster.afr.txn.inode_write import DataWriter
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-# --- what is kept ----------------------------------------------------------------------------------------------------
+# --- durability ------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def never_fsyncs() -> Iterator[None]:
     end = Transaction.end
 
-    def at_once(self: Transaction) -> Any:
+    def mutated(self: Transaction) -> Any:
         self.unstable = False
         return end(self)
 
-    with mock.patch.object(Transaction, "end", at_once):
+    with mock.patch.object(Transaction, "end", mutated):
         yield
 
 
-async def a_disk_that_loses_power() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def power_loss_after_flush() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"old")
         for brick in one.bricks:
             await brick.fsync(one.call, fd)
@@ -49,18 +49,18 @@ async def a_disk_that_loses_power() -> None:
         one.connections[1].go_down()
         one.bricks[1].crash("synced")
         one.bricks[1].restart()
-        must(
+        require(
             one.alike or any(one.marks(fd.gfid)),
             "fsync-durable",
-            "a copy lost what it was thought to have, and no mark says so",
+            "a replica lost a write and is not blamed",
         )
 
 
 @contextmanager
-def blames_whom_it_cannot_reach() -> Iterator[None]:
+def minority_blames_after_fsync() -> Iterator[None]:
     fsync = Transaction._fsync
 
-    def accusing(self: Transaction) -> Any:
+    def mutated(self: Transaction) -> Any:
         phases: Any = fsync(self)
         outcomes = yield next(phases)
         with mock.patch.object(Quorum, "met", lambda self, present: bool(present)):
@@ -68,15 +68,15 @@ def blames_whom_it_cannot_reach() -> Iterator[None]:
                 phases.send(outcomes)
             except StopIteration as ended:
                 return ended.value
-        raise AssertionError("any copy is enough to end it")
+        raise AssertionError("the fsync should finish in one phase")
 
-    with mock.patch.object(Transaction, "_fsync", accusing):
+    with mock.patch.object(Transaction, "_fsync", mutated):
         yield
 
 
-async def a_writer_that_loses_the_first_copy() -> None:
-    """Another client goes on with that copy alone, as it may."""
-    async with stage(2, clients=2, quorum_type="auto") as (one, two):
+async def writer_loses_first_replica() -> None:
+    """Another client continues with only the first replica, which is a quorum."""
+    async with mirror_clients(2, clients=2, quorum_type="auto") as (one, two):
         fd = await one.make(b"f", b"old")
         await one.write(fd, b"new")
         one.connections[0].go_down()
@@ -84,30 +84,30 @@ async def a_writer_that_loses_the_first_copy() -> None:
         two.connections[1].go_down()
         await two.write_and_flush(await two.open(b"f"), b"newer")
         two.connections[1].come_up()
-        must((await two.afr.heal()).clean, "sound-blame", "each copy blames the other, though one has everything")
-        must(two.alike and two.on_disk(1, b"f") == b"newer", "heal-converges", "it is not healed")
+        require((await two.afr.heal()).clean, "sound-blame", "each copy blames the other, though one has everything")
+        require(two.alike and two.on_disk(1, b"f") == b"newer", "heal-converges", "the heal did not converge")
 
 
-def close_leaves_the_marks() -> AbstractContextManager[object]:
+def close_skips_post_op() -> AbstractContextManager[object]:
     async def close(self: OpenTransactions, gfid: Any) -> None:
         return None
 
     return mock.patch.object(OpenTransactions, "close", close)
 
 
-async def a_file_that_is_closed() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def write_and_close() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"old")
         await one.write_and_flush(fd, b"new")
-        must(
+        require(
             not one.marked,
             "differences-recorded",
-            f"the file is closed, the copies are alike, and marks are left: {one.marks(fd.gfid)}",
+            f"pending counters remain after close: {one.marks(fd.gfid)}",
         )
 
 
 @contextmanager
-def appends_where_any_copy_ends() -> Iterator[None]:
+def appends_at_shortest_replica() -> Iterator[None]:
     async def end_of_file(self: DataWriter, transaction: Any, fd: Any) -> int:
         ends: list[int] = [
             (await self._afr.children[child].fstat(transaction.call, fd)).iatt.size
@@ -119,15 +119,15 @@ def appends_where_any_copy_ends() -> Iterator[None]:
         yield
 
 
-async def appending_where_a_copy_lags_behind() -> None:
-    async with stage(2, quorum_type="none") as (one,):
+async def append_with_stale_replica() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
         await one.make(b"f", b"one ")
         fd = await one.open(b"f", 0o2002)
         one.connections[1].go_down()
         await one.write_and_flush(fd, b"two ")
         one.connections[1].come_up()
         await one.write_and_flush(fd, b"three")
-        must(
+        require(
             await one.read(fd) == b"one two three",
             "acked-writes-kept",
             f"appended bytes overwrote others: {await one.read(fd)!r}",
@@ -137,18 +137,18 @@ async def appending_where_a_copy_lags_behind() -> None:
 # --- healing ---------------------------------------------------------------------------------------------------------
 
 
-def short_writes_heal() -> AbstractContextManager[object]:
+def heal_ignores_short_writes() -> AbstractContextManager[object]:
     return mock.patch.object(healing_contents, "wrote_all", return_value=True)
 
 
 @contextmanager
-def takes_back_the_blame_of_copies_not_healed() -> Iterator[None]:
+def clears_blame_of_unhealed_replicas() -> Iterator[None]:
     clear_pending = HealContext.clear_pending
 
-    async def all_of_it(self: HealContext, kind: Kind, good: Collection[int]) -> None:
+    async def mutated(self: HealContext, kind: Kind, good: Collection[int]) -> None:
         await clear_pending(self, kind, self.copies.keys())
 
-    with mock.patch.object(HealContext, "clear_pending", all_of_it):
+    with mock.patch.object(HealContext, "clear_pending", mutated):
         yield
 
 
@@ -159,8 +159,8 @@ def one_accuser_is_enough() -> AbstractContextManager[object]:
     return mock.patch.object(context, "direction", direction)
 
 
-async def two_copies_against_one() -> None:
-    async with stage(3) as (one,):
+async def majority_against_one_replica() -> None:
+    async with mirror_clients(3) as (one,):
         fd = await one.make(b"f", b"true")
         blame = b"\0\0\0\1" + bytes(8)
         for child in (0, 1):
@@ -168,75 +168,73 @@ async def two_copies_against_one() -> None:
         await one.mark(2, fd.gfid, {"trusted.afr.b0": blame, "trusted.afr.b1": blame})
         await one.bricks[2].writev(one.call, fd, b"lies", 0)
         report = await one.afr.heal()
-        must(report.clean, "heal-converges", f"two agree against one, and are not believed: {report}")
-        must(one.on_disk(2, b"f") == b"true", "heal-from-good-source", "the one was believed")
+        require(report.clean, "heal-converges", f"the majority is not used as the source: {report}")
+        require(one.on_disk(2, b"f") == b"true", "heal-from-good-source", "the minority was the source")
 
 
-# --- disks that are exchanged ----------------------------------------------------------------------------------------
+# --- replaced disks --------------------------------------------------------------------------------------------------
 
 
-def takes_any_disk_for_a_copy() -> AbstractContextManager[object]:
+def skips_identity_check() -> AbstractContextManager[object]:
     return mock.patch.object(MembershipMonitor, "checking", False)
 
 
-async def a_disk_that_was_replaced() -> None:
-    """By an empty one, which may be the folder that the disk is mounted on."""
+async def empty_replacement_brick() -> None:
+    """The replacement is empty, like the mount point of an unmounted disk."""
     stores = [MemoryStore(), MemoryStore()]
-    for exchanged in (False, True):
-        stores[1] = MemoryStore() if exchanged else stores[1]
+    for replaced in (False, True):
+        stores[1] = MemoryStore() if replaced else stores[1]
         bricks = [Memory(f"b{number}", store=store) for number, store in enumerate(stores)]
         top = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.up(30)
-            new = Call(xdata={"gfid-req": Gfid(bytes([1 + exchanged]) * 16)})
-            await top.mkdir(new, Loc(parent=ROOT_GFID, name=b"%d" % exchanged), 0o755, 0)
-    must(len(stores[1].inodes) == 1, "heal-from-good-source", "an empty disk was taken for a good copy, and written to")
+            new = Call(xdata={"gfid-req": Gfid(bytes([1 + replaced]) * 16)})
+            await top.mkdir(new, Loc(parent=ROOT_GFID, name=b"%d" % replaced), 0o755, 0)
+    require(len(stores[1].inodes) == 1, "heal-from-good-source", "an empty disk was used as a current replica")
 
 
-KEEPING = (
+DURABILITY = (
     Mutant(
         "F16",
-        "an empty replacement disk is taken for a good copy",
-        takes_any_disk_for_a_copy,
-        by_scenario(a_disk_that_was_replaced),
+        "an empty replacement brick is treated as current",
+        skips_identity_check,
+        by_scenario(empty_replacement_brick),
     ),
     Mutant(
         "F14",
-        "a heal takes back the blame of a copy that it could not heal",
-        takes_back_the_blame_of_copies_not_healed,
+        "a heal clears the blame of a replica that it could not heal",
+        clears_blame_of_unhealed_replicas,
         by_sweep_of_heal(mirror, WRITEV, 2),
     ),
     Mutant(
         "F18",
-        "every copy is blamed by somebody, so a majority is not believed",
+        "blame from a minority disqualifies the majority as heal sources",
         one_accuser_is_enough,
-        by_scenario(two_copies_against_one),
+        by_scenario(majority_against_one_replica),
     ),
     Mutant(
         "F30",
         "a short write during a heal counts as complete",
-        short_writes_heal,
+        heal_ignores_short_writes,
         by_sweep_of_heal(mirror, WRITEV, 2),
     ),
     Mutant(
         "F58",
-        "marks are cleared before what was written is on the disks",
+        "the dirty flag is cleared before the data is synced",
         never_fsyncs,
-        by_scenario(a_disk_that_loses_power),
+        by_scenario(power_loss_after_flush),
     ),
-    Mutant(
-        "F59", "close returns before the delayed post-op", close_leaves_the_marks, by_scenario(a_file_that_is_closed)
-    ),
+    Mutant("F59", "close returns before the delayed post-op", close_skips_post_op, by_scenario(write_and_close)),
     Mutant(
         "L13",
-        "less than a quorum blames a copy that it could not reach for its fsync",
-        blames_whom_it_cannot_reach,
-        by_scenario(a_writer_that_loses_the_first_copy),
+        "a minority blames a replica that was unreachable for the fsync",
+        minority_blames_after_fsync,
+        by_scenario(writer_loses_first_replica),
     ),
     Mutant(
         "F61",
-        "bytes are appended where a stale copy ends",
-        appends_where_any_copy_ends,
-        by_scenario(appending_where_a_copy_lags_behind),
+        "an append uses the file size of a stale replica",
+        appends_at_shortest_replica,
+        by_scenario(append_with_stale_replica),
     ),
 )
