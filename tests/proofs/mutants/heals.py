@@ -18,12 +18,12 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
 from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
-from volgraph.translators.cluster.afr.heal import batch, context, entry
+from volgraph.translators.cluster.afr.heal import batch, context, entry, renames
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership import outdated, reconfigure
 from volgraph.translators.cluster.afr.membership.outdated import ResyncMarkers
 from volgraph.translators.cluster.afr.read.inspection import look
-from volgraph.translators.storage.memory import Memory, MemoryStore
+from volgraph.translators.storage.memory import Memory, MemoryStore, attr_ops
 
 
 @contextmanager
@@ -216,6 +216,32 @@ async def original_brick_returns_with_removed_directory() -> None:
     require(held == [3, 3], "no-lost-versions", f"the directory came back, and its file was removed: {held}")
 
 
+def ignores_failed_path_query() -> AbstractContextManager[object]:
+    return mock.patch.object(renames, "NO_PATH", tuple(errno.errorcode))
+
+
+async def path_query_fails_during_heal_of_archive() -> None:
+    async with mirror_clients(2, quorum_type="none") as (one,):
+        afr, making = one.afr, [Call(xdata={"gfid-req": one.afr.seams.new_gfid()}) for _ in range(3)]
+        file = Loc(parent=(await afr.mkdir(making[0], one.at(b"d"), 0o755, 0)).iatt.gfid, name=b"f")
+        await afr.mknod(making[1], file, 0o100644, 0, 0)
+        await afr.rest()
+        one.connections[1].go_down()
+        await one.rename(b"d", b"archive")
+        await afr.mkdir(making[2], one.at(b"d"), 0o755, 0)
+        await afr.rest()
+        one.connections[1].come_up()
+        afr.outdated.abandon(0)
+        one.connections[0].go_down()
+        await afr.unlink(one.call, file)
+        await afr.rest()
+        one.connections[0].come_up()
+        with mock.patch.object(attr_ops, "_path_of", side_effect=OSError(errno.EMFILE, "too many open files")):
+            await afr.heal()
+        require((await afr.heal()).clean, "heal-converges", "the second heal leaves work")
+        require("/archive/f" in one.bricks[0].store.image(), "no-lost-versions", "the archive has lost its file")
+
+
 HEALS = (
     Mutant(
         "F15",
@@ -264,5 +290,11 @@ HEALS = (
         "an old disk brings a removed directory back, and its files are removed again",
         keeps_journal_of_removed_directory,
         by_scenario(original_brick_returns_with_removed_directory),
+    ),
+    Mutant(
+        "L87",
+        "a path query fails, and removals meant for a directory's old name are applied to its archive",
+        ignores_failed_path_query,
+        by_scenario(path_query_fails_during_heal_of_archive),
     ),
 )
