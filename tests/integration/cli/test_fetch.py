@@ -1,6 +1,7 @@
 """gluster://HOST[:PORT]/ID: a volume whose spec comes from a server."""
 
 import errno
+import socket
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -177,7 +178,11 @@ def test_invalid_or_unreachable_url_is_reported_in_one_line(capsys: pytest.Captu
         capsys.readouterr().err
         == "volgraph: gluster://host: Not the address of a spec: write gluster://HOST[:PORT]/ID\n"
     )
-    assert main(["check", "gluster://127.0.0.1:1/v"]) == 1
+    with socket.socket() as reserved:  # bound but not listening, so connections are refused
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+        url = f"gluster://127.0.0.1:{port}/v"
+        assert main(["check", url]) == 1
     assert capsys.readouterr().err == (
-        "volgraph: gluster://127.0.0.1:1/v: Connection refused: no glusterd or volgraph server listens on port 1\n"
+        f"volgraph: {url}: Connection refused: no glusterd or volgraph server listens on port {port}\n"
     )

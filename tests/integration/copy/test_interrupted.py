@@ -188,13 +188,14 @@ async def test_failed_copy_keeps_linked_target_and_reports_it_incomplete(
     def failing_progress(path: str, size: int) -> None:
         raise OSError(errno.EIO, "The screen is gone")
 
-    big = tmp_path / "big"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
         error = await error_of(lambda: small.copy_out("/f", tmp_path / target_name, progress=failing_progress))
 
     assert error.__notes__ == [f"{tmp_path}/{target_name} is left incomplete"]
-    assert not big.exists()
+    assert error.errno == errno.EIO
+    assert set((tmp_path / target_name).read_bytes()) == {0}, "the copy wrote through the link"
+    assert (tmp_path / "dangling").is_symlink()
     assert sorted(set(os.listdir(tmp_path)) - {"nowhere"}) == ["dangling", "hard", "old", "soft"]
     assert (tmp_path / "hard").stat().st_nlink == 2
     assert (tmp_path / "soft").is_symlink()

@@ -131,12 +131,18 @@ def test_returning_old_disk_overwrites_no_newer_version() -> None:
     assert set(read_all().values()) <= {b"the third and last", errno.EIO}
 
 
-def test_accept_succeeds_when_lost_files_have_hard_links() -> None:
+def test_accept_restores_lost_files_with_their_hard_links() -> None:
     with volgraph.open_sync("p.vol") as vol:
         for name in NAMES:
             vol.link(name, f"{name}-too")
+    assert files_on("a")
     replace("a")
     assert main(["accept", "p.vol", "a"]) == 0
+
+    assert sorted(files_on("a") + files_on("b")) == NAMES
+    for path in (Path(disk + name) for disk in "ab" for name in files_on(disk)):
+        assert path.read_bytes() == b"first"
+        assert path.samefile(f"{path}-too")
 
 
 def test_hinted_adopt_rebuilds_both_namespaces(capsys: pytest.CaptureFixture[str]) -> None:

@@ -155,12 +155,13 @@ async def test_failed_copy_keeps_destination_symlink_and_its_target(tmp_path: Pa
     (tmp_path / "link").symlink_to("behind")
     async with volgraph.open(FailsMidFile("breaking", (Memory("m"),))) as vol:
         await vol.write_bytes("/broken", bytes(4 * MEBI))
-        with pytest.raises(OSError):
+        with pytest.raises(OSError) as caught:
             await vol.copy_out("/broken", tmp_path / "link")
 
-    assert (tmp_path / "link").is_symlink()
-    assert (tmp_path / "behind").exists()
-    assert stat.S_ISCHR(os.stat("/dev/full").st_mode)
+    assert caught.value.errno == errno.EIO
+    assert f"{tmp_path}/link is left incomplete" in caught.value.__notes__
+    assert os.readlink(tmp_path / "link") == "behind"
+    assert (tmp_path / "behind").read_bytes() == bytes(2 * MEBI)
 
 
 async def test_large_file_progress_counts_each_byte_once(scratch: Volume, tmp_path: Path) -> None:

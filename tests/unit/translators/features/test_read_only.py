@@ -145,6 +145,16 @@ def test_disabled_read_only_passes_conformance() -> None:
 
 
 async def test_allowed_fop_is_not_wrapped_in_coroutine() -> None:
-    node = ReadOnly("ro", [Memory("brick")])
+    replies = []
+
+    class RecordsReplies(Translator):
+        def stat(self, call, loc):
+            replies.append(self.child.stat(call, loc))
+            return replies[-1]
+
+    node = ReadOnly("ro", [RecordsReplies("recorder", [Memory("brick")])])
     async with Graph(node):
-        assert isinstance(node.stat(Call(), ROOT_LOC), ReadyReply | ReplyFuture)
+        reply = node.stat(Call(), ROOT_LOC)
+        assert reply is replies[-1]
+        assert isinstance(reply, ReadyReply | ReplyFuture)
+        assert (await reply).iatt.gfid == ROOT_GFID

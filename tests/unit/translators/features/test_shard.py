@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.support.clock import real_asyncio
 from tests.support.storage.bricks import MODES
+from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.graph import (
     ROOT_GFID,
     SEEK_DATA,
@@ -78,6 +79,21 @@ async def stored(brick: Translator) -> list[tuple[int, int]]:
             found = await brick.lookup(Call(), Loc(parent=DIRECTORY, name=name))
             sizes.append((int(name.partition(b".")[2]), found.iatt.size))
     return sorted(sizes)
+
+
+async def wait_for_block_removal(brick: Translator) -> None:
+    """Wait until no removal marker is left. A marker is created before the unlink, and deleted after the blocks."""
+    with anyio.fail_after(HANG_SECONDS):
+        while True:
+            if not await entries_of(brick, Call(), REMOVED):
+                return
+            await anyio.sleep(POLL_SECONDS)
+
+
+@pytest.fixture
+def no_marker_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Postpone the periodic scan, which would hide an unlink or a close that does not remove the blocks."""
+    monkeypatch.setattr("volgraph.translators.features.shard.removal.FIRST_SECONDS", 10 * HANG_SECONDS)
 
 
 async def stored_sizes(brick: Translator, name: bytes) -> tuple[int, Size, int]:
@@ -378,6 +394,7 @@ async def test_file_keeps_its_block_size_when_option_changes() -> None:
 
 
 @pytest.mark.both_loops
+@pytest.mark.usefixtures("no_marker_scan")
 async def test_blocks_are_removed_with_last_link() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
@@ -388,15 +405,16 @@ async def test_blocks_are_removed_with_last_link() -> None:
         assert len(await stored(brick)) == 4
         await volume.rename("/two", "/two")
         await volume.rename("/two", "/three")
-        await anyio.sleep(0.1)
+        await wait_for_block_removal(brick)
         assert len(await stored(brick)) == 2
         await volume.unlink("/three")
-        await anyio.sleep(0.1)
+        await wait_for_block_removal(brick)
         assert not await stored(brick)
         assert not await entries_of(brick, Call(), REMOVED)
 
 
 @pytest.mark.both_loops
+@pytest.mark.usefixtures("no_marker_scan")
 async def test_unlinked_open_file_keeps_blocks_until_close() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
@@ -406,7 +424,7 @@ async def test_unlinked_open_file_keeps_blocks_until_close() -> None:
             await file.pwrite(b"b" * 3 * BLOCK, 100)
             assert await file.pread(10 * BLOCK, 0) == b"a" * 100 + b"b" * 3 * BLOCK
             assert len(await stored(brick)) == 3
-        await anyio.sleep(0.1)
+        await wait_for_block_removal(brick)
         assert not await stored(brick)
 
 
@@ -455,6 +473,7 @@ def test_next_client_finishes_interrupted_block_removal() -> None:
 
 
 @pytest.mark.both_loops
+@pytest.mark.usefixtures("no_marker_scan")
 async def test_huge_sparse_file_supports_seek_truncate_and_unlink() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
@@ -466,7 +485,7 @@ async def test_huge_sparse_file_supports_seek_truncate_and_unlink() -> None:
         assert [number for number, _ in await stored(brick)] == [1]
         await volume.truncate("/f", 1 << 60)
         await volume.unlink("/f")
-        await anyio.sleep(0.1)
+        await wait_for_block_removal(brick)
         assert not await stored(brick)
 
 

@@ -55,11 +55,11 @@ def test_rr_most_free_random_and_nufa_pick_expected_children() -> None:
 def test_together_scheduler_groups_by_directory_weighted_by_disk_size() -> None:
     directories = [number.to_bytes(16, "big") for number in range(600)]
     candidates = [Capacity("a", 100 * GIB), Capacity("b", 200 * GIB)]
-    chosen = Counter(
-        {policy(candidates, name, each, Random(seed))[0].name for seed, name in enumerate((b"f", b"g"))}.pop()
-        for policy in (POLICIES["together"],)
-        for each in directories
-    )
+    together, chosen = POLICIES["together"], Counter[str]()
+    for directory in directories:
+        child = together(candidates, b"f", directory, Random(0))[0]
+        assert together(candidates, b"g", directory, Random(1))[0] == child
+        chosen[child.name] += 1
     assert order(POLICIES["together"], b"f", seed=1) == order(POLICIES["together"], b"g", seed=2)
     assert 150 < chosen["a"] < 250
 

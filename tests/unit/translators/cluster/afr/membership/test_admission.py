@@ -192,8 +192,11 @@ async def test_swapped_bricks_are_rejected_as_misplaced() -> None:
             "b1": Reject.MISPLACED,
             "b2": Reject.MISPLACED,
         }
+        before = [store.image() for store in stores]
+        await bench.write("d/f", b"x")
+        assert stores[0].image() != before[0]
+        assert [store.image() for store in stores[1:]] == before[1:]
         with pytest.raises(OSError) as caught:
-            await bench.write("d/f", b"x")
             await afr_of(bench).accept("no such child")
         assert caught.value.errno == errno.EINVAL
 

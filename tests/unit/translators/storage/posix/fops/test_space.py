@@ -254,7 +254,8 @@ async def test_below_reserve_only_allocating_client_fops_get_enospc(tmp_path: Pa
     seams, disk, clock = filling_seams()
     async with running(tmp_path, mode, seams) as bench:
         brick = bench.brick
-        gfid, directory = await bench.file(b"f", b"0123456789"), await bench.dir(b"d")
+        gfid = await bench.file(b"f", b"0123456789")
+        await bench.dir(b"d")
         fd = Fd(gfid)
         disk.free, clock.now = 9, 102.0  # the reserve is 1 percent: 10 blocks
         new = Loc(parent=ROOT_GFID, name=b"new")
@@ -280,7 +281,9 @@ async def test_below_reserve_only_allocating_client_fops_get_enospc(tmp_path: Pa
         await brick.rmdir(Call(), Loc(parent=ROOT_GFID, name=b"e"))
         await brick.writev(Call(pid=-6), fd, b"healed", 0)
         assert await bench.read(gfid) == b"healed"
-        assert directory is not None
+        assert await bench.names() == [b"f"]
+        with fails(errno.ENOSPC):  # the brick was below its reserve throughout
+            brick.writev(bench.call(), fd, b"X", 0)
 
 
 async def test_brick_full_at_startup_reports_full_immediately(tmp_path: Path, mode: str) -> None:
