@@ -211,7 +211,7 @@ class FailingOneKind(Unsynced):
             self.kinds.add(name)
         if name == self.kind:
             return super().intercept(name, call, args, kwargs)
-        return self._made(name, call(*args, **kwargs), args)
+        return self._track_fds(name, call(*args, **kwargs), args)
 
 
 @each_mode
