@@ -131,5 +131,5 @@ async def test_posix_brick_survives_crash_after_each_system_call(mode: str, samp
                 disk = RecordingDisk(Log(image), rebuild(image, directory), boot)
                 async with Graph(brick := posix(directory), seams_on(disk)):
                     list(sweep(brick.brick))
-                    print(Crash(calls, frozenset(kept), torn, boot == BOOT).described(log))
+                    print(Crash(calls, frozenset(kept), torn, boot == BOOT).describe(log))
                     await check(brick, durable, boot != BOOT)
