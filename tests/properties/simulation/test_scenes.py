@@ -52,7 +52,7 @@ def test_scene_report_shows_split_brain_timeline(backend):
             "finds a                 |     |",
             "get x: EIO                          |     |",
             "get x: EIO  |     |",
-            "last                                      x=x2  x=x3",
+            "x=x2  x=x3",
         ]
     )
     assert story.replay.startswith("0 one put x; 10 one loses b; 10 two loses a; 20 one put x;")

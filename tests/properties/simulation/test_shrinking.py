@@ -68,7 +68,7 @@ def test_simulation_detects_stale_reads_of_custom_translator() -> None:
     run = simulate(node(StaleCache, MIRROR), [[CREATE, Step(5.0, Do.WRITE, b"x")], reads])
 
     assert broken(run) == {"no-stale-reads"}
-    assert "Remembers remembers(afr mirror(a, b))" in str(run)
+    assert "StaleCache stalecache(afr mirror(a, b))" in str(run)
 
 
 def test_shrink_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
