@@ -45,7 +45,7 @@ def test_generated_program_passes_crash_test_only_with_its_fsync(
         assert main(["new", "--program", name]) == 0
         monkeypatch.syspath_prepend(tmp_path / name)
     module = tmp_path / "my-lost-notes/my_lost_notes.py"
-    module.write_text(module.read_text().replace("os.fsync(folder)", "pass"))
+    module.write_text(module.read_text().replace("os.fsync(directory)", "pass"))
 
     runpy.run_path("my-notes/test_my_notes.py")["test_notes_survive"]()
     with pytest.raises(CheckFailed, match="to keep call 4: fsync the directory after it"):
