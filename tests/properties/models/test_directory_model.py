@@ -109,12 +109,11 @@ MUTANTS: dict[str, tuple[Callable[[], Translator], int]] = {
 @pytest.mark.parametrize("defect", MUTANTS)
 def test_planted_bug_is_found_and_shrunk_to_few_steps(defect: str, tmp_path: Path) -> None:
     mutant, seed = MUTANTS[defect]
-    with pytest.raises(AssertionError) as caught:
-        compare_stack(lambda _: mutant(), tmp_path, "asyncio", 20_000, seed)
+    with pytest.raises(testing.CheckFailed) as caught:
+        testing.check_against_directory(brick=mutant, temp_dir=tmp_path, examples=334, seed=seed)
 
-    report = str(caught.value)
-    steps = eval(report[report.index("replay=") + len("replay=") : -1])
-    assert 2 <= len(steps) <= 8, report
+    steps = eval(caught.value.replay)
+    assert 2 <= len(steps) <= 8, caught.value
     with pytest.raises(AssertionError):
         testing.check_against_directory(brick=mutant, temp_dir=tmp_path, replay=repr(steps))
     testing.check_against_directory(temp_dir=tmp_path, replay=repr(steps))

@@ -1,10 +1,10 @@
 """The stacks that are compared with a plain directory."""
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 import pytest
@@ -16,9 +16,10 @@ from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged
 from tests.support.strict_stacks import strict_volume
-from volgraph import testing
 from volgraph.graph import Translator
-from volgraph.testing.model.runner import Tally
+from volgraph.testing.model.rules import LeftOut, shown
+from volgraph.testing.model.runner import Runner, Tally, find_difference
+from volgraph.testing.model.steps import Step
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, FaultInjector, Moment
 from volgraph.translators import Afr, Index, Locks, Memory, Posix, Trace, Unify
 
@@ -74,10 +75,26 @@ STACKS: dict[str, Stack] = {
 }
 
 
-def compare_stack(stack: Stack, workdir: Path, backend: str, steps: int, seed: int | None, **more: Any) -> Tally:
+def compare_stack(
+    stack: Stack,
+    workdir: Path,
+    backend: str,
+    steps: int,
+    seed: int | None,
+    directory: Callable[[], Path] | None = None,
+    replay: Iterable[Step] | None = None,
+) -> Tally:
+    """Run about `steps` random steps, or those of `replay`, on a stack and a directory. Assert that they agree.
+
+    Unlike `check_against_directory`, this can start from a populated `directory()`, and draws a seed if it is None.
+    """
     bricks = Bricks(workdir)
-    given = dict(backend=backend, seed=seed, folder=workdir, **more)
-    return testing.like_a_directory(lambda brick: brick, brick=lambda: stack(bricks), steps=steps, **given)
+    runner = Runner(lambda: stack(bricks), backend, directory or (lambda: mkdtemp(dir=workdir)), LeftOut({}))
+    history, difference = find_difference(runner, steps, seed) if replay is None else runner.run_steps(replay)
+    if difference is not None:
+        difference.add_note(f"replay=[{', '.join(map(shown, history))}]")
+        raise difference
+    return runner.tally
 
 
 @cache
