@@ -43,7 +43,7 @@ def is_closed_cleanly(root):
     return all("clean 1" in (root / brick / ".glusterfs/volgraph.owner").read_text() for brick in "ab")
 
 
-@pytest.mark.parametrize("how", ["end", "kill"])
+@pytest.mark.parametrize("how", ["finish", "kill"])
 def test_keeper_takes_over_stack_of_built_in_types(root, how, caplog):
     with owner(root, stacks.mirror) as first, volgraph.open_sync(stacks.mirror(root)) as vol:
         assert not caplog.messages
@@ -62,7 +62,7 @@ def test_keeper_takes_over_stack_of_built_in_types(root, how, caplog):
     ("factory", "how", "warning"),
     [
         (stacks.with_plugin, "kill", None),
-        (stacks.with_argument, "end", "'transform'"),
+        (stacks.with_argument, "finish", "'transform'"),
         (stacks.with_local_class, "kill", "Local"),
     ],
 )
