@@ -36,7 +36,9 @@ EARLY_KILL_EVERY = 5
 
 def owner_of(brick: Path) -> int:
     """Return the pid of the brick's owner, or 0 if it has none."""
-    record = dict(line.split(" ", 1) for line in (brick / ".glusterfs/volgraph.owner").read_text().splitlines())
+    # A record is written before the file is truncated, so the tail of a longer one may follow it. The first value wins.
+    lines = (brick / ".glusterfs/volgraph.owner").read_text().splitlines()
+    record = dict(line.split(" ", 1) for line in reversed(lines) if " " in line)
     return int(record["pid"]) if record.get("clean") == "0" else 0
 
 
