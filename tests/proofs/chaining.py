@@ -1,4 +1,4 @@
-"""Children that take several fops in one message, as a server of volgraph does, but without a network."""
+"""Children that accept compound requests, like a volgraph server, but without a network."""
 
 import errno
 from collections.abc import Sequence
@@ -10,24 +10,26 @@ from volgraph.graph.features import Step, features_of
 
 def chaining(children: Sequence[Translator]) -> Sequence[Translator]:
     for child in children:
-        offered = features_of(child)._replace(compound=partial(carried_out, child), native_server=True)
+        offered = features_of(child)._replace(compound=partial(run_compound, child), native_server=True)
         child.features = partial(lambda offered, inherited: offered, offered)
         child._feature_source = None
     return children
 
 
-def carried_out(child: Translator, steps: Sequence[Step]) -> ReadyReply[list[Outcome[object]]]:
-    """Call the fops one after the other until one fails. The child must answer at once. If the connection breaks, the
-    caller does not learn how far the child has come."""
+def run_compound(child: Translator, steps: Sequence[Step]) -> ReadyReply[list[Outcome[object]]]:
+    """Call the fops in order until one fails. The child must reply without suspending.
+
+    After a disconnect, the caller does not learn which of them were executed.
+    """
     outcomes = []
     for fop, args in steps:
         try:
-            answer = getattr(child, fop)(*args)
+            reply = getattr(child, fop)(*args)
         except OSError as error:
             if error.errno == errno.ENOTCONN:
                 raise
             outcomes.append(Outcome(child, error=error))
             break
-        assert isinstance(answer, ReadyReply)
-        outcomes.append(Outcome(child, answer.value))
+        assert isinstance(reply, ReadyReply)
+        outcomes.append(Outcome(child, reply.value))
     return ReadyReply(outcomes)

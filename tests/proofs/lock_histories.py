@@ -3,8 +3,8 @@
     history = lock_history(afr("mirror", brick("a"), brick("b"), brick("c")), ROUGH, seed=7)
     assert not history.violations()
 
-What an application holds is what the answers say that it got. Two may say so of conflicting locks, as a lock may go
-with its connections before its holder hears of it; but then not both may write on through the fds of those locks.
+An application holds the locks that its replies granted. Two may believe that they hold conflicting locks, since a lock
+can be lost with its connections before the holder notices. Only one of them may then write through its fd.
 """
 
 from __future__ import annotations
@@ -29,26 +29,26 @@ from volgraph.testing.simulation.plan import Tree
 from volgraph.translators.cluster.afr import Afr
 
 BYTES = 6
-"""Ranges lie within so few bytes that they often meet."""
+"""Small, so that ranges often overlap."""
 CLIENTS = 3
 SECONDS = 400.0
-"""How long the clients work, unless told otherwise; in the last 30 s nothing breaks any more."""
+"""The default duration of a run. Its last `QUIET_SECONDS` have no new faults."""
 QUIET_SECONDS = 30.0
 CONNECT_SECONDS = 60.0
 SETTLE_SECONDS = 200.0
-"""By then every connection that is dead has been given up by both sides, and everything that was behind caught up."""
+"""Long enough for both ends to drop each dead connection, and for stale replicas to catch up."""
 WAIT_SECONDS_MAX = 60.0
 ROUND_SECONDS = 4.0
 """Longer than a client takes to come back after a cut."""
 NAME = b"f"
 
 ROUGH, ROLLING, NONE = "rough", "rolling", "none"
-"""Faults at any time, or bricks that are killed one after the other, each back for long before the next."""
+"""The fault schedules: random faults, a slow rolling restart of the bricks, or none."""
 
 
 @attrs.frozen
 class Claim:
-    """One byte that a client has locked, and until when, as far as it was told."""
+    """One byte, and the interval in which a client believed that it had locked it."""
 
     client: str
     byte: int
@@ -56,7 +56,7 @@ class Claim:
     since: float
     until: float
 
-    def meets(self, other: Claim) -> bool:
+    def conflicts_with(self, other: Claim) -> bool:
         return (
             self.client != other.client
             and self.byte == other.byte
@@ -67,7 +67,7 @@ class Claim:
 
 @attrs.define
 class LockHistory:
-    """What became of it. `writes`: when each client called what succeeded then."""
+    """The result of a run. `writes` has the call and return times of each client's successful writes."""
 
     seed: int
     claims: list[Claim] = attrs.field(factory=list)
@@ -76,7 +76,7 @@ class LockHistory:
     left: dict[str, int] = attrs.field(factory=dict)
     """Locks on each brick, when all clients have closed the file."""
     free: bool = False
-    """Could somebody lock it all in the end?"""
+    """Whether a new client could lock the whole file at the end."""
     unhealed: str = ""
     """What one full heal of each afr, from the lowest up, has left, or why the file cannot be read after it."""
 
@@ -86,7 +86,7 @@ class LockHistory:
     def _violations(self) -> Iterator[str]:
         for one, other in combinations(self.claims, 2):
             since, until = max(one.since, other.since), min(one.until, other.until)
-            if one.meets(other) and all(self._wrote(each.client, since, until) for each in (one, other)):
+            if one.conflicts_with(other) and all(self._wrote(each.client, since, until) for each in (one, other)):
                 yield f"sound-locks: both write between {since:.3f} and {until:.3f}: {one} {other}"
         for name, locks in self.left.items():
             if locks:
@@ -110,7 +110,7 @@ class Application:
     history: LockHistory
     fd: Fd | None = None
     held: dict[int, tuple[bool, float]] = attrs.field(factory=dict)
-    """By byte: exclusively, and since when."""
+    """For each locked byte, whether the lock is exclusive and when it was granted."""
 
     @property
     def call(self) -> Call:
@@ -133,14 +133,14 @@ class Application:
             fd = Fd(gfid, os.O_RDWR)
             await top.open(self.call, Loc(gfid), os.O_RDWR, fd)
         except OSError as error:
-            self._told("open", error)
+            self._record("open", error)
         else:
             self.fd = fd
 
     async def _close(self) -> None:
         if self.fd is not None:
             self._drop(range(BYTES))
-            await self._through("flush", self.graph.top.flush, self.fd)
+            await self._try_fop("flush", self.graph.top.flush, self.fd)
             self.graph.top.release(self.fd)
             self.fd = None
 
@@ -152,45 +152,45 @@ class Application:
         flock = Flock(LockType.WRITE if exclusive else LockType.READ, start, length)
         command = LockCommand.WAIT if wait else LockCommand.SET
         with anyio.move_on_after(WAIT_SECONDS_MAX) as limit:
-            if await self._through("lock", self.graph.top.lk, self.fd, command, flock):
+            if await self._try_fop("lock", self.graph.top.lk, self.fd, command, flock):
                 self._drop(range(start, start + length))
                 for byte in range(start, start + length):
                     self.held[byte] = (exclusive, anyio.current_time())
         if limit.cancelled_caught:
             self._drop(range(BYTES))
-            await self._give_back(0)
+            await self._unlock_from(0)
 
     async def _unlock(self) -> None:
         assert self.fd is not None
         start = self.rng.randrange(BYTES)
         self._drop(range(start, BYTES))
-        await self._give_back(start)
+        await self._unlock_from(start)
 
-    async def _give_back(self, start: int) -> None:
-        """What an unlock that failed leaves behind, only closing the file gives back."""
+    async def _unlock_from(self, start: int) -> None:
+        """Unlock from `start`. If that fails, close the file, since nothing else releases the remaining locks."""
         unlock = Flock(LockType.UNLOCK, start)
-        if not await self._through("unlock", self.graph.top.lk, self.fd, LockCommand.SET, unlock):
+        if not await self._try_fop("unlock", self.graph.top.lk, self.fd, LockCommand.SET, unlock):
             await self._close()
 
     async def _write(self) -> None:
         assert self.fd is not None
         called = anyio.current_time()
         place = self.rng.choice([*self.held] or [BYTES])
-        if await self._through("write", self.graph.top.writev, self.fd, b"x", place):
+        if await self._try_fop("write", self.graph.top.writev, self.fd, b"x", place):
             self.history.writes[self.name].append((called, anyio.current_time()))
 
-    async def _through(self, what: str, fop: Callable[..., Awaitable[object]], *args: object) -> bool:
+    async def _try_fop(self, what: str, fop: Callable[..., Awaitable[object]], *args: object) -> bool:
         try:
             await fop(self.call, *args)
         except OSError as error:
-            self._told(what, error)
+            self._record(what, error)
             if error.errno == errno.EBADFD and what != "flush":
                 await self._close()
             return False
-        self._told(what, None)
+        self._record(what, None)
         return True
 
-    def _told(self, what: str, error: OSError | None) -> None:
+    def _record(self, what: str, error: OSError | None) -> None:
         name = "done" if error is None else errno.errorcode.get(error.errno or 0, str(error))
         self.history.answers[f"{what} {name}"] += 1
         note(f"{self.name} {what} {name}")
@@ -206,8 +206,10 @@ class Application:
 def lock_history(
     tree: Tree, faults: str, seed: int, backend: str = "asyncio", seconds: float = SECONDS, strict: bool = True
 ) -> LockHistory:
-    """Run it. Equal arguments give equal histories. `strict`: the option strict-locks of protocol/client; without it an
-    afr above has to know by itself what its children have forgotten."""
+    """Run the applications under faults. Equal arguments give equal histories.
+
+    `strict` is the option strict-locks of protocol/client. Without it, afr must detect lost locks itself.
+    """
     history = LockHistory(seed)
 
     async def main() -> None:
@@ -215,12 +217,12 @@ def lock_history(
             cluster = Cluster(tree, seed, tasks)
             await cluster.start()
             await _make_file(cluster)
-            async with anyio.create_task_group() as everybody:
-                everybody.start_soon(_trouble, cluster, faults, random.Random(f"{seed}/trouble"), seconds)
+            async with anyio.create_task_group() as workload:
+                workload.start_soon(_inject_faults, cluster, faults, random.Random(f"{seed}/trouble"), seconds)
                 for name in [f"client-{number}" for number in range(CLIENTS)]:
-                    everybody.start_soon(_client, cluster.client(name, strict_locks=strict), name, history, seconds)
+                    workload.start_soon(_client, cluster.client(name, strict_locks=strict), name, history, seconds)
             history.left = {name: host.left().locks for name, host in cluster.hosts.items()}
-            await _look_at_the_end(cluster, history)
+            await _check_final_state(cluster, history)
             await cluster.stop()
 
     run(main, seed, backend)
@@ -244,7 +246,7 @@ async def _make_file(cluster: Cluster) -> None:
         graph.top.release(fd)
 
 
-async def _look_at_the_end(cluster: Cluster, history: LockHistory) -> None:
+async def _check_final_state(cluster: Cluster, history: LockHistory) -> None:
     async with cluster.client("last") as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
         call, fd = Call(lk_owner=b"last"), Fd(flags=os.O_RDWR)
@@ -259,15 +261,15 @@ async def _look_at_the_end(cluster: Cluster, history: LockHistory) -> None:
             await graph.top.readv(call, fd, BYTES, 0)
         except OSError as error:
             history.unhealed += str(error)
-        # Also where the copies are not good enough to be read, and the fd is open nowhere:
+        # Locking must work even if no copy is readable and the fd is open on no replica.
         with suppress(OSError):
             await graph.top.lk(call, fd, LockCommand.SET, Flock(LockType.WRITE))
             history.free = True
         graph.top.release(fd)
 
 
-async def _trouble(cluster: Cluster, faults: str, rng: random.Random, seconds: float) -> None:
-    """Until shortly before the clients end; then everything is mended."""
+async def _inject_faults(cluster: Cluster, faults: str, rng: random.Random, seconds: float) -> None:
+    """Inject faults until shortly before the clients stop, then restore the cluster."""
     network, bricks = cluster.network, sorted(cluster.hosts)
     pause = {ROUGH: 5.0, ROLLING: 20.0, NONE: math.inf}[faults]
     turn = 0
@@ -286,7 +288,7 @@ async def _trouble(cluster: Cluster, faults: str, rng: random.Random, seconds: f
             case 6:
                 for each in bricks:
                     network.cut(client, each)
-            case 7:  # each is back before the next one goes
+            case 7:  # each link reconnects before the next is cut
                 for each in bricks:
                     network.cut(client, each)
                     await anyio.sleep(ROUND_SECONDS)

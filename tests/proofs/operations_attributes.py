@@ -1,4 +1,4 @@
-"""The changes of attributes that a sweep tries."""
+"""Attribute changes for fault sweeps."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from volgraph.testing.sweeps.operations import (
 
 XATTR = "user.note"
 UPPER_KEY = "trusted.upper"
-"""A key that another cluster translator above counts under: to an afr it is like any other."""
+"""The counter key of a cluster translator above, which afr treats as an ordinary xattr."""
 ONE = b"\0\0\0\1\0\0\0\0\0\0\0\0"
 SHORTER = NewAttributes(size=4, mode=0o600)
 
 
-async def a_file_with_a_note(top: Translator) -> Fd:
+async def file_with_xattr(top: Translator) -> Fd:
     fd = await a_file(top)
     await top.setxattr(CALL, FILE, {XATTR: b"old"})
     return fd
@@ -54,7 +54,7 @@ async def contents_and_mode(top: Translator) -> Value:
 
 
 async def set_mode_twice(top: Translator, fd: Fd) -> object:
-    """The second time it finds what the first has left on record, and sets the same."""
+    """The second call sets the same mode, and finds the pending counters that the first has left."""
     await top.setattr(CALL, FILE, NewAttributes(mode=0o600))
     return await top.setattr(CALL, FILE, NewAttributes(mode=0o600))
 
@@ -80,7 +80,7 @@ FSETATTR = Operation(
 SETATTR_TWICE = Operation("setattr twice", a_file, set_mode_twice, mode, b"644", b"600", locks_again=True, twice=True)
 SETXATTR = Operation(
     "setxattr",
-    a_file_with_a_note,
+    file_with_xattr,
     by_path(lambda top: top.setxattr(CALL, FILE, {XATTR: b"new"})),
     xattr(XATTR),
     b"old",
@@ -88,7 +88,7 @@ SETXATTR = Operation(
 )
 REMOVEXATTR = Operation(
     "removexattr",
-    a_file_with_a_note,
+    file_with_xattr,
     by_path(lambda top: top.removexattr(CALL, FILE, XATTR)),
     xattr(XATTR),
     b"old",
@@ -104,7 +104,7 @@ XATTROP = Operation(
 )
 FSETXATTR = Operation(
     "fsetxattr",
-    a_file_with_a_note,
+    file_with_xattr,
     by_fd(lambda top, fd: top.fsetxattr(CALL, fd, {XATTR: b"new"})),
     xattr(XATTR),
     b"old",
@@ -112,7 +112,7 @@ FSETXATTR = Operation(
 )
 FREMOVEXATTR = Operation(
     "fremovexattr",
-    a_file_with_a_note,
+    file_with_xattr,
     by_fd(lambda top, fd: top.fremovexattr(CALL, fd, XATTR)),
     xattr(XATTR),
     b"old",
@@ -129,7 +129,7 @@ FXATTROP = Operation(
 
 
 def of_size_and_mode(name: str, perform: Perform) -> Operation:
-    """Two changes of an afr's: contents and attributes are logged apart."""
+    """afr runs this as two transactions, one for data and one for metadata."""
     before, halfway, after = OLD + b" 644", OLD[:4] + b" 644", OLD[:4] + b" 600"
     return Operation(name, a_file, perform, contents_and_mode, before, after, between=(halfway,), twice=True)
 

@@ -35,7 +35,7 @@ async def make_all(top: Translator, fd: Fd) -> object:
 
 
 async def write_all(top: Translator, fd: Fd) -> object:
-    """The new contents are shorter, so the end of the old ones has to go."""
+    """The new contents are shorter, so a heal must truncate."""
     for gfid in FILES.values():
         one = Fd(gfid, os.O_RDWR)
         await top.open(CALL, Loc(gfid), one.flags, one)
@@ -47,7 +47,7 @@ async def write_all(top: Translator, fd: Fd) -> object:
 
 
 async def contents(top: Translator) -> Value:
-    """All files one after the other; None if there is none."""
+    """Return the joined contents of the files, or None if none exists."""
     found = list[bytes]()
     for name in FILES:
         try:
