@@ -81,9 +81,9 @@ class YamlReader:
 
     def _unprintable(self, found: re.Match[str]) -> None:
         code = ord(found[0])
-        what = f"the byte 0x{code - 0xDC00:02x}, which is no UTF-8" if 0xDC80 <= code <= 0xDCFF else f"U+{code:04X}"
+        what = f"the byte 0x{code - 0xDC00:02x}, which is not UTF-8," if 0xDC80 <= code <= 0xDCFF else f"U+{code:04X}"
         hint = r'write such a character as an escape in double quotes, "\x01", and other bytes as !!binary'
-        self._problems.add(f"YAML: {what}, cannot stand in YAML", self._position_of(found), hint)
+        self._problems.add(f"YAML: {what} is not allowed", self._position_of(found), hint)
 
     def _too_deep_before(self, end: int) -> bool:
         """Record a problem and return True if the text nests too deeply between the last event and `end`.

@@ -35,7 +35,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "no-type.vol": [(1, 8, "volume 'a' has no type")],
     "no-type.yaml": [(2, 3, "volume 'a' has no type")],
     "not-a-mapping.yaml": [(1, 1, "a spec is a mapping")],
-    "not-utf8.yaml": [(4, 32, "YAML: the byte 0xe9, which is no UTF-8, cannot stand in YAML")],
+    "not-utf8.yaml": [(4, 32, "YAML: the byte 0xe9, which is not UTF-8, is not allowed")],
     "nul.vol": [(3, 25, "a NUL in a word")],
     "only-comments.vol": [(1, 1, "no volume in this spec")],
     "open-quote.vol": [(3, 20, "this quote is not closed on its line")],

@@ -130,7 +130,7 @@ SINGLE_ERRORS = {
     "line feed": (option('"a\\n"'), 1, 37, "a line feed in a word"),
     "carriage return in bytes": (option("!!binary DQ=="), 1, 37, "a carriage return in a word"),
     "second document": ("volumes: {a: {type: t}}\n---\nvolumes: {}", 2, 1, "a second document"),
-    "control character": ("volumes: {a: {type: \x01}}", 1, 21, "YAML: U+0001, cannot stand in YAML"),
+    "control character": ("volumes: {a: {type: \x01}}", 1, 21, "YAML: U+0001 is not allowed"),
     "lone surrogate": ("volumes: {a: {type: \ud800}}", 1, 21, "YAML: U+D800, cannot"),
     "open bracket": ("volumes: {a: {type: t}\n\n", 3, 1, "YAML: "),
     "tab for indentation": ("volumes:\n\ta: {type: t}", 2, 1, "YAML: "),
@@ -178,7 +178,7 @@ volumes:
 
 def test_invalid_utf8_is_reported_with_position() -> None:
     assert diagnostics(b"volumes:\n  a: {type: \xff}") == [
-        (2, 13, "YAML: the byte 0xff, which is no UTF-8, cannot stand in YAML")
+        (2, 13, "YAML: the byte 0xff, which is not UTF-8, is not allowed")
     ]
 
 
