@@ -64,7 +64,7 @@ def test_glusterfs_mount_sets_links_modes_times_and_sizes(mount: Mount, server: 
     assert shell("cat s", mount.path) == "helXY"
     shell("touch -d @1000000000 f", mount.path)
     assert shell("stat -c %Y h", mount.path) == "1000000000\n"
-    assert "brick" not in shell("df --output=size . | tail -1", mount.path)
+    assert int(shell("df --output=size . | tail -1", mount.path)) > 0
 
 
 def test_glusterfs_mount_copies_and_removes_whole_tree(mount: Mount, tmp_path: Path) -> None:

@@ -244,7 +244,7 @@ async def test_clients_agree_on_entries_after_failed_create() -> None:
         names = await reader.names("d")
 
         assert names == await writer.names("d")
-        assert ("f" in names) == (await reader.names() and await exists(reader, "d/f"))
+        assert ("f" in names) == await exists(reader, "d/f")
 
 
 async def exists(bench: Bench, path: str) -> bool:

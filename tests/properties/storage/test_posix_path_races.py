@@ -73,12 +73,12 @@ class FollowsSymlinks(SwappingDisk):
 class Tree:
     """A directory `d` with the files `f` and `g`, a directory `s` with one, and beside each a symlink to the canary."""
 
-    hand: PosixBench
+    bench: PosixBench
     number: int
     gfids: dict[str, Gfid] = attrs.field(factory=dict)
 
     async def make(self) -> None:
-        bench = self.hand
+        bench = self.bench
         self.gfids["top"] = top = await bench.dir(b"t%d" % self.number)
         self.gfids["d"] = d = await bench.dir(b"d", top)
         self.gfids["f"] = await bench.file(b"f", b"inside", d)
@@ -90,7 +90,7 @@ class Tree:
 
     @property
     def place(self) -> Path:
-        return self.hand.directory / f"t{self.number}"
+        return self.bench.directory / f"t{self.number}"
 
     def at(self, name: bytes, parent: str = "d") -> Loc:
         return Loc(parent=self.gfids[parent], name=name)
@@ -105,7 +105,7 @@ class Tree:
 async def opened(tree: Tree, loc: Loc, flags: int = os.O_RDWR) -> list[Any]:
     """Open, write, read, and change what was opened."""
     fd = Fd(loc.gfid, flags)
-    brick = tree.hand.brick
+    brick = tree.bench.brick
     await brick.open(Call(), loc, flags, fd)
     try:
         return await used(tree, fd)
@@ -115,8 +115,8 @@ async def opened(tree: Tree, loc: Loc, flags: int = os.O_RDWR) -> list[Any]:
 
 async def created(tree: Tree, loc: Loc, flags: int = 0) -> list[Any]:
     fd = Fd(flags=os.O_RDWR)
-    brick = tree.hand.brick
-    made = await brick.create(tree.hand.call(), loc, os.O_RDWR | os.O_CREAT | flags, 0o600, 0, fd)
+    brick = tree.bench.brick
+    made = await brick.create(tree.bench.call(), loc, os.O_RDWR | os.O_CREAT | flags, 0o600, 0, fd)
     fd.gfid = made.iatt.gfid
     try:
         return [made, *await used(tree, fd)]
@@ -125,7 +125,7 @@ async def created(tree: Tree, loc: Loc, flags: int = 0) -> list[Any]:
 
 
 async def used(tree: Tree, fd: Fd) -> list[Any]:
-    brick = tree.hand.brick
+    brick = tree.bench.brick
     read = await brick.readv(Call(), fd, 100, 0)
     await brick.writev(Call(), fd, b"written", 0)
     await brick.fsetattr(Call(), fd, NewAttributes(mode=0o611, mtime_ns=10**9))
@@ -135,10 +135,10 @@ async def used(tree: Tree, fd: Fd) -> list[Any]:
 
 
 async def listed(tree: Tree, loc: Loc) -> list[Any]:
-    brick, fd = tree.hand.brick, Fd(loc.gfid, os.O_RDONLY, is_dir=True)
+    brick, fd = tree.bench.brick, Fd(loc.gfid, os.O_RDONLY, is_dir=True)
     await brick.opendir(Call(), loc, fd)
     try:
-        call = tree.hand.call(**{"list-xattr": 1, "glusterfs.content": 100})
+        call = tree.bench.call(**{"list-xattr": 1, "glusterfs.content": 100})
         return [(await brick.readdirp(call, fd, 1 << 16, 0)).entries]
     finally:
         brick.release(fd)
@@ -148,8 +148,8 @@ ALL = NewAttributes(mode=0o612, mtime_ns=10**9, **({"uid": 12, "gid": 34} if AS_
 Action = Callable[[Tree], Awaitable[Any]]
 
 ACTIONS: dict[str, Action] = {
-    "lookup": lambda t: t.hand.brick.lookup(t.hand.call(**{"glusterfs.content": 100, "list-xattr": 1}), t.at(b"f")),
-    "lookup of a directory": lambda t: t.hand.brick.lookup(t.hand.call(**{"list-xattr": 1}), t.at(b"s")),
+    "lookup": lambda t: t.bench.brick.lookup(t.bench.call(**{"glusterfs.content": 100, "list-xattr": 1}), t.at(b"f")),
+    "lookup of a directory": lambda t: t.bench.brick.lookup(t.bench.call(**{"list-xattr": 1}), t.at(b"s")),
     "create": lambda t: created(t, t.at(b"new")),
     "create, exclusively": lambda t: created(t, t.at(b"new"), os.O_EXCL),
     "create over a file": lambda t: created(t, t.at(b"f")),
@@ -162,34 +162,34 @@ ACTIONS: dict[str, Action] = {
     "list": lambda t: listed(t, t.by("d")),
     "list by name": lambda t: listed(t, t.at(b"s")),
     "list the directory by name": lambda t: listed(t, t.at(b"d", "top")),
-    "stat by name": lambda t: t.hand.brick.stat(Call(), t.at(b"f")),
-    "access by name": lambda t: t.hand.brick.access(Call(), t.at(b"f"), 4),
-    "setattr": lambda t: t.hand.brick.setattr(Call(), t.by("f"), ALL),
-    "setattr by name": lambda t: t.hand.brick.setattr(Call(), t.at(b"f"), ALL),
-    "setattr of a directory": lambda t: t.hand.brick.setattr(Call(), t.by("d"), ALL),
-    "setattr of a directory by name": lambda t: t.hand.brick.setattr(Call(), t.at(b"d", "top"), ALL),
-    "truncate": lambda t: t.hand.brick.truncate(Call(), t.by("f"), 1),
-    "truncate by name": lambda t: t.hand.brick.truncate(Call(), t.at(b"f"), 1),
-    "setxattr": lambda t: t.hand.brick.setxattr(Call(), t.by("d"), {"user.new": b"1"}),
-    "setxattr by name": lambda t: t.hand.brick.setxattr(Call(), t.at(b"f"), {"user.new": b"1"}),
-    "getxattr by name": lambda t: t.hand.brick.getxattr(Call(), t.at(b"f"), None),
-    "xattrop by name": lambda t: t.hand.brick.xattrop(
+    "stat by name": lambda t: t.bench.brick.stat(Call(), t.at(b"f")),
+    "access by name": lambda t: t.bench.brick.access(Call(), t.at(b"f"), 4),
+    "setattr": lambda t: t.bench.brick.setattr(Call(), t.by("f"), ALL),
+    "setattr by name": lambda t: t.bench.brick.setattr(Call(), t.at(b"f"), ALL),
+    "setattr of a directory": lambda t: t.bench.brick.setattr(Call(), t.by("d"), ALL),
+    "setattr of a directory by name": lambda t: t.bench.brick.setattr(Call(), t.at(b"d", "top"), ALL),
+    "truncate": lambda t: t.bench.brick.truncate(Call(), t.by("f"), 1),
+    "truncate by name": lambda t: t.bench.brick.truncate(Call(), t.at(b"f"), 1),
+    "setxattr": lambda t: t.bench.brick.setxattr(Call(), t.by("d"), {"user.new": b"1"}),
+    "setxattr by name": lambda t: t.bench.brick.setxattr(Call(), t.at(b"f"), {"user.new": b"1"}),
+    "getxattr by name": lambda t: t.bench.brick.getxattr(Call(), t.at(b"f"), None),
+    "xattrop by name": lambda t: t.bench.brick.xattrop(
         Call(), t.at(b"f"), XattropKind.ADD_ARRAY, {"trusted.afr.x": b"\0\0\0\1" * 3}
     ),
-    "mkdir": lambda t: t.hand.brick.mkdir(t.hand.call(), t.at(b"new"), 0o755, 0),
-    "mknod": lambda t: t.hand.brick.mknod(t.hand.call(), t.at(b"new"), stat.S_IFIFO | 0o600, 0, 0),
-    "symlink": lambda t: t.hand.brick.symlink(t.hand.call(), b"anywhere", t.at(b"new"), 0),
-    "link": lambda t: t.hand.brick.link(Call(), t.by("f"), t.at(b"new")),
-    "link by name": lambda t: t.hand.brick.link(Call(), t.at(b"f"), t.at(b"new", "top")),
-    "unlink": lambda t: t.hand.brick.unlink(Call(), t.at(b"f")),
-    "rmdir": lambda t: t.hand.brick.rmdir(Call(), t.at(b"empty")),
-    "recursive rmdir": lambda t: t.hand.brick.rmdir(Call(), t.at(b"d", "top"), 1),
-    "recursive rmdir, deep": lambda t: t.hand.brick.rmdir(Call(), t.at(b"s"), 1),
-    "rename": lambda t: t.hand.brick.rename(Call(), t.at(b"f"), t.at(b"new")),
-    "rename over a file": lambda t: t.hand.brick.rename(Call(), t.at(b"f"), t.at(b"g")),
-    "rename into the directory": lambda t: t.hand.brick.rename(Call(), t.at(b"h", "top"), t.at(b"f")),
-    "rename out of the directory": lambda t: t.hand.brick.rename(Call(), t.at(b"f"), t.at(b"new", "top")),
-    "rename a directory": lambda t: t.hand.brick.rename(Call(), t.at(b"s"), t.at(b"empty")),
+    "mkdir": lambda t: t.bench.brick.mkdir(t.bench.call(), t.at(b"new"), 0o755, 0),
+    "mknod": lambda t: t.bench.brick.mknod(t.bench.call(), t.at(b"new"), stat.S_IFIFO | 0o600, 0, 0),
+    "symlink": lambda t: t.bench.brick.symlink(t.bench.call(), b"anywhere", t.at(b"new"), 0),
+    "link": lambda t: t.bench.brick.link(Call(), t.by("f"), t.at(b"new")),
+    "link by name": lambda t: t.bench.brick.link(Call(), t.at(b"f"), t.at(b"new", "top")),
+    "unlink": lambda t: t.bench.brick.unlink(Call(), t.at(b"f")),
+    "rmdir": lambda t: t.bench.brick.rmdir(Call(), t.at(b"empty")),
+    "recursive rmdir": lambda t: t.bench.brick.rmdir(Call(), t.at(b"d", "top"), 1),
+    "recursive rmdir, deep": lambda t: t.bench.brick.rmdir(Call(), t.at(b"s"), 1),
+    "rename": lambda t: t.bench.brick.rename(Call(), t.at(b"f"), t.at(b"new")),
+    "rename over a file": lambda t: t.bench.brick.rename(Call(), t.at(b"f"), t.at(b"g")),
+    "rename into the directory": lambda t: t.bench.brick.rename(Call(), t.at(b"h", "top"), t.at(b"f")),
+    "rename out of the directory": lambda t: t.bench.brick.rename(Call(), t.at(b"f"), t.at(b"new", "top")),
+    "rename a directory": lambda t: t.bench.brick.rename(Call(), t.at(b"s"), t.at(b"empty")),
 }
 
 SWAPS = {"the directory": "d", "the file": "d/f", "the inner directory": "d/s"}

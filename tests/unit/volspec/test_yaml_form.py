@@ -131,7 +131,7 @@ SINGLE_ERRORS = {
     "carriage return in bytes": (option("!!binary DQ=="), 1, 37, "a carriage return in a word"),
     "second document": ("volumes: {a: {type: t}}\n---\nvolumes: {}", 2, 1, "a second document"),
     "control character": ("volumes: {a: {type: \x01}}", 1, 21, "YAML: U+0001 is not allowed"),
-    "lone surrogate": ("volumes: {a: {type: \ud800}}", 1, 21, "YAML: U+D800, cannot"),
+    "lone surrogate": ("volumes: {a: {type: \ud800}}", 1, 21, "YAML: U+D800 is not allowed"),
     "open bracket": ("volumes: {a: {type: t}\n\n", 3, 1, "YAML: "),
     "tab for indentation": ("volumes:\n\ta: {type: t}", 2, 1, "YAML: "),
     "open quote": ("volumes: {a: {type: 't}}\n", 2, 1, "YAML: "),
