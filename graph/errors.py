@@ -78,7 +78,7 @@ class ReplicasDiffer(OSError):
 
     def __init__(self, subject: str, why: str = "the copies differ") -> None:
         super().__init__(errno.EIO, os.strerror(errno.EIO), subject)
-        self.why = why
+        self.subject, self.why = subject, why
 
     def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
         """Pickle as a plain OSError, so that worker processes can send it to their parent."""

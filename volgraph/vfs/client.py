@@ -129,7 +129,7 @@ class Caller:
             return error
         if isinstance(error, ReplicasDiffer):
             with_detail(error, f"{error.why}: {self.spec.command('heal', '--info')}")
-            error.filename = error.filename.removesuffix(f": {error.why}")  # state the reason only once
+            error.filename = error.subject  # state the reason only once
         elif error.errno == errno.EROFS and (attached := find(self.top, Attached)) is not None:
             with_detail(error, attached.why_read_only)
         elif error.errno == errno.ENOTCONN:

@@ -219,7 +219,9 @@ def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
     why = f"the copy on {here} is partial" + (
         f"; bring {' or '.join(offline)} online for the whole file" if offline else ""
     )
-    return ReplicasDiffer(f"{afr.name}: {why}", why)
+    error = ReplicasDiffer(afr.name, why)
+    error.filename = f"{afr.name}: {why}"  # for a caller that does not show `why`
+    return error
 
 
 def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
