@@ -22,7 +22,8 @@ from tests.support.scenarios.serving import ServerProcess, client, mirror_of
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators import Afr
 
-EVENT = re.compile(r"^\S+ \S+ (?:INFO|WARNING) (.*)$", re.MULTILINE)
+EVENT = re.compile(r"^\S+ \S+ (?:INFO(?! mirror: )|WARNING) (.*)$", re.MULTILINE)
+"""Matches events, but not the states and decisions that are logged between them."""
 
 
 class Workload(threading.Thread):

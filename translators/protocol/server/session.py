@@ -507,7 +507,7 @@ class Session:
         if self.ended:
             return
         self.ended = True
-        log.info("%s: %s has disconnected: %s", self._server.name, self.connection.peer, reason)
+        log.debug("%s: %s has disconnected: %s", self._server.name, self.connection.peer, reason)
         self._waiting.clear()
         if in_order:
             self.connection.finish()

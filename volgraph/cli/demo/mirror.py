@@ -454,7 +454,7 @@ async def _edit_out_of_band(volume: Volume, workdir: Path, path: str, verdicts: 
     near.write_bytes(b"once more " + edited)
     _typed("cat", path=path)
     read = await volume.read_bytes(path)
-    verdicts.check("whoever reads the file gets the edit", [] if read == near.read_bytes() else [f"{path}: old bytes"])
+    verdicts.check("a reader gets the edit", [] if read == near.read_bytes() else [f"{path}: old bytes"])
     verdicts.check("the other replica has the edit too", _lacking(far, read))
 
     step("A disk changes one bit of a file, and reports no error")
