@@ -91,7 +91,10 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def history(self) -> HealHistory:
         afr, history = self.afr, await history_of(self.afr)
-        changed = await last_change(afr) if afr.replicas.up and not afr.replicas.all_online else None
+        changed = None
+        if afr.replicas.up and not afr.replicas.all_online:
+            with ignoring(log):  # the time is then unknown, but the rest of the history holds
+                changed = await last_change(afr)
         leaves = tuple((await stored_leaves(afr)).items())
         return HealHistory(history.healed_at or None, history.compared_at or None, changed, leaves)
 

@@ -8,7 +8,9 @@ import pytest
 
 from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
+from volgraph.graph.status.probe import probe
 from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.heal import conflict_copies
 from volgraph.translators.cluster.afr.heal.renames import is_below
 from volgraph.translators.cluster.afr.heal.run import Run
@@ -64,3 +66,14 @@ async def test_failed_search_counts_object_as_below_a_conflict():
         assert not await is_below(afr, Run(), gfid, in_conflict)
         with failing(bench, lambda fop, args: fop == "opendir"):
             assert await is_below(afr, Run(), gfid, in_conflict)
+
+
+async def test_status_counts_conflict_copies_despite_unreadable_last_use():
+    name = b"f.conflict-b-2026-01-01"
+    async with mirror() as bench:
+        afr = afr_of(bench)
+        await bench.write(name.decode(), b"version")
+        await conflict_copies.record_conflict_copies(afr, ROOT_GFID, [name])
+        (key,) = superblock.keys(afr.name, ["last_used_ns"])
+        with bench.offline(1), failing(bench, lambda fop, args: fop == "lookup" and key in (args[0].xdata or ())):
+            assert (await probe([afr]))[afr.name].conflict_copies == 1
