@@ -324,3 +324,21 @@ async def test_name_journaled_on_both_bricks_loses_neither_file(pair: Pair) -> N
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         assert (await volume.heal()).split_brain
     assert [(pair.directory / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]
+
+
+async def test_heal_log_names_objects_by_path(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "volgraph.afr")
+    async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
+        await volume.mkdir("/d")
+        for path in ("/written", "/d/removed"):
+            await volume.write_bytes(path, b"old")
+        await volume.graph.top.rest()
+        pair.bricks[1].kill()
+        await wait_for_child(volume, 1, State.DOWN)
+        await volume.write_bytes("/written", b"newer")
+        await volume.unlink("/d/removed")
+        pair.bricks[1].start()
+        await wait_for_child(volume, 1, State.UP)
+        await heal(volume)
+    assert "overwriting the contents of /written on " in caplog.text
+    assert "removing /d/removed on " in caplog.text
