@@ -107,9 +107,8 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
         reported = diagnose(cluster)
         if len(cluster.below) > 1:
             for child in cluster.below:
-                found += filter(
-                    None, [_absence(cluster, child, [each for each in reported if each.node == child.name])]
-                )
+                if absence := _absence(cluster, child, [each for each in reported if each.node == child.name]):
+                    found.append(absence)
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
     if found:
         for cluster in running:

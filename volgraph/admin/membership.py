@@ -114,7 +114,7 @@ async def _refuse_if_behind_server(graph: Graph, name: str, command: str) -> Non
         served = client.behind
         if served:
             for cluster in nodes_of(served):
-                if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
+                if len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
                     decide = Remedy.run(f"for {name} of {cluster.name}", command, name)
                     steps.append(on_server(client, served, decide))
     if steps:

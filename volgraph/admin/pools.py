@@ -66,7 +66,6 @@ async def check(
     if discard:
         for pool in pools.values():  # check all before any removes an entry
             await pool.require_complete()
-    if discard:
         await _restore_from_mirrors(graph)
     if discard and not anyway:
         for node, pool in pools.items():

@@ -183,8 +183,8 @@ class Follow(Translator, HoldsSecrets, Placed):
             own, theirs = children_first(self), children_first(self.target)
             if shared := [node.name for node in theirs if node in own]:
                 yield "target", f"'{shared[0]}' is part of the volume that is copied", "give the target its own brick"
-            for disk in find_all(theirs, LocalDisk).values():
-                if not shared:
+            else:
+                for disk in find_all(theirs, LocalDisk).values():
                     for node, other in find_all(own, LocalDisk).items():
                         if _is_nested(disk.directory, other.directory):
                             fact = f"the directories of the target and of '{node.name}' overlap"

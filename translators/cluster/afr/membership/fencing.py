@@ -70,12 +70,11 @@ def enough(answered: Mapping[int, int], before: Collection[int], good: Collectio
 
 
 class Unlock(NamedTuple):
+    """A lock, with the call and domain that took it."""
+
     lock: Lock
     call: Call
     domain: str
-
-
-"""A lock, with the call and domain that took it."""
 
 
 @define(eq=False)

@@ -71,9 +71,8 @@ class StrictAdmin(AfrAdmin):
             missed.update(names(afr, each.stale))
             if blocks:
                 for replica in each.stale:
-                    lacks[afr.replicas.name_of(replica)] += (
-                        max(blocks.values()) - blocks.get(replica, 0)
-                    ) * BLOCK_BYTES
+                    missing_blocks = max(blocks.values()) - blocks.get(replica, 0)
+                    lacks[afr.replicas.name_of(replica)] += missing_blocks * BLOCK_BYTES
         return Backlog(
             pending=round(len(found) * scale),
             conflicts=round((len(found) - len(healable)) * scale),

@@ -570,15 +570,10 @@ class Transaction:
 
         That applies to entry and metadata changes while all replicas participate and are known to be good.
         """
-        participants = self.participants
-        replicas = self.afr.replicas
-        if (
-            self.kind is Kind.DATA
-            or not self.afr.optimistic_change_log
-            or len(participants.live) < len(replicas.keys.pending)
-        ):
+        live, replicas = self.participants.live, self.afr.replicas
+        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(live) < len(replicas.keys.pending):
             return False
-        return all(replicas.known_readable(gfid) == participants.live for gfid in self.gfids)
+        return all(replicas.known_readable(gfid) == live for gfid in self.gfids)
 
     def _may_proceed(self) -> bool:
         """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
