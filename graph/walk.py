@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 
 from ._attrs import define, field
@@ -14,11 +15,37 @@ from .healing import HealReport, NamedPath
 from .helpers import entries_of
 from .logs import get_logger, log_ignored
 from .replies import Entry
+from .runtime.seams import Clock
 from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
 
 log = get_logger("walk")
+
+
+# --- pacing -----------------------------------------------------------------------------------------------------------
+
+WALK_SHARE = 0.1
+BURST_SECONDS = 3.0
+
+
+@define(eq=False)
+class WalkBudget:
+    """Limits one task's optional walks to `WALK_SHARE` of the time. About `BURST_SECONDS` of them need no pause."""
+
+    _next_start: float = field(init=False, default=-math.inf)
+
+    @asynccontextmanager
+    async def spend(self, clock: Clock) -> AsyncIterator[None]:
+        """Wait until another walk is allowed, and charge the duration of the block."""
+        if (pause := self._next_start - clock.monotonic()) > 0:
+            await clock.sleep(pause)
+        began = clock.monotonic()
+        try:
+            yield
+        finally:
+            earliest = max(self._next_start, began - BURST_SECONDS / WALK_SHARE)
+            self._next_start = earliest + (clock.monotonic() - began) / WALK_SHARE
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.logs import get_logger, ignoring, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
-from volgraph.graph.walk import fill_paths
+from volgraph.graph.walk import WalkBudget, fill_paths
 
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
 from ..admin.pools import unknown_to_unify
@@ -305,7 +305,7 @@ class HealReporter:
         return list(new.values())
 
     async def run(self) -> None:
-        clock = self.graph.seams.clock
+        clock, budget = self.graph.seams.clock, WalkBudget()
         while True:
             await self._news
             began = clock.monotonic()
@@ -313,11 +313,12 @@ class HealReporter:
                 self._news = ReplyFuture()
                 if not await clock.within(REST_SECONDS, self._news):
                     break
-            self._nameless, self._new = self._new, {}
-            for new in self._nameless.values():
-                in_conflict = [each.item for each in new.conflicts]
-                with anyio.move_on_after(SEARCH_SECONDS):
-                    await fill_paths(self.graph.top, HealReport(new.healed, [], in_conflict, new.failed))
+            async with budget.spend(clock):
+                self._nameless, self._new = self._new, {}
+                for new in self._nameless.values():
+                    in_conflict = [each.item for each in new.conflicts]
+                    with anyio.move_on_after(SEARCH_SECONDS):
+                        await fill_paths(self.graph.top, HealReport(new.healed, [], in_conflict, new.failed))
             healed = {mirror: [item for item in new.healed if item.path] for mirror, new in self._nameless.items()}
             self._log_all(self._nameless)
             await self._log_strays(healed)

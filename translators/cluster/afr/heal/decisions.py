@@ -1,8 +1,9 @@
 """The log of heal decisions: what a heal changes, on which replicas, from which source, and by which rule.
 
 A brick knows the paths of its directories, but finding a file takes a tree walk. Neither a heal that holds locks nor a
-waiting caller may be delayed by that, so a background task finds the paths and writes the lines, in order. Nothing is
-queued or sent to a brick unless the level is enabled.
+waiting caller may be delayed by that, so one background task writes the lines, in order, and another walks. A line
+whose path is not found in time has the gfid, and a later line gives the path. Nothing is queued or sent to a brick
+unless the level is enabled.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 
+import anyio
+
 from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.walk import WalkBudget
 from volgraph.translators.storage.base import unknown_path
 
 from ..replica_set import ReplicaSet
@@ -26,6 +30,10 @@ from ..scan import path_of_directory, walk
 log = get_logger("afr")
 
 IS_MISSING = "it is missing there"
+HOLD_SECONDS = 3.0
+"""How long a batch of lines waits for its paths. It may first have waited as long for the previous batch."""
+SEARCHED_MAX = 100_000
+"""The number of objects that may wait for the next walk. Further ones are logged only by gfid."""
 
 
 class Step(Enum):
@@ -85,13 +93,39 @@ def _path_text(loc: Loc, paths: Mapping[Gfid, bytes]) -> str:
 
 
 @define(eq=False)
+class _Batch:
+    """Decisions that are written together."""
+
+    decisions: list[Decision] = field(factory=list)
+    paths: dict[Gfid, bytes] = field(factory=lambda: {ROOT_GFID: b"/"})
+    written: ReplyFuture[None] = field(factory=ReplyFuture)
+
+    @property
+    def unknown(self) -> set[Gfid]:
+        return {gfid for each in self.decisions for gfid in each.anchors if gfid not in self.paths}
+
+
+@define(eq=False)
+class _Search:
+    """The objects that one walk looks for."""
+
+    wanted: dict[Gfid, tuple[int, ReplyFuture[None]]] = field(factory=dict)
+    """For each object that has not been found yet: the log level and `_Batch.written` of its first line."""
+    replicas: set[int] = field(factory=set)
+    done: ReplyFuture[None] = field(factory=ReplyFuture)
+
+
+@define(eq=False)
 class HealLog:
     """Logs the heal decisions of one afr."""
 
     _afr: ReplicaSet
-    _queue: deque[Decision] = field(init=False, factory=deque)
-    _writer: ReplyFuture[None] | None = field(init=False, default=None)
-    """Resolved when the queue is empty again."""
+    _batches: deque[_Batch] = field(init=False, factory=deque)
+    """The unwritten batches: at most one that waits for its paths, and `_open_batch`."""
+    _open_batch: _Batch | None = field(init=False, default=None)
+    _next_search: _Search = field(init=False, factory=_Search)
+    _is_searching: bool = field(init=False, default=False)
+    _budget: WalkBudget = field(init=False, factory=WalkBudget)
 
     def record(
         self,
@@ -105,58 +139,88 @@ class HealLog:
         """Log a step, unless it has no sinks. A `loc` with a parent and a name saves the tree walk."""
         if not sinks or not step.is_logged:
             return
-        self._queue.append(Decision(step, loc, frozenset(sinks), frozenset(sources), rule, origin or loc))
-        if self._writer is None:
-            self._writer, work = ReplyFuture(), self._write_queue()
+        is_idle = not self._batches
+        if self._open_batch is None:
+            self._open_batch = _Batch()
+            self._batches.append(self._open_batch)
+        decision = Decision(step, loc, frozenset(sinks), frozenset(sources), rule, origin or loc)
+        self._open_batch.decisions.append(decision)
+        if is_idle:
+            work = self._write_batches()
             self._afr.tasks.start_daemon(work)
             if not self._afr.tasks.runs(work):  # the graph is closing
                 self.close()
 
     async def flush(self) -> None:
-        """Wait until the recorded decisions are in the log."""
-        if self._writer is not None:
-            await self._writer
+        """Wait until the decisions recorded so far are in the log."""
+        if self._batches:
+            await self._batches[-1].written
 
     def close(self) -> None:
-        """Write the remaining decisions immediately, with gfids in place of paths."""
-        while self._queue:
-            self._write(self._queue.popleft(), {})
-        writer, self._writer = self._writer, None
-        if writer is not None:
-            writer.resolve(None)
+        """Write the remaining decisions immediately, with gfids in place of unknown paths."""
+        self._open_batch = None
+        while self._batches:
+            self._write_oldest_batch()
 
-    async def _write_queue(self) -> None:
+    async def _write_batches(self) -> None:
         try:
-            while decisions := list(self._queue):
-                paths = await self._find_paths(decisions)
-                while self._queue and self._queue[0].anchors <= paths.keys():
-                    self._write(self._queue.popleft(), paths)
+            while batch := self._open_batch:
+                self._open_batch = None
+                with anyio.move_on_after(HOLD_SECONDS):
+                    await self._find_paths(batch)
+                if not batch.written.settled:  # by `close`
+                    self._write_oldest_batch()
         except Exception:  # a bug in a child must not terminate the process; see `Faults`
             log.exception("%s: cannot find the paths of healed objects", self._afr.name)
         finally:
             self.close()
 
-    async def _find_paths(self, decisions: Collection[Decision]) -> dict[Gfid, bytes]:
-        """Return the path of each anchor, or `b""` if it has none. All files share one walk."""
-        paths = dict[Gfid, bytes]()
+    async def _find_paths(self, batch: _Batch) -> None:
+        """Ask a brick for the paths of directories, and wait for a walk to find the others."""
 
         async def ask_brick(gfid: Gfid) -> None:
             await checkpoint()
-            path = b"/" if gfid == ROOT_GFID else await path_of_directory(self._afr, gfid)
-            paths[gfid] = path if path.startswith(b"/") else b""
+            if (path := await path_of_directory(self._afr, gfid)).startswith(b"/"):
+                batch.paths[gfid] = path
 
-        await run_concurrently(ask_brick, sorted({gfid for each in decisions for gfid in each.anchors}))
-        if unknown := {gfid for gfid, path in paths.items() if not path}:
-            replicas = {min(each.sources or each.sinks) for each in decisions if each.anchors & unknown}
-            paths |= await self._search(unknown, replicas)
-        return paths
+        try:
+            await run_concurrently(ask_brick, sorted(batch.unknown))
+        finally:  # also if the bricks have used up the time
+            search = self._request_search(batch)
+        if batch.unknown:
+            await search.done
 
-    async def _search(self, gfids: set[Gfid], replicas: set[int]) -> dict[Gfid, bytes]:
-        """Walk these replicas, or others if they are offline, until all `gfids` are found."""
-        afr, found, directories = self._afr, dict[Gfid, bytes](), {ROOT_GFID: b"/"}
+    def _request_search(self, batch: _Batch) -> _Search:
+        """Add the objects without a path to the next walk, and return that."""
+        search = self._next_search
+        for decision in batch.decisions:
+            for gfid in decision.anchors:
+                if gfid not in batch.paths and len(search.wanted) < SEARCHED_MAX:
+                    search.wanted.setdefault(gfid, (decision.step.level, batch.written))
+                    search.replicas.add(min(decision.sources or decision.sinks))
+        if search.wanted and not self._is_searching:
+            self._is_searching = True
+            self._afr.tasks.start_daemon(self._run_searches())
+        return search
+
+    async def _run_searches(self) -> None:
+        try:
+            while self._next_search.wanted:
+                async with self._budget.spend(self._afr.seams.clock):
+                    search, self._next_search = self._next_search, _Search()
+                    await self._walk(search)
+                search.done.resolve(None)
+        except Exception:  # as in `_write_batches`
+            log.exception("%s: cannot find the paths of healed objects", self._afr.name)
+        finally:
+            self._is_searching = False
+
+    async def _walk(self, search: _Search) -> None:
+        """Walk the search's replicas, or others if they are offline, until all its objects are found."""
+        afr, directories = self._afr, {ROOT_GFID: b"/"}
 
         def children() -> list[Translator]:
-            return [afr.children[child] for child in sorted(replicas & afr.replicas.up or afr.replicas.up)]
+            return [afr.children[child] for child in sorted(search.replicas & afr.replicas.up or afr.replicas.up)]
 
         async for directory in walk(children, afr.replicas.own_call(), skips=skip_any_error):
             for entry in directory.entries:
@@ -164,11 +228,24 @@ class HealLog:
                     continue
                 if iatt.is_dir:
                     directories.setdefault(iatt.gfid, os.path.join(directories[directory.gfid], entry.name))
-                if iatt.gfid in gfids:
-                    found.setdefault(iatt.gfid, os.path.join(directories[directory.gfid], entry.name))
-            if len(found) == len(gfids):
+                if iatt.gfid in search.wanted:
+                    self._report_path(search, iatt.gfid, os.path.join(directories[directory.gfid], entry.name))
+            if not search.wanted:
                 break
-        return found
+
+    def _report_path(self, search: _Search, gfid: Gfid, path: bytes) -> None:
+        """Pass a path to the waiting lines, and log it if an earlier line lacked it."""
+        level, written = search.wanted.pop(gfid)
+        for batch in self._batches:
+            batch.paths[gfid] = path
+        if written.settled:
+            log.log(level, "%s: %s is %s", self._afr.name, os.fsdecode(unknown_path(gfid)), os.fsdecode(path))
+
+    def _write_oldest_batch(self) -> None:
+        batch = self._batches.popleft()
+        for decision in batch.decisions:
+            self._write(decision, batch.paths)
+        batch.written.resolve(None)
 
     def _write(self, decision: Decision, paths: Mapping[Gfid, bytes]) -> None:
         action = decision.step.template.format(
