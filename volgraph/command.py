@@ -59,7 +59,7 @@ def _run(argv: Sequence[str] | None) -> int:
 def _run_with_log(args: argparse.Namespace) -> Any:
     from .daemon.events import logging_to_stderr
 
-    with logging_to_stderr(args.log_level):
+    with logging_to_stderr(args.log_level, may_block=not args.is_service):
         return args.run(args)
 
 

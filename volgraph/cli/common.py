@@ -222,6 +222,7 @@ def add_command(commands: Any, name: str, description: str = "", example: str = 
     if example:
         parser.epilog = f"Example: `volgraph {name} {example}`"
     if name in (*SERVICES, *JOBS):
+        parser.set_defaults(is_service=name in SERVICES)
         parser.add_argument_group("logging").add_argument(
             "--log-level",
             type=str.lower,

@@ -22,6 +22,8 @@ from __future__ import annotations
 
 import logging
 import os
+import select
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -100,8 +102,47 @@ class _TimestampFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)s %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        record.message = visible(record.message)
+        # Arguments are already escaped, so a newline is the message's own, as before a hint.
+        record.message = visible(record.message.replace("\n", "; "))
         return super().formatMessage(record)
+
+
+STALL_SECONDS = 2.0
+"""How long a service waits for the reader of its log before it starts to drop lines."""
+_CHUNK_CHARS = select.PIPE_BUF // 4
+"""A writable pipe takes this much UTF-8 without blocking."""
+
+
+class _DroppingHandler(logging.Handler):
+    """Writes to stderr, but drops lines while nobody reads it: a blocked event loop would hang every client."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._stream = sys.stderr
+        self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            text = f"{self.format(record)}\n"
+            if self._dropped:
+                text = f"volgraph: log lines dropped while stderr was blocked: {self._dropped:,}\n{text}"
+            self._dropped = 0 if self._write(text) else self._dropped + 1
+        except Exception:
+            self.handleError(record)
+
+    def _write(self, text: str) -> bool:
+        for start in range(0, len(text), _CHUNK_CHARS):
+            if not self._is_writable():
+                return False
+            self._stream.write(text[start : start + _CHUNK_CHARS])
+            self._stream.flush()
+        return True
+
+    def _is_writable(self) -> bool:
+        try:
+            return bool(select.select([], [self._stream], [], 0 if self._dropped else STALL_SECONDS)[1])
+        except (TypeError, ValueError):  # a stream in memory
+            return True
 
 
 class _DuplicateFilter(logging.Filter):
@@ -140,9 +181,9 @@ def events_sent_to(handler: logging.Handler) -> AbstractContextManager[None]:
     return _handled_by(handler, log, log.level if log.isEnabledFor(logging.INFO) else logging.INFO)
 
 
-def logging_to_stderr(level: str = "info") -> AbstractContextManager[None]:
+def logging_to_stderr(level: str = "info", *, may_block: bool = True) -> AbstractContextManager[None]:
     """Log to stderr, with timestamps. Other libraries keep their levels: their debug output may have credentials."""
-    handler = logging.StreamHandler()
+    handler = logging.StreamHandler() if may_block else _DroppingHandler()
     handler.setLevel(level.upper())
     handler.setFormatter(_TimestampFormatter())
     handler.addFilter(_DuplicateFilter())

@@ -1,5 +1,7 @@
 """The log of long-running commands: replica states, heal decisions and `--log-level`."""
 
+import fcntl
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -11,6 +13,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph import open_sync
 from volgraph.cli import JOBS, SERVICES
+from volgraph.daemon import events
+from volgraph.graph.logs import get_logger, warn_lines
 
 HOSTILE_NAME = "/old\nINFO forged\x1b[2J"
 
@@ -69,6 +73,54 @@ def test_keeper_logs_replica_states_and_overwrites_by_default(request):
         )
         assert examples, log.read_text()
         assert [line for line in examples if line not in log.read_text()] == []
+
+
+@pytest.fixture
+def full_pipe():
+    source, sink = os.pipe()
+    os.write(sink, bytes(fcntl.fcntl(sink, fcntl.F_GETPIPE_SZ)))
+    with open(source, "rb", buffering=0) as reader, open(sink, "w") as writer:
+        yield reader, writer
+
+
+@pytest.mark.usefixtures("stale_replica")
+def test_keeper_heals_and_stops_although_stderr_is_full(full_pipe):
+    with subprocess.Popen([*VOLGRAPH, "keep", "m.vol"], stdout=subprocess.DEVNULL, stderr=full_pipe[1]) as keeper:
+        try:
+            wait_until(lambda: Path("c/notes/plan.txt").read_text().endswith("final"), "the file is healed")
+            keeper.terminate()
+            assert keeper.wait(HANG_SECONDS) == 0
+        finally:
+            keeper.kill()
+
+
+def test_dropped_lines_are_counted_when_stderr_drains(full_pipe, monkeypatch):
+    reader, writer = full_pipe
+    monkeypatch.setattr(events, "STALL_SECONDS", 0)
+    monkeypatch.setattr("sys.stderr", writer)
+    with events.logging_to_stderr(may_block=False):
+        get_logger().info("first")
+        get_logger().info("second")
+        reader.read(1 << 20)
+        get_logger().info("third")
+        get_logger().info("fourth")
+    assert re.fullmatch(rb".*dropped.*: 2\n.*third\n.*fourth\n", reader.read(1000))
+
+
+def test_hint_joins_its_line_while_names_stay_escaped(capsys):
+    with events.logging_to_stderr(may_block=False):
+        warn_lines(get_logger(), ["a\nb is offline", "hint: mount it"])
+    assert capsys.readouterr().err.endswith("WARNING a\\nb is offline; hint: mount it\n")
+
+
+@pytest.mark.parametrize("stale_replica", [("--strict",)], indirect=True)
+def test_strict_scrub_logs_conflict_copy_with_original_path(stale_replica):
+    assert command("heal", "m.vol").returncode == 0
+    Path("b/notes/plan.txt").write_text("edited")
+    assert (
+        "saved /notes/plan.txt on b as the conflict copy plan."
+        in command("scrub", "--log-level", "warning", "m.vol").stderr
+    )
 
 
 @pytest.mark.parametrize("name", [*SERVICES, *JOBS])

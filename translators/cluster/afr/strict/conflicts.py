@@ -21,7 +21,7 @@ from ..heal.conflict_copies import conflict_names, record_conflict_copies
 from ..heal.decisions import Step
 from ..listing import list_directory
 from ..replica_set import ReplicaSet
-from ..scan import GfidLocator, find_on
+from ..scan import GfidLocator, find_on, path_of_directory
 from .survey import Survey
 
 log = get_logger("afr")
@@ -87,4 +87,5 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
         with ignoring(log):
             await afr.unlink(call, loc)
         raise
-    log.warning("%s: saved the copy on %s as %r", afr.name, node.name, os.fsdecode(loc.name))
+    path = os.fsdecode(os.path.join(await path_of_directory(afr, place.parent), place.name))
+    log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, path, node.name, os.fsdecode(loc.name))
