@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Call, Gfid, ReplyFuture, State, Translator, children_first
+from volgraph.graph import NULL_GFID, Call, Gfid, Loc, ReplyFuture, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
@@ -26,9 +26,6 @@ from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
 from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
-
-if TYPE_CHECKING:
-    from .heal.decisions import HealLog
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -147,6 +144,24 @@ class Healer(Protocol):
     def wake_later(self) -> None: ...
 
 
+class DecisionRecorder(Protocol):
+    """The log of heal decisions. `heal.decisions` implements it, and defines the steps."""
+
+    def record(
+        self,
+        step: Any,
+        loc: Loc,
+        sinks: Collection[int],
+        sources: Collection[int],
+        rule: str,
+        origin: Loc | None = None,
+    ) -> None: ...
+
+    async def flush(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class Repairs(Protocol):
     """The heals that a fop waits for."""
 
@@ -198,7 +213,7 @@ class ReplicaSet(AfrSettings):
     healer: Healer = attrs.field(init=False, repr=False)
     repairs: Repairs = attrs.field(init=False, repr=False)
     """Does not exist with `strict-writes`, whose fops recover objects themselves."""
-    heal_log: HealLog = attrs.field(init=False, repr=False)
+    heal_log: DecisionRecorder = attrs.field(init=False, repr=False)
     resync_markers: ResyncState = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""
