@@ -1,8 +1,11 @@
-"""A file of a mounted volume is reachable through the mount and the spec. A copy between the two would truncate it."""
+"""A file of a mounted volume is reachable through the mount, the spec and a brick. A copy between them truncates it."""
 
 import errno
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import fsspec
 import pytest
@@ -59,3 +62,43 @@ def test_fsspec_refuses_same_file_through_mount_and_spec(mount: Mounted) -> None
     finally:
         fs.close()
     assert file.read_bytes() == data
+
+
+def shell(mount: Mounted, command: str) -> int:
+    return subprocess.run(command, shell=True, cwd=mount.workdir, timeout=60).returncode
+
+
+@pytest.mark.parametrize(
+    "command", ["cp a/d/x mnt/d/x", "cp -a b/d mnt", "dd if=a/d/x of=mnt/d/x", "cat <b/d/x >mnt/d/x"]
+)
+def test_mount_refuses_copy_from_own_brick(mount: Mounted, command: str) -> None:
+    assert shell(mount, "mkdir -p mnt/d && printf data >mnt/d/x") == 0
+    assert shell(mount, command) != 0
+    assert [(mount.workdir / each / "d/x").read_bytes() for each in ("a", "b", "mnt")] == [b"data"] * 3
+    assert "/d/x" in (mount.workdir / "log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        pytest.param("echo new >x && cp x mnt/x", b"new\n", id="namesake outside the bricks"),
+        pytest.param("echo new >mnt/y && cp a/y mnt/x", b"new\n", id="another file of the brick"),
+        pytest.param("{ read line; echo $line$line >mnt/x; } <a/x", b"oldold\n", id="source already read"),
+        pytest.param(": >mnt/x && cp a/x mnt/x", b"", id="empty file"),
+        pytest.param("cp -f a/x mnt/x", b"old\n", id="cp -f replaces the file"),
+    ],
+)
+def test_mount_allows_harmless_overwrite(mount: Mounted, command: str, expected: bytes) -> None:
+    assert shell(mount, f"echo old >mnt/x && {command}") == 0
+    assert [(mount.workdir / each / "x").read_bytes() for each in "ab"] == [expected] * 2
+
+
+def test_mount_allows_copy_from_quarantined_brick(tmp_path: Path) -> None:
+    with mounted(tmp_path) as first:
+        (first.path / "x").write_bytes(b"old")
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b/x").write_bytes(b"rescued")
+    with mounted(tmp_path) as second:
+        assert shell(second, "cp b/x mnt/x") == 0
+        assert (second.path / "x").read_bytes() == b"rescued"

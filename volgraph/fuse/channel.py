@@ -33,6 +33,7 @@ from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
 from .interrupts import Interrupts
 from .readdir import Directories
+from .self_copy import SelfCopyGuard
 from .session import Caller, Node, Session, SharedMemory
 
 # --- busy polling -----------------------------------------------------------------------------------------------------
@@ -81,7 +82,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
     Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
     """
     attributes, directories, locks, memory = (
-        Attributes(session),
+        Attributes(session, SelfCopyGuard(session)),
         Directories(session),
         Locks(session),
         SharedMemory(session),

@@ -27,6 +27,7 @@ from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
 from .handles import lookup_dots, require_path
 from .readdir import DOTS, LS_KEYS
+from .self_copy import SelfCopyGuard
 from .session import Caller, Node, Session, SharedMemory
 
 TARGET_BYTES_MAX = 4096
@@ -260,6 +261,7 @@ RAW_LS_KEYS, RAW_CAPABILITY = frozenset(map(str.encode, LS_KEYS)), CAPABILITY.en
 @define(eq=False)
 class Attributes:
     session: Session
+    self_copy: SelfCopyGuard
     _root: Iatt | None = field(init=False, default=None)
     """The root's last known attributes."""
 
@@ -346,6 +348,8 @@ class Attributes:
 
         An unlinked file is truncated through any fd that is open for writing.
         """
+        if not size:
+            await self.self_copy.check(caller, node)
         top = self.session.top
         node.written = True
         if number:

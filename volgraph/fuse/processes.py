@@ -1,10 +1,11 @@
-"""What `/proc` knows about a calling process and a FUSE request omits: groups, capabilities and pending signals.
+"""What `/proc` knows about a calling process and a FUSE request omits: groups, capabilities, signals, open files.
 
 A process that has exited, or that runs in a container which is not visible from here, has none of them.
 """
 
 from __future__ import annotations
 
+import os
 from signal import Signals
 
 FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 2, 3, 21, 27, 31))
@@ -13,6 +14,8 @@ NONFATAL_SIGNALS = sum(
     1 << Signals[f"SIG{name}"] - 1 for name in ("CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "WINCH")
 )
 """The signals whose default action does not terminate the process."""
+FIRST_FDS = (0, *range(3, 12))
+"""Standard input, and the descriptors at which a copying tool has its source."""
 
 
 def groups_of(pid: int) -> tuple[int, ...]:
@@ -35,6 +38,41 @@ def has_fatal_signal(pid: int) -> bool:
     pending = _mask(status, b"SigPnd") | _mask(status, b"ShdPnd")
     survived = _mask(status, b"SigBlk") | _mask(status, b"SigIgn") | _mask(status, b"SigCgt") | NONFATAL_SIGNALS
     return bool(pending & ~survived)
+
+
+def first_open_files(pid: int) -> list[tuple[int, bytes]]:
+    """Return the number and path of a process's `FIRST_FDS`, so that the cost is bounded however many it has.
+
+    The search ends at the first unused number above 0, since open(2) always takes the lowest.
+    """
+    found = []
+    for fd in FIRST_FDS:
+        if path := _path_of(pid, fd):
+            found.append((fd, path))
+        elif fd:
+            break
+    return found
+
+
+def is_unread_input(pid: int, fd: int) -> bool:
+    """Return whether a process's descriptor is read-only, and still at offset 0."""
+    info = b"\n" + _read(pid, f"fdinfo/{fd}")
+    return _field(info, b"pos").strip() == b"0" and not int(_field(info, b"flags"), 8) & (os.O_ACCMODE | os.O_PATH)
+
+
+def has_open_below(pid: int, prefix: bytes) -> bool:
+    """Return whether a process has a file open whose path starts with `prefix`."""
+    try:
+        return any(_path_of(pid, int(fd)).startswith(prefix) for fd in os.listdir(f"/proc/{pid}/fd"))
+    except OSError:
+        return False
+
+
+def _path_of(pid: int, fd: int) -> bytes:
+    try:
+        return os.readlink(b"/proc/%d/fd/%d" % (pid, fd))
+    except OSError:
+        return b""
 
 
 def _read(pid: int | str, name: str) -> bytes:
