@@ -56,7 +56,7 @@ from .listing import entries_of
 from .locks.held import held
 from .locks.internal import EntryLock
 from .options import loses_journal
-from .quorum import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
+from .quorum import Copy, accusers, combined_error, later_than_accusers, stamp_rules_out_edit
 from .read.inspection import ABSENT, copies_of, look
 from .replica_set import ReplicaSet
 from .scan import find_on, probe
@@ -141,13 +141,36 @@ async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImag
     facts = iatt, pre_image, child in afr.replicas.resyncing, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
         return False  # no reply would count
+    return stamp_rules_out_edit(await _drift(afr, child, iatt.gfid), *facts)
+
+
+async def _drift(afr: ReplicaSet, child: int, gfid: Gfid) -> object:
+    """Return a replica's reply to `DRIFT_KEY`, or None if it lacks the file or its stamp."""
     try:
-        reply = await afr.children[child].stat(afr.replicas.own_call().with_xdata({DRIFT_KEY: 1}), Loc(iatt.gfid))
+        reply = await afr.children[child].stat(afr.replicas.own_call().with_xdata({DRIFT_KEY: 1}), Loc(gfid))
     except OSError as error:
         if error.errno not in ABSENT:
             raise
+        return None
+    return (reply.xdata or {}).get(DRIFT_KEY)
+
+
+async def _has_restored_accusers(afr: ReplicaSet, child: int, copies: Mapping[int, Copy]) -> bool:
+    """Return whether unjournaled blame of a complete copy may have been restored from a backup, along with the file.
+
+    The stamps show that: the volume wrote this copy last, but none of those that blame it.
+    """
+    copy, blaming = copies[child], sorted(accusers(copies, child))
+    if not blaming or not copy.iatt.size or any(copy.record.incomplete):
         return False
-    return stamp_rules_out_edit((reply.xdata or {}).get(DRIFT_KEY), *facts)
+    if afr.suspects.children or child in afr.replicas.resyncing:
+        return False  # such blame needs no journal entry
+    for accuser in blaming:
+        if await _drift(afr, accuser, copy.iatt.gfid) == UNCHANGED:
+            return False
+        if await journal_support(afr.children[accuser], afr.replicas.own_call()) is not Support.FULL:
+            return False
+    return await _drift(afr, child, copy.iatt.gfid) == UNCHANGED
 
 
 async def _is_unedited(
@@ -169,6 +192,8 @@ async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy
     `pre_image` is the journal entry for its contents. A heal may have created the file after that entry was written.
     """
     copy = copies[child]
+    if pre_image is None and await _has_restored_accusers(afr, child, copies):
+        return False
     if pre_image is None or pre_image == UNKNOWN:
         return not copy.record.created_by_heal or copy.record.unchanged_since_heal(copy.iatt)
     # With a dirty flag, a later mtime is that of a write which the replica executed late.

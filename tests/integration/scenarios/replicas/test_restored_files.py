@@ -88,3 +88,25 @@ def test_genuine_blame_wins_despite_older_mtime(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"an old photo"
     assert healed_files(a, b) == {"x": b"an old photo"}
+
+
+def restore_by_rename(backup: Path, disk: Path) -> None:
+    (backup / "x").rename(disk / "d/x")
+
+
+@pytest.mark.parametrize("restore", [restore_as_new_files, restore_in_place, restore_by_rename])
+@pytest.mark.parametrize(("copies", "stats_first"), [(2, False), (2, True), (3, False)])
+def test_restored_changelog_keeps_current_file_with_earlier_mtime(a, b, c, restore, copies, stats_first) -> None:
+    disks = (a, b, c)[:copies]
+    backup = backup_during_outage(*disks)
+    require_changelog_xattrs(backup / "x")
+    with open_disk_mirror(*disks) as vol:
+        vol.write_bytes("/d/x", b"an old photo")
+        vol.utime("/d/x", (1e9, 1e9))
+    restore(backup, a)
+    with open_disk_mirror(*disks) as vol:
+        if stats_first:
+            vol.stat("/d/x")
+            vol.heal()
+        vol.heal(full=True)
+    assert {b"backup", b"an old photo"} <= set(healed_files(*disks, resolve="source=b").values())
