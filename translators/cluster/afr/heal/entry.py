@@ -33,7 +33,7 @@ from volgraph.volspec.errors import printable
 from ..changelog import CONTENTS, Kind, Update
 from ..journal import blame_contents, forget, keeps_journal, merged_journal
 from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside, offering_gfid
-from ..quorum import conflict, contents_of, with_entry_pre_op
+from ..quorum import accusers, conflict, contents_of, with_entry_pre_op
 from ..read.inspection import ABSENT, copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
 from ..reconcile.entry import (
@@ -64,7 +64,7 @@ from ..scan import path_of_directory
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, record_conflict_copies, save_entry_as_conflict
-from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, lacking
+from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, lacking, name_in_report
 from .decisions import Step
 from .entry_actions import EntryActions, Verdict
 from .exposure import WouldExpose, awaiting_attributes, restrict_path
@@ -413,6 +413,12 @@ STEPS_PER_YIELD = 16
 """The number of per-entry steps after which the heal yields to other tasks."""
 QUICK_STEP = 1 / 8
 """The weight of a step that rarely calls a child."""
+DATABASE_LOGS = (b"-wal", b"-journal")
+"""SQLite applies a file with one of these suffixes to its database, without checking that they belong together."""
+MIXED_DATABASE = (
+    "%s: %s from %s may not match its database, which was used separately on another replica\n"
+    "hint: copy both files aside before you open the database, because SQLite may lose transactions or corrupt it"
+)
 RULE_TEXTS = {
     Rule.PARKED: "a heal had hidden it, and it does not belong here",
     Rule.REMOVED: "{sink} missed its removal or replacement",
@@ -698,6 +704,7 @@ class DirectoryHeal:
         """
         await self._protect_private_entries()
         await self._keep_chosen_trees()
+        await self._warn_of_mixed_databases()
         for name in sorted(self.holders):
             if self.healing.misplaced or self.plans[name].losers:
                 await self._for_each(self._clear, [name])
@@ -765,6 +772,38 @@ class DirectoryHeal:
             others = self.directory.members - plan.holders
             if plan.by_policy and plan.iatt.is_dir and not await healing.any_has(others, plan.iatt.gfid):
                 await forget_tree(healing, plan.iatt.gfid, plan.holders)
+
+    async def _warn_of_mixed_databases(self) -> None:
+        """Warn before a database's log is copied from replicas that have missed a use of that database.
+
+        The log keeps its name: a process may have it open, or the database may need it for a rollback.
+        """
+        healing, afr = self.healing, self.healing.afr
+        if afr.replicas.quorum.overlaps:
+            return
+        for name, plan in self.winners.items():
+            is_copied_log = name.endswith(DATABASE_LOGS) and plan.holders < self.directory.members
+            if not (is_copied_log and plan.iatt.is_file and plan.iatt.size):
+                continue
+            with ignoring(log):  # a warning must not fail the heal
+                if plan.holders <= await self._missed_database_use(name):
+                    path = printable(_text(os.path.join(await path_of_directory(afr, healing.gfid), name)))
+                    log.warning(MIXED_DATABASE, afr.name, path, healing.names(plan.holders))
+
+    async def _missed_database_use(self, log_name: bytes) -> set[int]:
+        """Return the replicas that have missed a change of this log's database, or the creation of another log."""
+        healing, afr, name = self.healing, self.healing.afr, log_name.rpartition(b"-")[0]
+        copies = copies_of(healing.keys, await look(afr, healing.call, self.actions.at(name))) if name else {}
+        if not any(copy.iatt.is_file for copy in copies.values()):
+            return set()
+        entries = [self.judge.entry(name + suffix) for suffix in (b"", *DATABASE_LOGS)]
+
+        def missed_writes(child: int) -> bool:
+            earlier = healing.run.results.by_object.get(copies[child].iatt.gfid)  # the file may be healed already
+            was_blamed = earlier is not None and name_in_report(afr, child) in earlier.item.blamed
+            return was_blamed or bool(accusers(copies, child))
+
+        return {child for child in copies if missed_writes(child) or any(each.has_missed(child) for each in entries)}
 
     def _missing_names(self) -> list[bytes]:
         """Return the sorted names that some replica lacks."""
