@@ -16,9 +16,9 @@ from tests.proofs.operations_many_files import WRITE_THREE
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
-from volgraph.translators.cluster.afr import Afr, quorum
+from volgraph.translators.cluster.afr import Afr, quorum, scan
 from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
-from volgraph.translators.cluster.afr.heal import batch, context, entry, renames
+from volgraph.translators.cluster.afr.heal import batch, context, entry
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership import outdated, reconfigure
 from volgraph.translators.cluster.afr.membership.outdated import ResyncMarkers
@@ -217,7 +217,7 @@ async def original_brick_returns_with_removed_directory() -> None:
 
 
 def ignores_failed_path_query() -> AbstractContextManager[object]:
-    return mock.patch.object(renames, "NO_PATH", tuple(errno.errorcode))
+    return mock.patch.object(scan, "DEFINITE", tuple(errno.errorcode))
 
 
 async def path_query_fails_during_heal_of_archive() -> None:

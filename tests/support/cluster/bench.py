@@ -28,6 +28,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import Features
+from volgraph.graph.runtime.seams import Seams
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.testing import FaultInjector
 from volgraph.translators.cluster.afr import Afr
@@ -221,13 +222,15 @@ async def clients(count: int = 2, copies: int = 2, **options: Any) -> AsyncItera
 
 
 @asynccontextmanager
-async def mirror(count: int = 2, offline: Iterable[int] = (), **options: Any) -> AsyncIterator[Bench]:
+async def mirror(
+    count: int = 2, offline: Iterable[int] = (), seams: Seams | None = None, **options: Any
+) -> AsyncIterator[Bench]:
     """Yield a bench with an afr over `count` memory bricks, each behind its own link."""
     options = NO_BACKGROUND | options
     bricks = [Memory(f"m{number}") for number in range(count)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     top = Afr("mirror", links, **options)
-    async with Graph(top) as graph:
+    async with Graph(top, seams or Seams()) as graph:
         for number in offline:
             links[number].go_down()
         yield Bench(graph, top, links, bricks)

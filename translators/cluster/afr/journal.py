@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
@@ -33,6 +32,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, ONE_NAME_KEY, PARTIAL_JOURNAL_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
@@ -60,6 +60,8 @@ from .quorum import Copy, accusers, combined_error, later_than_accusers, stamp_r
 from .read.inspection import ABSENT, copies_of, look
 from .replica_set import ReplicaSet
 from .scan import find_on, probe
+
+log = get_logger("afr")
 
 LONG = 1000
 """The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
@@ -106,7 +108,8 @@ async def _read_all(
         try:
             entries = await read(afr.children[witness], call, gfid)
             found += await _applied(afr, call, gfid, witness, entries)
-        except OSError:
+        except OSError as error:
+            log_ignored(log, error)
             is_needed = witness in afr.replicas.up and witness not in optional
             if is_needed or not afr.replicas.quorum.met(afr.replicas.up):
                 raise
@@ -360,7 +363,8 @@ async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: in
         return False
     try:
         copy = await probe(afr, child, Loc(gfid), call)
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return True
     return copy is not None and bool(copy.record.pending[witness][Kind.ENTRY])
 
@@ -459,7 +463,7 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
     a different replica would win in each directory of a move.
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
-    with suppress(OSError), afr.transactions.released((gfid,)):
+    with ignoring(log), afr.transactions.released((gfid,)):
         async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
             copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(gfid)))
             for holder, name in found.items():
@@ -507,5 +511,6 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
 async def _is_gone(afr: ReplicaSet, child: int, place: Loc) -> bool:
     try:
         return await find_on(afr.children[child], afr.replicas.own_call(), place) is None
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return False

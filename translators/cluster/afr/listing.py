@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fan_out
 from volgraph.graph._attrs import define, field
@@ -62,11 +62,18 @@ async def list_all(
     return [(entry.name, entry.iatt) for entry in await list_entries(child, call, gfid, needs_all)]
 
 
-async def list_entries(child: Translator, call: Call, gfid: Gfid, needs_all: bool = False) -> list[Entry]:
+async def list_entries(
+    child: Translator,
+    call: Call,
+    gfid: Gfid,
+    needs_all: bool = False,
+    on_error: Callable[[OSError], None] | None = None,
+) -> list[Entry]:
     """Return all entries of a directory, with their attributes and the xdata that `call` requests.
 
     The attributes are None for an object that has no gfid yet. Unless the caller `needs_all`, they are also None for
-    one that is removed out of band meanwhile, and for a damaged or unusable one.
+    one that is removed out of band meanwhile, and for a damaged or unusable one. Any other error of an entry is
+    raised, or passed to `on_error` if that is given.
     """
     entries = await entries_of(child, call, gfid, attributes=True)
     tolerated = (errno.ENODATA,) if needs_all else (errno.ENODATA, errno.ENOENT, *DAMAGED, *UNUSABLE)
@@ -76,8 +83,11 @@ async def list_entries(child: Translator, call: Call, gfid: Gfid, needs_all: boo
                 found = await child.lookup(call, Loc(parent=gfid, name=entry.name))
                 entry.iatt, entry.xdata = found.iatt, found.xdata
             except OSError as error:
-                if error.errno not in tolerated:
+                if error.errno in tolerated:
+                    continue
+                if on_error is None:
                     raise
+                on_error(error)
     return entries
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 import anyio
@@ -21,11 +21,14 @@ from volgraph.graph import (
     Iatt,
     Loc,
     LookedUp,
+    Outcome,
     State,
     Translator,
     fail,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
@@ -42,10 +45,20 @@ from volgraph.translators.storage.changelog import (
 from .changelog import ZEROS, Changelog, Update
 from .listing import entries_of, list_entries
 from .quorum import Copy, naming_full_replica
-from .read.inspection import ABSENT
+from .read.inspection import ABSENT, look
 from .replica_set import ReplicaSet
 
+log = get_logger("afr")
+
 # --- single objects ---------------------------------------------------------------------------------------------------
+
+UNSUPPORTED = (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENAMETOOLONG)
+"""The errors of a brick that does not know a key, or cannot represent a name."""
+DEFINITE = (*ABSENT, errno.ENOTDIR, *DAMAGED, *filter(None, UNUSABLE), *UNSUPPORTED)
+"""The errors that answer a query: the replica has nothing usable to report, and a retry would not change that.
+
+Any other error, such as EIO or ENOTCONN, leaves the answer unknown, and must fail the heal that depends on it.
+"""
 
 
 async def find_on(node: Translator, call: Call, loc: Loc) -> LookedUp | None:
@@ -63,6 +76,43 @@ async def probe(afr: ReplicaSet, child: int, loc: Loc, call: Call | None = None)
     keys = afr.replicas.keys
     found = await find_on(afr.children[child], (call or afr.replicas.own_call()).with_xdata(keys.asked), loc)
     return None if found is None else Copy(found.iatt, Changelog.read(keys, found.xdata))
+
+
+async def look_definite(afr: ReplicaSet, call: Call, loc: Loc) -> dict[int, Outcome[LookedUp]]:
+    """Like `look`, but raise any error that is not `DEFINITE`."""
+    outcomes = await look(afr, call, loc)
+    for outcome in outcomes.values():
+        if outcome.error is not None and outcome.errno not in DEFINITE:
+            raise outcome.error
+    return outcomes
+
+
+async def gfid_at(child: Translator, call: Call, loc: Loc) -> Gfid | None:
+    """Return the gfid at a location, or None if the child has no usable object there (see `DEFINITE`)."""
+    with ignoring(log, *DEFINITE):
+        found = await find_on(child, call, loc)
+        return None if found is None else found.iatt.gfid
+    return None
+
+
+async def is_at(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
+    return await gfid_at(child, call, place) == gfid
+
+
+async def path_on(child: Translator, call: Call, directory: Gfid) -> bytes:
+    """Return the path of a directory, or `b""` if the child has none to report (see `DEFINITE`)."""
+    with ignoring(log, *DEFINITE):
+        return bytes((await child.getxattr(call, Loc(directory), PATH_KEY)).values.get(PATH_KEY, b""))
+    return b""
+
+
+async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
+    """Return the path of a directory on any replica, or `b""`. Errors are ignored, so decisions use `path_on`."""
+    for child in afr.replicas.children_up():
+        with ignoring(log):
+            if path := await path_on(child, afr.replicas.own_call(), directory):
+                return path
+    return b""
 
 
 # --- tree walk --------------------------------------------------------------------------------------------------------
@@ -216,7 +266,7 @@ async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:
     """
     for number in sorted(afr.replicas.up - afr.choice.shared):  # shared replicas do not index our counters
         child, call = afr.children[number], afr.replicas.own_call()
-        with suppress(OSError):
+        with ignoring(log):  # the entry stays, and the next heal retries
             if exists:
                 await Update(dict.fromkeys(afr.replicas.keys.asked, ZEROS)).store(child, call, Loc(gfid))
                 continue
@@ -285,23 +335,52 @@ QUICK_SEARCH_NAMES = 100_000
 
 
 class TreeSearch:
-    """The locations of the objects on one child, from a walk that advances only as far as needed."""
+    """The locations of the objects on one child, from a breadth-first search that advances only as far as needed.
+
+    It continues past what it cannot read, so that damage, or a conflict in a nested mirror, hides no other object.
+    """
 
     def __init__(self, child: Translator, call: Call) -> None:
-        self._walk = walk([child], call)
+        self._child, self._call = child, call
         self.places = dict[Gfid, Loc]()
+        self._waiting = deque([ROOT_GFID])
+        self._failed = dict[Gfid, OSError]()  # the directories that were not read completely
         self._turn = anyio.Lock(fast_acquire=True)  # overlapping heals share the search
 
     async def find(self, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
-        """Continue until the object is found or `names_max` objects are known. Return its location or None."""
+        """Continue until the object is found or `names_max` objects are known. Return its location or None.
+
+        If it can only be in a part that could not be read, raise that error. The next call tries those parts again.
+        """
         async with self._turn:
-            while gfid not in self.places and len(self.places) < names_max:
-                if (directory := await anext(self._walk, None)) is None:
-                    break
-                for entry in directory.entries:
-                    if entry.iatt is not None:
-                        self.places.setdefault(entry.iatt.gfid, Loc(parent=directory.gfid, name=entry.name))
+            self._waiting.extend(self._failed)
+            self._failed.clear()
+            while self._waiting and gfid not in self.places and len(self.places) < names_max:
+                await checkpoint()
+                await self._read(self._waiting[0])
+                self._waiting.popleft()  # only now, so that a cancelled caller leaves no gap
+            if self._failed and not self._waiting and gfid not in self.places:
+                raise min(self._failed.values(), key=lambda error: error.errno in DEFINITE)
         return self.places.get(gfid)
+
+    async def _read(self, directory: Gfid) -> None:
+        def skip(error: OSError) -> None:
+            if error.errno not in (*ABSENT, errno.ENOTDIR):
+                log_ignored(log, error)
+                self._failed[directory] = error
+
+        try:
+            with naming_full_replica(self._child.name):
+                entries = await list_entries(self._child, self._call, directory, on_error=skip)
+        except OSError as error:
+            skip(error)
+            return
+        count_entries(len(entries))
+        for entry in entries:
+            if entry.iatt is not None and entry.iatt.gfid not in self.places:
+                self.places[entry.iatt.gfid] = Loc(parent=directory, name=entry.name)
+                if entry.iatt.is_dir:
+                    self._waiting.append(entry.iatt.gfid)
 
 
 @define(eq=False)
@@ -332,21 +411,3 @@ class GfidLocator:
         if child not in self._searches:
             self._searches[child] = TreeSearch(child, call)
         return await self._searches[child].find(gfid, QUICK_SEARCH_NAMES)
-
-
-async def is_at(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
-    try:
-        return (await child.lookup(call, place)).iatt.gfid == gfid
-    except OSError:
-        return False
-
-
-async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
-    """Return the path of a directory, or `b""` if no replica reports it."""
-    for child in afr.replicas.children_up():
-        with suppress(OSError):
-            values: Mapping[str, bytes] = (
-                await child.getxattr(afr.replicas.own_call(), Loc(directory), PATH_KEY)
-            ).values
-            return bytes(values[PATH_KEY])
-    return b""

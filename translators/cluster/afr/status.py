@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 
 from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Diagnosable
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.text import moment
 
@@ -27,7 +27,9 @@ from .membership.state import Member, Members, Reject, Rejection
 from .membership.state import State as MemberState
 from .options import no_journal_warning
 from .replica_set import ReplicaSet
-from .scan import walk
+from .scan import is_at, walk
+
+log = get_logger("afr")
 
 FACTS = {
     Reject.BLANK: "its directory is not a known replica and may be an unmounted or new disk",
@@ -290,10 +292,12 @@ class AfrStatus(Diagnosable):
 
     async def investigate(self) -> Sequence[Problem]:
         problems = list[Problem]()
-        with suppress(OSError):  # a replica has just gone offline
+        try:
             problems += await self._mismatched_disks()
             if not problems and self.afr.state is State.UP:
                 problems += [*self._resyncing()] or await self._unrecorded_differences()
+        except OSError as error:
+            problems += self._unchecked(error)
         if self.afr.state is State.UP:
             problems += [each async for each in self._possibly_newer()]
             problems += self._offline_in_shared_replicas()
@@ -310,6 +314,13 @@ class AfrStatus(Diagnosable):
             resume = Remedy("if this persists, resume or stop the clients that are suspended")
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (resume,), Impact.NOTICE))
         return problems
+
+    def _unchecked(self, error: OSError) -> Iterator[Problem]:
+        """Yield that the replicas could not be compared, unless an offline node explains that and is reported."""
+        log_ignored(log, error)
+        if error.errno != errno.ENOTCONN or all(node.state is State.UP for node in children_first(self.afr)):
+            fact = f"cannot compare the replicas of {self.afr.name}: {error.strerror or error}"
+            yield Problem(Code.UNCHECKED, self.afr.name, fact, (check_again("to check again"),))
 
     async def _mismatched_disks(self) -> list[Problem]:
         """Describe disks that do not belong together, with the command that keeps all files.
@@ -408,7 +419,7 @@ class AfrStatus(Diagnosable):
         missing = [child for child in range(len(replicas.names)) if child not in replicas.up | replicas.forgotten]
         missing = [child for child in missing if child in replicas.left_out or not monitor.is_forgotten(child)]
         are_empty = False
-        with suppress(OSError):
+        with ignoring(log):
             are_empty = bool(missing) and await were_never_filled(afr, replicas.up)
         for child in missing:
             name = self._name(child)
@@ -418,7 +429,7 @@ class AfrStatus(Diagnosable):
                 yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
             elif self._may_have_run_alone(child):
                 since = None
-                with suppress(OSError):
+                with ignoring(log):
                     if await has_missed_something(afr, child, await afr.healer.marked() or ()):
                         continue
                     since = await last_change(afr)
@@ -494,8 +505,7 @@ async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
         directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCK_DIRECTORY]
         for iatt in directory.objects:
             asked += 1
-            with suppress(OSError):  # not found
-                await afr.children[large].lookup(call, Loc(iatt.gfid))
+            if await is_at(afr.children[large], call, Loc(iatt.gfid), iatt.gfid):
                 return True
         if asked >= COUNTED_MAX:
             break

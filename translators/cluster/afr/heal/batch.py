@@ -80,7 +80,7 @@ from .compare import xattrs_to_share
 from .context import HealContext, HealedFile, lacking
 from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
 from .decisions import IS_MISSING, Step
-from .renames import find_missing_name
+from .renames import find_missing_name, sinks_with_archive
 from .run import Run
 
 log = get_logger("afr")
@@ -503,7 +503,11 @@ class Batch:
                 return False
             if pre_image is not None and pre_image.is_ours:
                 file.healing.heal_targets |= {child}
-        return await find_missing_name(file.healing, min(file.need.sources), file.need.to_write) is None
+        source, sinks = min(file.need.sources), file.need.to_write
+        with ignoring(log):  # the file is healed individually
+            is_renamed = await find_missing_name(file.healing, source, sinks) is not None
+            return not is_renamed and not await sinks_with_archive(file.healing, source, sinks)
+        return False
 
     # --- steps for one file ------------------------------------------------------------------------------------------
 

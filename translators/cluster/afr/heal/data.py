@@ -78,7 +78,7 @@ from .compare import (
 from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred
 from .decisions import Step
-from .renames import require_same_name
+from .renames import protect_archived_file, require_same_name
 
 # --- shielding a heal from interruption -------------------------------------------------------------------------------
 # While a copy is being overwritten it is neither the old version nor the new one. If the heal stops there and the good
@@ -189,6 +189,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     source = min(sources)
     unchecked = () if judged.split else direction.sinks  # `_resolve_split_brain` has already dealt with the losers
     await require_same_name(healing, source, unchecked, found)
+    await protect_archived_file(healing, source, unchecked)
     edited, postponed = list[int](), set[int]()
     if healing.in_doubt(Kind.DATA, sources):
         source = best_file(healing.copies, sources)

@@ -60,7 +60,7 @@ from ..reconcile.policy import Undecided
 from ..reconcile.queries import Prober, directory_state
 from ..replica_set import ReplicaSet
 from ..report import MOVED_ELSEWHERE, on_replicas, replica_errors
-from ..scan import path_of_directory
+from ..scan import look_definite, path_of_directory
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, record_conflict_copies, save_entry_as_conflict
@@ -753,14 +753,17 @@ class DirectoryHeal:
         limit = CONCURRENCY if healing.run.pace.allows_concurrency(healing.afr) and not healing.misplaced else 1
 
         async def find_renamed(name: bytes, child: int) -> None:
-            if await self._is_renamed_file(name, child):
-                renamed.add(name)
+            with self._unfilled_on_error(name):
+                if await self._is_renamed_file(name, child):
+                    renamed.add(name)
+
+        async def split(name: bytes, child: int) -> None:
+            with self._unfilled_on_error(name):
+                await self._split_renamed_file(name, child)
 
         await self._for_each(find_renamed, self._missing_names(), limit)
         if renamed:
-            await self._for_each(
-                self._split_renamed_file, [name for name in self._new_names_first() if name in renamed]
-            )
+            await self._for_each(split, [name for name in self._new_names_first() if name in renamed])
         await self._for_each(self._fill, self._missing_names(), limit)
         for gfid in self._filled:  # not earlier, since its heal may start immediately and needs all copies
             self.found(gfid)
@@ -903,6 +906,16 @@ class DirectoryHeal:
         if self._steps >= STEPS_PER_YIELD:
             self._steps = 0
             await self.healing.run.pace.yield_to_callers(self.healing.afr)
+
+    @contextmanager
+    def _unfilled_on_error(self, name: bytes) -> Iterator[None]:
+        """Keep this pass from filling a name if the block fails, since it might link two separate files."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in DAMAGED:  # the other replicas are healed without a damaged one
+                self.plans[name] = Absent()
+            raise
 
     async def _for_each(
         self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes], limit: int = 1
@@ -1064,7 +1077,7 @@ class DirectoryHeal:
         may write to the file.
         """
         healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
-        own = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
+        own = copies_of(healing.afr.replicas.keys, await look_definite(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if (
             is_newer
@@ -1105,7 +1118,9 @@ class DirectoryHeal:
         """
         healing, new = self.healing, self.healing.afr.seams.new_gfid()
         if len(holders) > 1:
-            copies = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
+            copies = copies_of(
+                healing.afr.replicas.keys, await look_definite(healing.afr, healing.call, Loc(iatt.gfid))
+            )
             good = holders - lacking(copies) or holders
             rule = "it missed writes, and is copied again because the file was renamed out of band"
             healing.afr.heal_log.record(Step.REMOVE, self.actions.at(name), holders - good, good, rule)

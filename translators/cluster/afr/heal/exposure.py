@@ -11,7 +11,7 @@ a heal copies an entry that was added out of band, each replica that is more ope
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes
 from volgraph.graph.helpers import NO_FILES
@@ -21,7 +21,7 @@ from volgraph.translators.cluster.merge import restricted_mode
 
 from ..changelog import Kind
 from ..listing import entries_of
-from ..scan import find_on, path_of_directory
+from ..scan import find_on, gfid_at, path_on
 from .conflict_copies import set_attributes
 from .context import HealContext, HealDeferred
 
@@ -46,13 +46,22 @@ async def restrict_path(healing: HealContext, holder: int) -> str:
     async for path, gfid in _from_root(healing, holder):
         directory = HealContext(healing.afr, gfid, healing.call, healing.run, some_copies=True)
         await directory.inspect()
+        await _require_all_inspected(directory, healing.members)
         if not _more_open(directory, holder):
             continue
         async with directory.locked(Kind.METADATA, waits=True):  # the difference may be a chmod in progress
+            await _require_all_inspected(directory, healing.members)
             for child in _more_open(directory, holder):
                 if reason := await _restrict(directory, path, child, holder):
                     return reason
     return ""
+
+
+async def _require_all_inspected(directory: HealContext, members: Iterable[int]) -> None:
+    """Raise an error if the inspection has skipped a replica that has the directory."""
+    for child in members:
+        if child not in directory.found and await gfid_at(directory.child(child), directory.call, directory.loc):
+            raise HealDeferred(f"the permissions of a directory could not be read on {directory.name(child)}")
 
 
 async def _from_root(healing: HealContext, child: int) -> AsyncIterator[tuple[str, Gfid]]:
@@ -61,7 +70,9 @@ async def _from_root(healing: HealContext, child: int) -> AsyncIterator[tuple[st
     yield path, gfid
     if healing.gfid == ROOT_GFID:
         return
-    whole = await path_of_directory(healing.afr, healing.gfid)
+    whole = b""
+    for each in dict.fromkeys((child, *healing.members)):
+        whole = whole or await path_on(healing.child(each), healing.call, healing.gfid)
     for name in whole.split(b"/")[1:-1]:
         reply = await find_on(healing.child(child), healing.call, Loc(parent=gfid, name=name))
         if reply is None:

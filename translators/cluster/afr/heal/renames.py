@@ -24,9 +24,7 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
-from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
-from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
 from ..changelog import Changelog, Journal, Kind, Update, clear
@@ -42,11 +40,11 @@ from ..journal import (
 from ..listing import PARKED_PREFIX
 from ..locks.held import held
 from ..locks.internal import InodeLock
-from ..read.inspection import ABSENT, copies_of, look, lookup_move_counters, moved_copies
+from ..read.inspection import ABSENT, copies_of, lookup_move_counters, moved_copies
 from ..replica_set import ReplicaSet
-from ..scan import MISSED, index_of, is_at, walk
+from ..scan import DEFINITE, MISSED, index_of, is_at, look_definite, path_on, walk
 from .context import HealBlocked, HealContext
-from .run import Run
+from .run import Result, Run
 
 log = get_logger("afr")
 
@@ -64,9 +62,9 @@ async def find_missing_name(healing: HealContext, source: int, sinks: Collection
     """
     old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
     local = list(filter(_is_local, old))
-    if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renames.renamed:
+    if not local or healing.copies[source].iatt.nlink > 1:
         return None
-    with ignoring(log):
+    with ignoring(log, *DEFINITE):
         place = await healing.run.renames.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
             if place is not None and not await is_at(child, healing.call, place, healing.gfid):
@@ -77,18 +75,24 @@ async def find_missing_name(healing: HealContext, source: int, sinks: Collection
 async def require_same_name(
     healing: HealContext, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
 ) -> None:
-    """Raise HealBlocked, once per heal, if a sink has the file under another name.
+    """Raise HealBlocked if a sink has the file under another name, until its directories have been compared.
 
     A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
     """
-    if (place := await find_missing_name(healing, source, sinks)) is not None:
-        healing.run.renames.renamed.add(healing.gfid)
-        for directory in await _diverging_ancestors(healing, source, sinks, place.parent):
+    if (place := await find_missing_name(healing, source, sinks)) is None:
+        return
+    results, renamed = healing.run.results, healing.run.renames.renamed
+    directories = await _diverging_ancestors(healing, source, sinks, place.parent)
+    is_first_attempt = healing.gfid not in renamed
+    if is_first_attempt:
+        renamed.add(healing.gfid)
+        for directory in directories:
             healing.request_comparison(directory)
             found(directory)
-        if any(map(healing.has_version, sinks)):
-            healing.progress = True
-            raise HealBlocked("a replica has it under another name; its directory must be healed first")
+    has_failed = any(each in results.stuck and results.result_of(each) is not Result.SPLIT for each in directories)
+    if (is_first_attempt or has_failed) and any(map(healing.has_version, sinks)):
+        healing.progress |= is_first_attempt
+        raise HealBlocked("a replica has it under another name; its directory must be healed first")
 
 
 async def _diverging_ancestors(
@@ -126,7 +130,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     others = [other for other in healing.members if other != child]
     if any([await is_at(healing.child(other), call, place, gfid) for other in others]):
         return False
-    copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(place.parent)))
+    copies = copies_of(afr.replicas.keys, await look_definite(afr, call, Loc(place.parent)))
     if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
         return False
     if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
@@ -162,8 +166,9 @@ def _is_local(child: Translator) -> bool:
 async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.renames.misplaced.items()):
-        if not await is_at(afr.children[child], afr.replicas.own_call(), place, gfid):
-            del run.renames.misplaced[child, gfid]
+        with ignoring(log):  # the location is checked again before it is used
+            if not await is_at(afr.children[child], afr.replicas.own_call(), place, gfid):
+                del run.renames.misplaced[child, gfid]
 
 
 async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
@@ -218,11 +223,16 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
 
 
 async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
-    return (child, gfid) in run.renames.misplaced or bool(await ancestors_on(afr, run, child, gfid))
+    if (child, gfid) in run.renames.misplaced:
+        return True
+    with ignoring(log, *DEFINITE):
+        await run.renames.locator.find(afr.children[child], afr.replicas.own_call(), gfid)
+        return True
+    return False
 
 
 async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
-    outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid))
+    outcomes = await look_definite(afr, afr.replicas.own_call(), Loc(gfid))
     return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
 
 
@@ -366,9 +376,6 @@ async def _is_anywhere(healing: HealContext, gfid: Gfid) -> bool:
 # that name, but a heal applies them to the renamed object. They must not destroy anything in it: what they overwrite or
 # replace is saved as a conflict copy, and what they remove is kept.
 
-NO_PATH = (*ABSENT, *DAMAGED, *filter(None, UNUSABLE), errno.ENOTDIR, errno.ENODATA, errno.EOPNOTSUPP)
-"""Errors that a retry would meet again. Any other must fail the heal, which would otherwise empty an archive."""
-
 
 async def protect_archive(healing: HealContext, child: int, old: Iatt, others: Collection[int]) -> None:
     """Protect the tree `old`, which `child` has at a name where the `others` have a different object.
@@ -397,16 +404,36 @@ async def protect_if_archived(healing: HealContext) -> bool:
     for child, copy in sorted(healing.copies.items()):
         for other in healing.members:
             is_blamed = copy.record.pending[other][Kind.ENTRY]
-            if is_blamed and await was_used_alone(healing, other) and (top := await _archived(healing, other, child)):
-                changed = await _protect_entries(healing, child, healing.gfid, other, top) or changed
+            if is_blamed and await was_used_alone(healing, other):
+                path = await _path_on(healing, child, healing.gfid)
+                if top := await _archived(healing, other, child, path):
+                    changed = await _protect_entries(healing, child, healing.gfid, other, top) or changed
     return changed
 
 
-async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None:
-    """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
+async def protect_archived_file(healing: HealContext, source: int, sinks: Collection[int]) -> None:
+    """Protect an archived file that is healed before the directory that the archive was moved out of."""
+    if archived := await sinks_with_archive(healing, source, sinks):
+        await _protect_data(healing, source, healing.gfid, archived)
+        await healing.reload()
+
+
+async def sinks_with_archive(healing: HealContext, source: int, sinks: Collection[int]) -> list[int]:
+    """Return the sinks that have moved this file or an ancestor, and put something else at the old name."""
+    alone = [sink for sink in sorted(sinks) if healing.has_version(sink) and await was_used_alone(healing, sink)]
+    locator = healing.run.renames.locator
+    with ignoring(log, *DEFINITE):
+        if alone and (place := await locator.find_bounded(healing.child(source), healing.call, healing.gfid)):
+            path = await _path_on(healing, source, place.parent) + b"/" + place.name
+            return [sink for sink in alone if await _archived(healing, sink, source, path)]
+    return []
+
+
+async def _archived(healing: HealContext, other: int, child: int, path: bytes) -> Gfid | None:
+    """Return the object along a path on `child` that was replaced on `other`, or None."""
     call, parent = healing.call, ROOT_GFID
-    with ignoring(log, *NO_PATH):
-        for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
+    with ignoring(log, *DEFINITE):
+        for name in filter(None, path.split(b"/")):
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
             if own != others:
@@ -418,7 +445,7 @@ async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None
 
 async def _protect_data(healing: HealContext, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
-    copies = copies_of(afr.replicas.keys, await look(afr, healing.call, Loc(gfid)))
+    copies = copies_of(afr.replicas.keys, await look_definite(afr, healing.call, Loc(gfid)))
     if child not in copies:
         return
     for other in sorted(copies.keys() & others):
@@ -462,7 +489,4 @@ async def _path_inside(healing: HealContext, child: int, directory: Gfid, ancest
 
 
 async def _path_on(healing: HealContext, child: int, directory: Gfid) -> bytes:
-    """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
-    with ignoring(log, *NO_PATH):
-        return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
-    return b""
+    return await path_on(healing.child(child), healing.call, directory)

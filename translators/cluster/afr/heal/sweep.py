@@ -19,7 +19,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 
 from ..listing import PARKED_PREFIX
 from ..replica_set import ReplicaSet
@@ -200,10 +200,15 @@ class Sweep:
             ancestors |= await all_ancestors(
                 self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.results.waiting))
             )
-            if ancestors <= run.findings.to_compare and not await choose_leaders(self.afr, run, gfids):
+            if ancestors <= run.findings.to_compare and not await self._choose_leaders(gfids):
                 return
             run.findings.to_compare |= ancestors
             await self._run_passes(ancestors | run.results.waiting)
+
+    async def _choose_leaders(self, gfids: set[Gfid]) -> bool:
+        with ignoring(log):  # the objects stay pending
+            return await choose_leaders(self.afr, self.run, gfids)
+        return False
 
     async def _unaffected_by_conflicts(self, gfids: set[Gfid]) -> set[Gfid]:
         """Return the `gfids` whose location is decided now, although split-brains are unresolved.

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from typing import NoReturn
 
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.fanout import call_each
 from volgraph.graph.features import PathHint, lookup_path
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
@@ -22,6 +22,8 @@ from ..changelog import NO_REPLICAS, Changelog, Keys, Kind
 from ..quorum import Copy, combined_error, conflict, file_arbiters, unblamed
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
+
+log = get_logger("afr")
 
 # --- damaged copies ---------------------------------------------------------------------------------------------------
 # Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
@@ -69,7 +71,7 @@ async def _remembered(
         return error.remembered
     is_unreachable = error.errno in (errno.ENOTCONN, errno.EIO) and child in afr.replicas.up
     if is_unreachable and may_have_served_pool(afr.children[child]):
-        with suppress(OSError):  # it has no record, or the whole replica is going offline
+        with ignoring(log):  # it has no record, or the whole replica is going offline
             call = afr.replicas.own_call()
             return await afr.fencing.ask_one(child, lambda node: fetch_remembered(node, call, gfid), others)
     return None

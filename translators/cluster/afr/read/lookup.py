@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import math
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 from typing import TypeAlias, TypeVar
 
 import attrs
@@ -33,13 +33,14 @@ from volgraph.graph import (
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_components
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..changelog import Journal, Kind, highest, is_dirty_key, without_own
 from ..heal.decisions import Step
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
-from ..listing import GLUSTERFS_OWN, list_directory, offer_gfid
+from ..listing import GLUSTERFS_OWN, list_entries, offer_gfid
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..quorum import Copy, combined_error, conflict, contents_of, later_than_accusers, readable, with_agreed_drift
@@ -47,6 +48,7 @@ from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select
 from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX, Inspection
+from ..scan import DEFINITE
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 from .inspection import (
@@ -61,6 +63,8 @@ from .inspection import (
     require_quorum,
     stale_links,
 )
+
+log = get_logger("afr")
 
 Lookups: TypeAlias = dict[int, Outcome[LookedUp]]
 """The outcomes of one lookup, by child index."""
@@ -93,7 +97,7 @@ async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> 
     This does not block on the lock.
     """
     call, loc = afr.replicas.own_call(), Loc(gfid)
-    with suppress(OSError):
+    with ignoring(log):
         async with held(afr, sorted(afr.replicas.up), call, _lock_for(kind, loc), afr.name, wait=False):
             copies = copies_of(afr.replicas.keys, await look(afr, call, loc))
             return any(copy.record.dirty[kind] for copy in copies.values())
@@ -279,6 +283,9 @@ async def _locked_lookup(
 # --- entries that were changed out of band ----------------------------------------------------------------------------
 # No counter leads a heal to them, so a lookup that meets one has it healed or journaled.
 
+NOT_MOVED = (*DEFINITE, errno.ENOTCONN)
+"""The errors of a replica that has no copy which a write could reach. After any other, a heal has to decide."""
+
 
 async def _was_moved_out_with_parent(afr: ReplicaSet, call: Call, loc: Loc, outcomes: Lookups) -> bool:
     """Return whether a replica has the file of this name but not its parent, although it missed no change there.
@@ -294,7 +301,7 @@ async def _was_moved_out_with_parent(afr: ReplicaSet, call: Call, loc: Loc, outc
     parent = await inspect(afr, call, loc.parent)
     for copy in parent.copies.values():
         without -= {child for child in without if copy.record.pending[child][Kind.ENTRY]}
-    return bool(without) and await _has_other_name(afr, files.pop(), without)
+    return bool(without) and await _may_have_other_name(afr, files.pop(), without)
 
 
 async def _was_moved_out_of_band(
@@ -313,7 +320,7 @@ async def _was_moved_out_of_band(
     """
     gfid = iatt.gfid
     absent = set(_failed_with(outcomes, errno.ENOENT)) - directory.interrupted - directory.silent
-    if not absent or not (iatt.is_dir or await _has_other_name(afr, gfid, absent)):
+    if not absent or not (iatt.is_dir or await _may_have_other_name(afr, gfid, absent)):
         return False
     in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.replicas.resyncing)
     if _is_blamed(parent.copies, absent, Kind.ENTRY):
@@ -326,8 +333,8 @@ async def _was_moved_out_of_band(
         in_same_directory |= any(missed.get(loc.name, {}).get(child, LACKED) != LACKED for child in absent)
     if not absent:
         return False
-    has_sibling = (iatt.is_dir or in_same_directory) and await _has_sibling_name(afr, gfid, loc, absent)
-    if not has_sibling and (in_same_directory or not await _has_other_name(afr, gfid, absent)):
+    has_sibling = (iatt.is_dir or in_same_directory) and await _may_have_sibling_name(afr, gfid, loc, absent)
+    if not has_sibling and (in_same_directory or not await _may_have_other_name(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         outcomes, _ = await _locked_lookup(afr, afr.replicas.own_call(), loc, None, outcomes)
@@ -358,23 +365,28 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
             for name in await afr.listing_cache.of(gfid, child, parent.copies[child].iatt):
                 if (await pre_images_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
                     return False
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return False
     return True
 
 
-async def _has_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
-    """Return whether one of these children has the object under another name in the same directory.
+async def _may_have_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
+    """Return whether one of these children may have the object under another name in the same directory.
 
     The directory is listed, because not every brick finds a renamed directory by gfid before its new name has been
     looked up.
     """
+    call, skip = afr.replicas.own_call(), partial(log_ignored, log)
     for child in sorted(children):
         try:
-            entries = await list_directory(afr.children[child], afr.replicas.own_call(), loc.parent)
-        except OSError:
-            continue
-        if any(iatt.gfid == gfid for _, iatt in entries):
+            entries = await list_entries(afr.children[child], call, loc.parent, on_error=skip)
+        except OSError as error:
+            log_ignored(log, error)
+            if error.errno in NOT_MOVED:
+                continue
+            return True
+        if any(entry.iatt is not None and entry.iatt.gfid == gfid for entry in entries):
             return True
     return False
 
@@ -392,10 +404,11 @@ def _record_lacking(afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: Loo
         afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
 
 
-async def _has_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
-    """Return whether one of these children, which lack a name, has the object under another."""
+async def _may_have_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
+    """Return whether one of these children, which lack a name, may have the object under another."""
     nodes = [afr.children[child] for child in sorted(children)]
-    return any(each.ok for each in await wind(nodes, Translator.lookup, afr.replicas.own_call(), Loc(gfid)).all())
+    outcomes = await wind(nodes, Translator.lookup, afr.replicas.own_call(), Loc(gfid)).all()
+    return any(each.errno not in NOT_MOVED for each in outcomes)
 
 
 # --- lookup -----------------------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 
 import attrs
 
@@ -33,6 +32,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY, FILE
 
 from ..changelog import Changelog, Journal, Kind
@@ -46,6 +46,8 @@ from .fast_path import alike
 from .inode_read import good_copies
 from .inspection import ABSENT, inspect, inspection_of
 from .lookup import lookup
+
+log = get_logger("afr")
 
 ENTRY_BYTES = 24
 """How much of the caller's size limit an entry uses, excluding its name."""
@@ -220,7 +222,7 @@ class JoinedListing:
         candidates = set(afr.replicas.up if self.first in afr.choice.shared & afr.replicas.up else complete)
         self.ask_others(gfid)
         for child in sorted(await good_copies(afr, afr.replicas.own_call(), gfid) & candidates & self._asked.keys()):
-            with suppress(OSError):
+            with ignoring(log):
                 await self._asked[child]
                 return True
         return False

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
@@ -57,7 +57,10 @@ from ..journal import blame_contents, keeps_journal, merged_journal
 from ..quorum import accusers, later_than_accusers, witnessed
 from ..replicas import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..report import difference
+from ..scan import DEFINITE
 from .policy import Undecided
+
+log = get_logger("afr")
 
 # --- propagating out-of-band edits ------------------------------------------------------------------------------------
 # Propagation of out-of-band edits: changes made directly on one disk, bypassing the volume.
@@ -89,12 +92,11 @@ async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
     answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
     if any(outcome.errno in (errno.ENODATA, errno.EOPNOTSUPP) for outcome in answers.values()):
         healing.run.findings.baselines_supported = False
-    try:
+    with ignoring(log, *DEFINITE):
         return {
             child: BaselineState.unpack(outcome.reply.values.get(BASELINE_KEY)) for child, outcome in answers.items()
         }
-    except OSError:
-        return {}
+    return {}
 
 
 async def store_baseline(healing: HealContext, states: Mapping[int, BaselineState], checksum: bytes) -> None:
@@ -124,7 +126,7 @@ async def matches_baseline(healing: HealContext, child: int) -> bool:
     """
     for witness in sorted(healing.copies.keys() - {child}):
         answers = await healing.on_each([witness], Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
-        with suppress(OSError):
+        with ignoring(log):  # without proof, the copy is saved as a conflict copy
             last = BaselineState.unpack(answers[witness].reply.values.get(BASELINE_KEY)).last
             file = {child: healing.copies[child].iatt}
             if last is not None and last.look.mtime_ns == healing.copies[witness].iatt.mtime_ns:

@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
-from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY, PATH_KEY
+from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 
 from ..changelog import Kind
 from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
@@ -19,9 +20,11 @@ from ..quorum import Copy, direction, with_entry_pre_op, witnessed
 from ..read.inspection import ABSENT, inspect, lookup_move_counters, placing_copies
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
-from ..scan import MISSED, find_on, index_of, probe
+from ..scan import DEFINITE, MISSED, find_on, gfid_at, index_of, path_on, probe
 from . import entry as judge
 from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query
+
+log = get_logger("afr")
 
 T = TypeVar("T")
 
@@ -103,7 +106,7 @@ class Prober:
                 found = await find_on(self._child(child), call, Loc(gfid))
                 return found and found.iatt
             case judge.FindAt(child, parent, name):
-                return await self._gfid_at(child, Loc(parent=parent, name=name))
+                return await gfid_at(self._child(child), call, Loc(parent=parent, name=name))
             case judge.Probe(child, gfid):
                 self._child(child)
                 return await probe(afr, child, Loc(gfid))
@@ -112,7 +115,7 @@ class Prober:
             case judge.Listing(child, gfid):
                 return await list_all(self._child(child), call, gfid)
             case judge.PathOf(child, gfid):
-                return await self._path(child, gfid)
+                return await path_on(self._child(child), call, gfid)
             case judge.Locate(child, gfid):
                 return await self._locate(child, gfid)
             case judge.MovedAt(child, gfid):
@@ -140,11 +143,10 @@ class Prober:
 
     async def moved_at(self, child: int, gfid: Gfid) -> int:
         """Answer `MovedAt`."""
-        try:
+        value = None
+        with ignoring(log, *DEFINITE):
             found = await self._child(child).lookup(self.call.with_xdata({MOVED_OUT_OF_BAND_KEY: 1}), Loc(gfid))
-        except OSError:
-            return 0
-        value = (found.xdata or {}).get(MOVED_OUT_OF_BAND_KEY)
+            value = (found.xdata or {}).get(MOVED_OUT_OF_BAND_KEY)
         if value == b"%d" % MOVED_BY_FSCK:
             return MOVED_BY_FSCK
         return int(value) if isinstance(value, bytes) and value.isdigit() else 0
@@ -155,13 +157,6 @@ class Prober:
             raise fail(errno.ENOTCONN, self.afr.replicas.name_of(number))
         return self.afr.children[number]
 
-    async def _gfid_at(self, child: int, loc: Loc) -> Gfid | None:
-        """Return the gfid at a name, or None if the replica has no usable object there."""
-        try:
-            return (await self._child(child).lookup(self.call, loc)).iatt.gfid
-        except OSError:
-            return None
-
     async def _move_counters(self, gfid: Gfid) -> Mapping[int, Copy]:
         outcomes = await lookup_move_counters(self.afr, self.call, gfid)
         for child, outcome in outcomes.items():
@@ -169,18 +164,12 @@ class Prober:
                 raise outcome.error
         return placing_copies(self.afr.replicas.keys, outcomes)
 
-    async def _path(self, child: int, gfid: Gfid) -> bytes:
-        try:
-            return bytes((await self._child(child).getxattr(self.call, Loc(gfid), PATH_KEY)).values[PATH_KEY])
-        except (OSError, KeyError):
-            return b""
-
     async def _locate(self, child: int, gfid: Gfid) -> Loc | None:
         """Follow the path that the brick reports for a directory, and check that it leads there."""
         place, found = None, ROOT_GFID
-        for name in filter(None, (await self._path(child, gfid)).split(b"/")):
+        for name in filter(None, (await path_on(self._child(child), self.call, gfid)).split(b"/")):
             place = Loc(parent=found, name=name)
-            if (below := await self._gfid_at(child, place)) is None:
+            if (below := await gfid_at(self._child(child), self.call, place)) is None:
                 return None
             found = below
         return place if found == gfid else None

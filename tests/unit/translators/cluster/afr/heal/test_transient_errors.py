@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
+from volgraph.graph.status import Code
+from volgraph.graph.status.diagnosis import investigate
 from volgraph.graph.status.probe import probe
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.cluster.afr import superblock
@@ -19,9 +21,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @contextmanager
-def failing(bench, matches):
+def failing(bench, matches, code=errno.EMFILE):
     for link in bench.links:
-        link.refuse = lambda fop, args: fail(errno.EMFILE, fop) if matches(fop, args) else None
+        link.refuse = lambda fop, args: fail(code, fop) if matches(fop, args) else None
     yield
     for link in bench.links:
         link.refuse = lambda fop, args: None
@@ -77,3 +79,78 @@ async def test_status_counts_conflict_copies_despite_unreadable_last_use():
         (key,) = superblock.keys(afr.name, ["last_used_ns"])
         with bench.offline(1), failing(bench, lambda fop, args: fop == "lookup" and key in (args[0].xdata or ())):
             assert (await probe([afr]))[afr.name].conflict_copies == 1
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN, errno.EUCLEAN, errno.EACCES], ids=errno.errorcode.get)
+async def test_unreadable_directory_neither_blocks_heal_nor_hides_backup(code):
+    async with mirror(quorum_type="none") as bench:
+        unreadable = await bench.mkdir("bad")
+        await bench.mkdir("d")
+        parent = await bench.mkdir("d/s")
+        await bench.write("d/s/f", b"old")
+        await afr_of(bench).rest()
+        with bench.offline(1):
+            await bench.bricks[1].rename(Call(), Loc(parent=parent, name=b"f"), Loc(parent=parent, name=b"backup"))
+            await bench.write("d/s/f", b"new")
+            await afr_of(bench).rest()
+        with failing(bench, lambda fop, args: fop == "opendir" and args[1].gfid == unreadable, code):
+            await heal_and_check(bench)
+        assert [await bench.read("d/s/f"), await bench.read("d/s/backup")] == [b"new", b"old"]
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
+async def test_status_reports_failed_comparison_as_unchecked(code):
+    async with mirror() as bench:
+        with failing(bench, lambda fop, args: fop == "opendir", code):
+            assert [problem.code for problem in await investigate(bench.top)] == [Code.UNCHECKED]
+
+
+async def test_lookup_survives_replica_going_offline_during_path_query():
+    async with mirror(quorum_type="none") as bench:
+        await bench.mkdir("d")
+        await afr_of(bench).rest()
+        with bench.offline(1):
+            await bench.rename("d", "e")
+            await afr_of(bench).rest()
+        stale = bench.links[1]
+
+        def disconnect(fop, args):
+            if fop == "getxattr" and PATH_KEY in args:
+                stale.go_down()
+                return fail(errno.ENOTCONN, fop)
+            return None
+
+        stale.refuse = disconnect
+        assert (await bench.find("e")).is_dir
+        assert not stale.reachable
+
+
+async def test_failed_lookup_by_gfid_does_not_let_write_reach_backup():
+    async with mirror() as bench:
+        await bench.write("f", b"old")
+        await afr_of(bench).rest()
+        by_gfid, errors = Loc((await bench.find("f")).gfid), iter([fail(errno.EIO)])
+        await bench.bricks[1].rename(Call(), await bench.loc("f"), await bench.loc("backup"))
+        bench.links[1].refuse = lambda fop, args: next(errors, None) if (fop, args[1]) == ("lookup", by_gfid) else None
+        await bench.write("f", b"new")
+        assert next(errors, None) is None
+        assert bench.bricks[1].image()["/backup"].content == b"old"
+
+
+async def test_failed_directory_heal_does_not_lose_archived_version():
+    async with mirror(quorum_type="none") as bench:
+        await bench.mkdir("d")
+        await bench.write("d/f", b"archived")
+        await afr_of(bench).rest()
+        with bench.offline(1):
+            await bench.rename("d", "archive")
+            await bench.mkdir("d")
+            await afr_of(bench).rest()
+        afr_of(bench).outdated.abandon(0)
+        with bench.offline(0):
+            await bench.write("d/f", b"new")
+            await afr_of(bench).rest()
+        with failing(bench, lambda fop, args: fop == "entrylk" and Loc(ROOT_GFID) in args):
+            assert not (await afr_of(bench).heal()).clean
+        await heal_and_check(bench)
+        assert [await bench.read(f"archive/{name}") for name in await bench.names("archive")] == [b"new", b"archived"]
