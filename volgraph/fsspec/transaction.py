@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 from fsspec.transaction import Transaction
 
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, warn_lines
 
 from ..sync.volume import VolumeSync
 from .files import PendingWrite, close_all_layers, hidden_sibling
@@ -239,15 +239,15 @@ def _is_inside(path: str, tops: set[str]) -> bool:
     return path in tops or any(str(above) in tops for above in PurePosixPath(path).parents)
 
 
-def defer_rollback(changes: Iterable[Change]) -> str:
-    """Schedule changes to be undone by the next call on their volume. Return a message for the user."""
+def defer_rollback(changes: Iterable[Change]) -> list[str]:
+    """Schedule changes to be undone by the next call on their volume. Return the lines of a message."""
     left = [each for each in changes if isinstance(each, PendingWrite | Removed)]
     again = [each for each in left if not _is_displaced(each) and not each.volume.closed]
     for each in left:
         each.leave()  # recovering from the outage may need a spec edit
     for shared in {each.shared for each in again}:
         shared.before_each_call(partial(_retry_rollback, deque(each for each in again if each.shared is shared)))
-    return f"{_rollback_message(left)}\n{WILL_RETRY}" if again else _rollback_message(left)
+    return [*_rollback_lines(left), WILL_RETRY] if again else _rollback_lines(left)
 
 
 def _retry_rollback(changes: deque[Change]) -> bool:
@@ -255,7 +255,7 @@ def _retry_rollback(changes: deque[Change]) -> bool:
     failed = roll_back(changes)
     if failed is not None and failed.errno == errno.ENOTCONN and not any(each.volume.closed for each in changes):
         return False
-    log.warning("%s", _rollback_message(list(changes)) if changes else ROLLED_BACK)
+    warn_lines(log, _rollback_lines(list(changes)) if changes else [ROLLED_BACK])
     return True
 
 
@@ -263,10 +263,10 @@ def _is_displaced(change: Change) -> bool:
     return isinstance(change, Removed) and bool(change.displaced)
 
 
-def _rollback_message(changes: list[Change]) -> str:
+def _rollback_lines(changes: list[Change]) -> list[str]:
     written = [each for each in reversed(changes) if isinstance(each, PendingWrite)]
     removed = [line for each in reversed(changes) if isinstance(each, Removed) for line in _restore_hints(each)]
-    return "\n".join(["The transaction could not be rolled back completely:", *leftover_lines(written), *removed])
+    return ["The transaction could not be rolled back completely:", *leftover_lines(written), *removed]
 
 
 def leftover_lines(changes: list[PendingWrite] | list[Removed]) -> Iterator[str]:
@@ -536,8 +536,8 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
 
     def _defer_rollback(self, error: BaseException | None) -> None:
         """Defer the remaining rollback and report it. It is also logged, since the error may be caught."""
-        message = defer_rollback(self.files)
+        lines = defer_rollback(self.files)
         self.files.clear()
-        log.warning("%s", message)
+        warn_lines(log, lines)
         if error is not None:
-            error.add_note(message)
+            error.add_note("\n".join(lines))
