@@ -49,9 +49,9 @@ print("pandas has written", len(table), "lines")
 MANAGEMENT = """\
 volume management
   type mgmt/glusterd
-  option working-directory {folder}/state
-  option run-directory {folder}/run
-  option glusterd-sockfile {folder}/cli.sock
+  option working-directory {workdir}/state
+  option run-directory {workdir}/run
+  option glusterd-sockfile {workdir}/cli.sock
   option transport-type socket
   option transport.address-family inet
   option transport.socket.bind-address {host}
