@@ -11,6 +11,7 @@ from typing import Any
 
 from . import COMMAND_ALIASES, COMMANDS
 from .common import add_command
+from .parser import CommandParser
 
 Parsers = Mapping[str, argparse.ArgumentParser]
 """Parsers by command name or alias."""
@@ -36,7 +37,7 @@ def completion(args: argparse.Namespace) -> None:
 
 def parsers() -> Parsers:
     """Build the parsers of all commands, in the order of `COMMANDS`, followed by the aliases."""
-    commands = argparse.ArgumentParser(prog="volgraph").add_subparsers()
+    commands = argparse.ArgumentParser(prog="volgraph").add_subparsers(parser_class=CommandParser)
     for module in dict.fromkeys(command.module for command in COMMANDS.values()):
         import_module(f"{__package__}.{module}").register(commands)
     return {name: commands.choices[name] for name in (*COMMANDS, *COMMAND_ALIASES)}
