@@ -71,6 +71,27 @@ class ignoring:
         return True
 
 
+class best_effort:
+    """Suppress any `OSError`, and log it at DEBUG.
+
+    This is for cleanup and optional work. Nothing may be decided or reported from the outcome of the block.
+    """
+
+    __slots__ = ("_log",)
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, OSError):
+            return False
+        _log_ignored(self._log, error, sys._getframe(1))
+        return True
+
+
 def log_ignored(log: logging.Logger, error: BaseException) -> None:
     """Log at DEBUG that the calling function continues despite `error`."""
     _log_ignored(log, error, sys._getframe(1))
