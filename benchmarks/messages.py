@@ -18,8 +18,8 @@ from benchmarks.gfapi_turn import DIRECTORY
 from benchmarks.stacks import BLOCK
 from volgraph.graph import ROOT_GFID, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, LockType, XattropKind
 from volgraph.translators import Afr, Distribute
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.locks.internal import InodeLock
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.distribute.locks import LAYOUT_DOMAIN, NAME_DOMAIN
 from volgraph.translators.cluster.distribute.lookup import hashed_child
 from volgraph.translators.cluster.distribute.members import OF_ANY

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 from volgraph.volspec import parse
 
 

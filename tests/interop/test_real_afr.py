@@ -26,7 +26,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Client
-from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
+from volgraph.translators.cluster.afr.mirror.changelog import Field, Kind, packed
 from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, pack, replica_tag
 
 pytestmark = pytest.mark.anyio

@@ -19,7 +19,7 @@ from tests.support.status import printed_commands
 from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators.cluster.afr.heal import conflict_copies
+from volgraph.translators.cluster.afr.default.heal import conflict_copies
 
 
 @pytest.fixture

@@ -556,8 +556,8 @@ def test_heal_reports_offline_children(run: Runner, tmp_path: Path, kind: str, s
 BUGGY_HEALER = """
 import sys
 from volgraph.command import main
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import inode as one_object
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.default.heal import inode as one_object
 
 async def fails(*args):
     raise KeyError(0)

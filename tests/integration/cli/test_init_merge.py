@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.commands import command
 from tests.support.init import files_in, fill, succeeds
-from volgraph.translators.cluster.afr.replicas import QUICK_BYTES_MAX
+from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
 from volgraph.translators.storage import permissions as acl
 
 CURRENT, BACKUP = "one\ntwo\n", "one\ntwo\nrevoked\n"

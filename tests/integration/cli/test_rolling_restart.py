@@ -178,7 +178,7 @@ def test_until_healthy_waits_for_client_to_reconnect(cluster, spec):
 
 
 def test_until_healthy_waits_for_lock_reacquisition(cluster, spec, monkeypatch):
-    monkeypatch.setattr("volgraph.translators.cluster.afr.locks.posix.RETRY_SECONDS", 15)
+    monkeypatch.setattr("volgraph.translators.cluster.afr.mirror.locks.posix.RETRY_SECONDS", 15)
     cluster.stop("c")
     with volgraph.open_sync(spec) as vol, vol.open("/new", "w") as file, file.lock():
         cluster.start("c")

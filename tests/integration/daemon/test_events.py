@@ -26,7 +26,8 @@ from volgraph.daemon.web import metrics
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.testing import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.heal import daemon, service
+from volgraph.translators.cluster.afr.default.heal import daemon
+from volgraph.translators.cluster.afr.mirror.heal import service
 
 Act = Callable[[ServedMirror, MirrorClient], Awaitable[None]]
 MessagesOf = Callable[[Act], list[str]]

@@ -17,8 +17,8 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.throttle import Throttle
-from volgraph.translators.cluster.afr.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
+from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 
 EVERY = 600.0
 PLANNED = attrs.evolve(PLAN, verify_every=EVERY)

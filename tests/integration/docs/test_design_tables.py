@@ -3,8 +3,8 @@
 import re
 
 from tests.support.paths import ROOT
-from volgraph.translators.cluster.afr import changelog, superblock
-from volgraph.translators.cluster.afr.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.default.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.mirror import changelog, superblock
 
 
 def rows(page, heading):

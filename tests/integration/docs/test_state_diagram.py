@@ -7,7 +7,7 @@ import os
 import re
 
 from tests.support.paths import ROOT
-from volgraph.translators.cluster.afr.membership.state import TRANSITIONS, Member
+from volgraph.translators.cluster.afr.mirror.members import TRANSITIONS, Member
 
 PAGE = ROOT / "docs/architecture.md"
 DIAGRAM = re.compile(r"^stateDiagram-v2\n[^`]*", re.MULTILINE)

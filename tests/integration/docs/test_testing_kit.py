@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
 from volgraph.testing.translator import STAGES
-from volgraph.translators.cluster.afr.options import no_journal_warning
+from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
 
 BLOCKS = code_blocks("docs/guide/testing-kit.md")
 

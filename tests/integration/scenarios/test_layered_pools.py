@@ -14,7 +14,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.status import Code
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators import Afr, Cipher, Client, Distribute, Follow, Memory, Posix, Server, Unify
-from volgraph.translators.cluster.afr.admin import AfrAdmin
+from volgraph.translators.cluster.afr.mirror.admin import AfrAdmin
 
 FILES = [f"{directory}/f{number}" for directory in ("", "/d") for number in range(2)]
 

@@ -20,7 +20,7 @@ from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import client_volume, volume
 from volgraph.graph import Translator, fail
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.strict.conversion import Converter
+from volgraph.translators.cluster.afr.conversion import Converter
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.common.parking import RECORD_KEY

@@ -10,9 +10,9 @@ from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
 from volgraph.graph import State, Translator
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal import sweep
-from volgraph.translators.cluster.afr.heal.history import ScrubCursor
-from volgraph.translators.cluster.afr.heal.scrub import COMPARISONS_MAX
+from volgraph.translators.cluster.afr.default.heal import sweep
+from volgraph.translators.cluster.afr.default.heal.scrub import COMPARISONS_MAX
+from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 
 
 class Checksums(Translator):

@@ -12,10 +12,10 @@ from tests.support.cluster.bench import afr_of, mirror
 from tests.support.waiting import until
 from volgraph.graph import Loc
 from volgraph.translators import Afr, Client, Posix, Server
-from volgraph.translators.cluster.afr.heal import batch
-from volgraph.translators.cluster.afr.heal.decisions import Step
-from volgraph.translators.cluster.afr.heal.entry import RULE_TEXTS
-from volgraph.translators.cluster.afr.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.default.heal import batch
+from volgraph.translators.cluster.afr.default.heal.entry import RULE_TEXTS
+from volgraph.translators.cluster.afr.default.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 
 pytestmark = pytest.mark.anyio
 

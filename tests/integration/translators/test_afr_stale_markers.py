@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from volgraph.translators.cluster.afr.membership import clients
+from volgraph.translators.cluster.afr.mirror.membership import clients
 
 DISK = bytes(range(16))
 

@@ -9,10 +9,10 @@ from unittest import mock
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
-from volgraph.translators.cluster.afr import quorum
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import replica_count
-from volgraph.translators.cluster.afr.quorum import Copy
+from volgraph.translators.cluster.afr.default.heal import replica_count
+from volgraph.translators.cluster.afr.mirror import quorum
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.quorum import Copy
 
 
 def arbiter_is_readable() -> AbstractContextManager[object]:

@@ -12,16 +12,17 @@ from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep_of_heal
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
-from volgraph.translators.cluster.afr import Afr, quorum
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import context
-from volgraph.translators.cluster.afr.heal import data as healing_contents
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
-from volgraph.translators.cluster.afr.quorum import Quorum
-from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransactions
-from volgraph.translators.cluster.afr.txn.inode_write import DataWriter
-from volgraph.translators.cluster.afr.txn.transaction import Transaction
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default.heal import context
+from volgraph.translators.cluster.afr.default.heal import data as healing_contents
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransactions
+from volgraph.translators.cluster.afr.default.txn.inode_write import DataWriter
+from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.mirror import quorum
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.membership.monitor import MembershipMonitor
+from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 # --- durability ------------------------------------------------------------------------------------------------------

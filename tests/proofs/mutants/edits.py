@@ -10,8 +10,8 @@ import anyio
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.translators.cluster.afr.heal.run import MANY, EditLimit
-from volgraph.translators.cluster.afr.reconcile import inode
+from volgraph.translators.cluster.afr.default.heal import sources as inode
+from volgraph.translators.cluster.afr.default.heal.run import MANY, EditLimit
 
 
 async def edit_on_brick(one: MirrorClient, child: int, fd: Fd, data: bytes) -> None:

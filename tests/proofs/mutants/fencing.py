@@ -14,10 +14,10 @@ from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep, fails,
 from volgraph.graph import Answers, Call, Fd, Flock, LockCommand, LockType
 from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
 from volgraph.testing.sweeps.sweep import LATE_TOO
-from volgraph.translators.cluster.afr.locks.internal import Lock
-from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
-from volgraph.translators.cluster.afr.membership.fencing import Fencing
-from volgraph.translators.cluster.afr.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.mirror.fencing import Fencing
+from volgraph.translators.cluster.afr.mirror.lock_types import Lock
+from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
 
 LATE_SECONDS = 30.0
 

@@ -16,13 +16,15 @@ from tests.proofs.operations_many_files import WRITE_THREE
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
-from volgraph.translators.cluster.afr import Afr, quorum, scan
-from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
-from volgraph.translators.cluster.afr.heal import batch, context, entry
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.membership import outdated, reconfigure
-from volgraph.translators.cluster.afr.membership.outdated import ResyncMarkers
-from volgraph.translators.cluster.afr.read.inspection import look
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default import outdated
+from volgraph.translators.cluster.afr.default.heal import batch, context, entry
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.inspection import look
+from volgraph.translators.cluster.afr.default.outdated import ResyncMarkers
+from volgraph.translators.cluster.afr.mirror import quorum, scan
+from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, clear
+from volgraph.translators.cluster.afr.mirror.membership import reconfigure
 from volgraph.translators.storage.memory import Memory, MemoryStore, attr_ops
 
 

@@ -18,13 +18,13 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.simulation.plan import brick
 from volgraph.testing.sweeps.injection import REQUEST_LOST, FaultInjector, failing
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.assembly import Assembly
-from volgraph.translators.cluster.afr.locks.internal import EntryLock
-from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
-from volgraph.translators.cluster.afr.replicas import Replicas
-from volgraph.translators.cluster.afr.txn.dir_write import EntryClaim
-from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction, OpenTransactions
-from volgraph.translators.cluster.afr.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.default.txn.dir_write import EntryClaim
+from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransaction, OpenTransactions
+from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.mirror.assembly import Assembly
+from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
+from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
+from volgraph.translators.cluster.afr.mirror.replicas import Replicas
 from volgraph.translators.protocol.client.fds import OpenFds
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

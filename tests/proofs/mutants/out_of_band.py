@@ -19,22 +19,22 @@ from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.heal import compare as comparing
-from volgraph.translators.cluster.afr.heal import data as healing_contents
-from volgraph.translators.cluster.afr.heal import entry as entry_heal
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.heal.entry_actions import EntryActions
-from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
-from volgraph.translators.cluster.afr.membership import generations, monitor
-from volgraph.translators.cluster.afr.membership.generations import Generations
-from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
-from volgraph.translators.cluster.afr.membership.outdated import LastUse
-from volgraph.translators.cluster.afr.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.reconcile import entry as judge
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
-from volgraph.translators.cluster.afr.replicas import Replicas
-from volgraph.translators.cluster.afr.txn import transaction
-from volgraph.translators.cluster.afr.txn.dir_write import NameChange
+from volgraph.translators.cluster.afr.default.heal import data as healing_contents
+from volgraph.translators.cluster.afr.default.heal import entry as entry_heal
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.heal.entry_actions import EntryActions
+from volgraph.translators.cluster.afr.default.outdated import LastUse
+from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
+from volgraph.translators.cluster.afr.default.reconcile import entry as judge
+from volgraph.translators.cluster.afr.default.txn import transaction
+from volgraph.translators.cluster.afr.default.txn.dir_write import NameChange
+from volgraph.translators.cluster.afr.mirror.heal import compare as comparing
+from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
+from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
+from volgraph.translators.cluster.afr.mirror.membership.generations import Generations
+from volgraph.translators.cluster.afr.mirror.membership.monitor import MembershipMonitor
+from volgraph.translators.cluster.afr.mirror.policy import Policy
+from volgraph.translators.cluster.afr.mirror.replicas import Replicas
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory import entry_ops as memory_names
 
@@ -256,7 +256,7 @@ def prefix_is_conflict() -> AbstractContextManager[object]:
         found = await compare(*arguments)
         return found if found.alike else comparing.Comparison(found.groups, frozenset())
 
-    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.compare_bytes", compared)
+    return mock.patch("volgraph.translators.cluster.afr.default.heal.sources.compare_bytes", compared)
 
 
 async def older_prefix_on_one_replica() -> None:
@@ -272,7 +272,9 @@ async def older_prefix_on_one_replica() -> None:
 
 
 def newer_prefix_is_overwritten() -> AbstractContextManager[object]:
-    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.newer_and_shorter", return_value=frozenset())
+    return mock.patch(
+        "volgraph.translators.cluster.afr.default.heal.sources.newer_and_shorter", return_value=frozenset()
+    )
 
 
 async def truncated_file_and_older_backup() -> None:

@@ -14,15 +14,17 @@ from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, violated
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Outcome, Renamed, Translator, fail
 from volgraph.testing.sweeps.injection import failing
-from volgraph.translators.cluster.afr import Afr, quorum
-from volgraph.translators.cluster.afr import replicas as suspects
-from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
-from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
-from volgraph.translators.cluster.afr.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.reconcile.entry import DirEntry, Judging, Selection
-from volgraph.translators.cluster.afr.replica_set import ReplicaSet
-from volgraph.translators.cluster.afr.replicas import Inspection, Replicas
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default import inspection
+from volgraph.translators.cluster.afr.default.read import inode_read, lookup
+from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
+from volgraph.translators.cluster.afr.default.reconcile.entry import DirEntry, Judging, Selection
+from volgraph.translators.cluster.afr.mirror import quorum
+from volgraph.translators.cluster.afr.mirror import replicas as suspects
+from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
+from volgraph.translators.cluster.afr.mirror.locks.open_fds import OpenFiles
+from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.replicas import Inspection, Replicas
 
 
 async def set_mutual_blame(one: MirrorClient, gfid: Gfid, kind: Kind) -> None:

@@ -14,10 +14,10 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
-from volgraph.translators.cluster.afr.heal import resync, sweep
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.membership.reconfigure import blame_everything
-from volgraph.translators.cluster.afr.replicas import SuspectReplicas
+from volgraph.translators.cluster.afr.default.heal import resync, sweep
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.mirror.membership.reconfigure import blame_everything
+from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr
 from volgraph.translators.common.missed_changes import PreImage
 from volgraph.translators.storage.memory import Memory

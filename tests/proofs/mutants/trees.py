@@ -15,14 +15,16 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr import afr, journal, quorum
-from volgraph.translators.cluster.afr.assembly import Assembly
-from volgraph.translators.cluster.afr.heal import data, resync
-from volgraph.translators.cluster.afr.membership import reconfigure
-from volgraph.translators.cluster.afr.read import lookup
-from volgraph.translators.cluster.afr.replicas import SuspectReplicas
-from volgraph.translators.cluster.afr.scan import JoinedIndices
-from volgraph.translators.cluster.afr.txn import dir_write, inode_write, transaction
+from volgraph.translators.cluster.afr import afr
+from volgraph.translators.cluster.afr.default import journal
+from volgraph.translators.cluster.afr.default.heal import data, resync
+from volgraph.translators.cluster.afr.default.read import lookup
+from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
+from volgraph.translators.cluster.afr.mirror import quorum
+from volgraph.translators.cluster.afr.mirror.assembly import Assembly
+from volgraph.translators.cluster.afr.mirror.membership import reconfigure
+from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
+from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices
 
 Plant = Callable[[], AbstractContextManager[object]]
 

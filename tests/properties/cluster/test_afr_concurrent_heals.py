@@ -10,9 +10,9 @@ from benchmarks.tiers import LimitedUplinks
 from tests.support.cluster.distant import ROUND_TRIP, distant_mirror, elapsed, simulate
 from volgraph.graph import fail
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.heal import data, entry
-from volgraph.translators.cluster.afr.heal.batch import BYTES_MAX
-from volgraph.translators.cluster.afr.heal.scheduler import COPYING_BYTES
+from volgraph.translators.cluster.afr.default.heal import data, entry
+from volgraph.translators.cluster.afr.default.heal.batch import BYTES_MAX
+from volgraph.translators.cluster.afr.default.heal.scheduler import COPYING_BYTES
 
 MIB = 1 << 20
 MEDIUM = b"m" * (BYTES_MAX + 1)

@@ -21,8 +21,8 @@ from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, S
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.heal import batch
-from volgraph.translators.cluster.afr.heal.batch import DirectCopy
+from volgraph.translators.cluster.afr.default.heal import batch
+from volgraph.translators.cluster.afr.default.heal.batch import DirectCopy
 from volgraph.translators.storage.posix.direct_copy import PosixCopySession
 
 pytestmark = pytest.mark.anyio

@@ -27,8 +27,8 @@ from volgraph.graph.healing import HealReport
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
-from volgraph.translators.cluster.afr.report import MOVED_ELSEWHERE
+from volgraph.translators.cluster.afr.mirror.policy import Policy
+from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 

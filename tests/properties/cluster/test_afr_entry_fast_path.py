@@ -16,8 +16,8 @@ from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr.txn import dir_write
-from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction
+from volgraph.translators.cluster.afr.default.txn import dir_write
+from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransaction
 
 pytestmark = pytest.mark.anyio
 

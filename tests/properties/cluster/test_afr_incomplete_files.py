@@ -22,12 +22,12 @@ from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.changelog import COUNTERS
-from volgraph.translators.cluster.afr.heal import batch
-from volgraph.translators.cluster.afr.heal import data as contents
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
-from volgraph.translators.cluster.afr.report import NOWHERE_WHOLE
+from volgraph.translators.cluster.afr.default.heal import batch
+from volgraph.translators.cluster.afr.default.heal import data as contents
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.mirror.changelog import COUNTERS
+from volgraph.translators.cluster.afr.mirror.policy import Policy
+from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.posix import Posix
 

@@ -17,7 +17,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State
 from volgraph.graph.admin import Diagnosable, find
 from volgraph.graph.status import SPEC
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.mirror.members import Reject
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

@@ -11,7 +11,7 @@ from tests.support.cases import soak_except
 from tests.support.models.out_of_band import Step, run_steps
 from volgraph.graph import Iatt
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.cluster.afr.read import fast_path
+from volgraph.translators.cluster.afr.default.read import fast_path
 
 SETUP: list[Step] = [
     ("makedirs", "/d/e/f"),

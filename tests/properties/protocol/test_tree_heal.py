@@ -20,7 +20,7 @@ from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Loc, Translator
 from volgraph.graph.xdata import HEAL_KEY
 from volgraph.testing import FaultInjector, run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.listing import list_directory
+from volgraph.translators.cluster.afr.mirror.listing import list_directory
 from volgraph.translators.protocol.wire.handshake import Limits
 
 ROOT = Call(pid=-1)

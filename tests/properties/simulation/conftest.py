@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.simulation.sweeps import Verify, assert_no_violations
 from volgraph.testing.sweeps.sweep import SweepReport
-from volgraph.translators.cluster.afr.membership.generations import Generations
+from volgraph.translators.cluster.afr.mirror.membership.generations import Generations
 
 
 @pytest.fixture

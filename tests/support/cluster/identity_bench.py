@@ -12,8 +12,8 @@ from volgraph.graph import (
     Graph,
 )
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.state import Reject
-from volgraph.translators.cluster.afr.superblock import Identity
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.superblock import Identity
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 KEY = "trusted.afr.mirror.volgraph-id"

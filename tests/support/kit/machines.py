@@ -8,8 +8,8 @@ from volgraph import Translator
 from volgraph.graph import Changed, Checksums, Written
 from volgraph.testing import StackMachine
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr import quorum
-from volgraph.translators.cluster.afr.heal import context
+from volgraph.translators.cluster.afr.default.heal import context
+from volgraph.translators.cluster.afr.mirror import quorum
 
 
 class Inverted(Translator):

@@ -20,7 +20,7 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from volgraph import HealReport, VolumeSync
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.mirror.policy import Policy
 
 Files = dict[str, bytes]
 """Contents by path. The path of an empty directory ends in a slash."""

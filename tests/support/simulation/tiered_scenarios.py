@@ -18,8 +18,8 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Loc, XattropKind, fail
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Server
-from volgraph.translators.cluster.afr import scan
-from volgraph.translators.cluster.afr.changelog import Kind, packed, unpacked
+from volgraph.translators.cluster.afr.mirror import scan
+from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed, unpacked
 from volgraph.translators.protocol.server.extensions import ServedChain
 from volgraph.translators.storage.drift import OUT_OF_BAND
 

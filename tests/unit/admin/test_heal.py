@@ -12,7 +12,7 @@ from volgraph import Translator, Volume
 from volgraph.admin import admin_of
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr.heal import runner
+from volgraph.translators.cluster.afr.default.heal import runner
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

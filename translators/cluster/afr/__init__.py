@@ -30,9 +30,9 @@ Packages:
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .scan import blamed_replicas
-from .strict.conversion import HEAL_FIRST, Converter, mirrors_of_bricks
-from .superblock import mirror_labels
+from .conversion import HEAL_FIRST, Converter, mirrors_of_bricks
+from .mirror.scan import blamed_replicas
+from .mirror.superblock import mirror_labels
 
 __all__ = [
     "HEAL_FIRST",

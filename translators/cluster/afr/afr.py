@@ -52,26 +52,26 @@ from volgraph.graph.xdata import CHECKED_CREATE_KEY, DRIFT_KEY, MISSED_KEY, SETT
 from volgraph.translators.common.missed_changes import expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
-from .admin import AfrAdmin
-from .assembly import Assembly
-from .changelog import NO_REPLICAS, hide_own, refuse_hidden, refuse_own, without_own
-from .heal.resync import trusted_from_above
-from .journal import upper_journal_page
-from .listing import GLUSTERFS_OWN
-from .locks.internal import EntryLock, InodeLock
-from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
-from .quorum import with_agreed_drift
-from .read.fast_path import afr_features
-from .read.inode_read import read, read_shared_file, settle_inode
-from .read.inspection import nothing_is_pending, readable_copies
-from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
-from .read.readdir import Ask, Compare, JoinedListing, compare_listed
-from .replicas import QUICK_BYTES_MAX
-from .scan import INDEX_AT, INDICES
+from .default.heal.resync import trusted_from_above
+from .default.inspection import nothing_is_pending, readable_copies
+from .default.journal import upper_journal_page
+from .default.read.fast_path import afr_features
+from .default.read.inode_read import read, read_shared_file, settle_inode
+from .default.read.lookup import hinted_lookup, lookup, lookup_settled, object_at
+from .default.read.readdir import Ask, Compare, JoinedListing, compare_listed
+from .default.txn.inode_write import WHOLE, Span, change_attributes, change_counters, with_current_time
+from .mirror.admin import AfrAdmin
+from .mirror.assembly import Assembly
+from .mirror.changelog import NO_REPLICAS, hide_own, refuse_hidden, refuse_own, without_own
+from .mirror.listing import GLUSTERFS_OWN
+from .mirror.lock_types import EntryLock, InodeLock
+from .mirror.locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
+from .mirror.quorum import with_agreed_drift
+from .mirror.replicas import QUICK_BYTES_MAX
+from .mirror.scan import INDEX_AT, INDICES
 from .strict import StrictMirror
 from .strict.admin import StrictAdmin
 from .strict.fops import StrictFops
-from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, with_current_time
 
 R = TypeVar("R")
 Q = TypeVar("Q")

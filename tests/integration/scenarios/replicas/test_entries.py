@@ -28,10 +28,10 @@ from tests.support.waiting import wait_until
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.helpers import entries_of
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr import listing
-from volgraph.translators.cluster.afr.heal import entry as nameless
-from volgraph.translators.cluster.afr.heal import repairs
-from volgraph.translators.cluster.afr.heal.renames import ancestors_on
+from volgraph.translators.cluster.afr.default.heal import entry as nameless
+from volgraph.translators.cluster.afr.default.heal import repairs
+from volgraph.translators.cluster.afr.default.heal.renames import ancestors_on
+from volgraph.translators.cluster.afr.mirror import listing
 from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
 

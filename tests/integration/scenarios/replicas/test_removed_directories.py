@@ -17,9 +17,9 @@ from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_
 from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.translators.cluster.afr.heal.inode import forget_moved_out_files
-from volgraph.translators.cluster.afr.heal.run import Run
-from volgraph.translators.cluster.afr.scan import TreeSearch
+from volgraph.translators.cluster.afr.default.heal.inode import forget_moved_out_files
+from volgraph.translators.cluster.afr.default.heal.run import Run
+from volgraph.translators.cluster.afr.mirror.scan import TreeSearch
 from volgraph.translators.storage.posix.disk import handles
 
 

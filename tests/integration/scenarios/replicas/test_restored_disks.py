@@ -24,7 +24,7 @@ from tests.support.scenarios.disk_mirrors import (
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings
 from volgraph.admin import admin_of
-from volgraph.translators.cluster.afr.membership import outdated
+from volgraph.translators.cluster.afr.default import outdated
 from volgraph.translators.common.baseline import QUIESCENT_NS
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 

@@ -12,7 +12,7 @@ from volgraph.translators import Posix
 SNAPSHOT_HEAL_WRITE_DIE = """
 import os, subprocess, threading, volgraph
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.membership.generations import Generations
+from volgraph.translators.cluster.afr.mirror.membership.generations import Generations
 
 passed, advance = threading.Event(), Generations._advance_once
 

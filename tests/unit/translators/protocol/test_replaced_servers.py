@@ -20,7 +20,7 @@ from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.status.problems import Impact
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.cluster.afr.membership import clients
+from volgraph.translators.cluster.afr.mirror.membership import clients
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 

@@ -20,7 +20,7 @@ Modules, in reading order:
 
 from __future__ import annotations
 
-from ..replica_set import ReplicaSet
+from ..mirror.replica_set import ReplicaSet
 from .names import Names
 from .reads import Reader
 from .recovery import Recovery

@@ -16,10 +16,10 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import fill_paths
 from volgraph.translators.common.parking import RECORD_KEY
 
-from ..admin import AfrAdmin
-from ..heal.history import history_of
-from ..heal.pending import BLOCK_BYTES, LOOKED_AT_MAX
-from ..heal.throttle import ScrubThrottle
+from ..default.heal.pending import BLOCK_BYTES, LOOKED_AT_MAX
+from ..mirror.admin import AfrAdmin
+from ..mirror.heal.history import history_of
+from ..mirror.heal.throttle import ScrubThrottle
 from . import rules
 from .healer import HealRun, StrictHealer
 from .survey import Need, names

@@ -16,12 +16,12 @@ from volgraph.graph.healing import Resolution
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.sparse import copy_sparse
 
-from ..heal.compare import compare_bytes
-from ..heal.conflict_copies import conflict_names, record_conflict_copies
-from ..heal.decisions import Step
-from ..listing import list_directory
-from ..replica_set import ReplicaSet
-from ..scan import GfidLocator, find_on, path_of_directory
+from ..default.heal.conflict_copies import conflict_names, record_conflict_copies
+from ..mirror.heal.compare import compare_bytes
+from ..mirror.heal.decisions import Step
+from ..mirror.listing import list_directory
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.scan import GfidLocator, find_on, path_of_directory
 from .survey import Survey
 
 log = get_logger("afr")

@@ -19,11 +19,11 @@ from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
-from ..changelog import ZEROS, Update
-from ..heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
-from ..heal.decisions import Step
-from ..journal import journal_from_above
-from ..read.inspection import ABSENT
+from ..default.inspection import ABSENT
+from ..default.journal import journal_from_above
+from ..mirror.changelog import ZEROS, Update
+from ..mirror.heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
+from ..mirror.heal.decisions import Step
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_in
 from .rules import Action, Record

@@ -42,13 +42,13 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
 
-from ..assembly import Assembly
-from ..changelog import hide_own, refuse_hidden, refuse_own
-from ..locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
-from ..quorum import combined_error, with_agreed_drift
-from ..read.inspection import ABSENT
-from ..scan import INDEX_AT, INDICES
-from ..txn.inode_write import with_current_time
+from ..default.inspection import ABSENT
+from ..default.txn.inode_write import with_current_time
+from ..mirror.assembly import Assembly
+from ..mirror.changelog import hide_own, refuse_hidden, refuse_own
+from ..mirror.locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
+from ..mirror.quorum import combined_error, with_agreed_drift
+from ..mirror.scan import INDEX_AT, INDICES
 from .holds import Hold
 from .reads import LOOKUPS_MAX
 from .transaction import Transaction

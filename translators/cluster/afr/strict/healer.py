@@ -21,19 +21,19 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.walk import count_entries
 from volgraph.translators.common.parking import Request
 
-from ..changelog import Kind, packed
-from ..heal.conflict_copies import prune_conflict_copies
-from ..heal.history import ScrubCursor, heal_ended, history_of, note_undecided
-from ..heal.resync import trust_rebuilt
-from ..heal.run import OnHealed, ignore
-from ..heal.service import HealService
-from ..heal.throttle import OBJECT_BYTES, HealProgress, Throttle
-from ..read.inspection import ABSENT
-from ..reconcile.policy import Policy
-from ..replica_set import ReplicaSet
-from ..replicas import QUICK_BYTES_MAX
-from ..report import replica_errors
-from ..scan import GfidLocator, drop_from_indices, unverified, walk
+from ..default.heal.conflict_copies import prune_conflict_copies
+from ..default.heal.resync import trust_rebuilt
+from ..default.heal.run import OnHealed, ignore
+from ..default.inspection import ABSENT
+from ..mirror.changelog import Kind, packed
+from ..mirror.heal.history import ScrubCursor, heal_ended, history_of, note_undecided
+from ..mirror.heal.service import HealService
+from ..mirror.heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..mirror.policy import Policy
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.replicas import QUICK_BYTES_MAX
+from ..mirror.report import replica_errors
+from ..mirror.scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
 from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, levels

@@ -38,9 +38,9 @@ from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
 
-from ..changelog import COUNTERS, NONE, Kind, packed, unpacked
-from ..read.inspection import ABSENT
-from ..replica_set import ReplicaSet
+from ..default.inspection import ABSENT
+from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
+from ..mirror.replica_set import ReplicaSet
 from . import rules
 from .rules import Action, Copies, Copy, Intent, Record
 

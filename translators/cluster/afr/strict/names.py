@@ -17,7 +17,7 @@ from volgraph.translators.common.parking import RECORD_KEY, STILL_LINKED_KEY, Co
 from volgraph.translators.storage.base import check_name, requested_gfid
 from volgraph.translators.storage.permissions import exempt
 
-from ..replica_set import ReplicaSet
+from ..mirror.replica_set import ReplicaSet
 from .copying import find
 from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning, finishing
 from .recovery import Recovery, is_named, store_intent, sync_entries

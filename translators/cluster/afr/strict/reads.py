@@ -35,12 +35,12 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import SETTLE_KEY
 
-from ..changelog import without_own
-from ..locks.open_fds import ANONYMOUS
-from ..read.fast_path import alike
-from ..read.inspection import ABSENT, nothing_is_pending
-from ..replica_set import ReplicaSet
-from ..replicas import version_of
+from ..default.inspection import ABSENT, nothing_is_pending
+from ..default.read.fast_path import alike
+from ..mirror.changelog import without_own
+from ..mirror.locks.open_fds import ANONYMOUS
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.replicas import version_of
 from . import rules
 from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
 from .recovery import Recovery, is_named

@@ -18,8 +18,8 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import Request
 
-from ..replica_set import ReplicaSet
-from ..scan import INDICES, unverified
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.scan import INDICES, unverified
 from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, Seen, abandoning

@@ -12,9 +12,9 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import Conflict, HealItem
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
-from ..changelog import unpacked
-from ..read.inspection import ABSENT
-from ..replica_set import ReplicaSet
+from ..default.inspection import ABSENT
+from ..mirror.changelog import unpacked
+from ..mirror.replica_set import ReplicaSet
 from . import rules
 from .holds import DOMAIN, Seen, ask_each, copies_in, inspecting, seen_in
 

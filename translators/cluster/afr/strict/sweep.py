@@ -13,9 +13,9 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 
-from ..read.inspection import ABSENT
-from ..replica_set import ReplicaSet
-from ..scan import UNDER_CHANGE, find_on
+from ..default.inspection import ABSENT
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.scan import UNDER_CHANGE, find_on
 from . import rules
 from .copying import find, own_entries, park, set_aside
 from .holds import Seen, ask_each, inspecting

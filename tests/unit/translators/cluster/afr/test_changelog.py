@@ -3,7 +3,7 @@
 import pytest
 
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr.changelog import CONTENTS, Changelog, Keys, Kind, clear, flag
+from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Changelog, Keys, Kind, clear, flag
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage, empty, ours, pack
 
 KEYS = Keys.of("m", ("trusted.afr.a", "trusted.afr.b"), "trusted.afr.dirty")

@@ -7,9 +7,9 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import accept_and_heal, mirror_of_stores, populated_stores
 from volgraph.graph import ROOT_LOC, Call, Loc, XattropKind
-from volgraph.translators.cluster.afr import superblock
-from volgraph.translators.cluster.afr.changelog import Keys
-from volgraph.translators.cluster.afr.heal.compare import xattrs_to_share
+from volgraph.translators.cluster.afr.mirror import superblock
+from volgraph.translators.cluster.afr.mirror.changelog import Keys
+from volgraph.translators.cluster.afr.mirror.heal.compare import xattrs_to_share
 from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import MemoryStore

@@ -10,8 +10,8 @@ from tests.support.cluster.bench import FaultyLink
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.superblock import FIELDS, IDENTITY, keys, parse_key
+from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
+from volgraph.translators.cluster.afr.mirror.superblock import FIELDS, IDENTITY, keys, parse_key
 
 
 @pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import Bench, FaultyLink
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, NewAttributes, Translator, XattropKind, fail
 from volgraph.translators.cluster.afr import Afr, HealReport
-from volgraph.translators.cluster.afr.changelog import Kind, packed
+from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

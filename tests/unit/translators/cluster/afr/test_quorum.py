@@ -11,8 +11,8 @@ from itertools import combinations, permutations, product
 import pytest
 
 from volgraph.graph import Gfid, Iatt, Outcome, Translator, Written, fail, outcome_unknown
-from volgraph.translators.cluster.afr.changelog import Changelog, Counters, Kind
-from volgraph.translators.cluster.afr.quorum import (
+from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Counters, Kind
+from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     Quorum,
     best_file,

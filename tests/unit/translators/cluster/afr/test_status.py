@@ -11,8 +11,8 @@ from tests.support.cluster.identity_bench import accept_and_heal, blank_stores, 
 from volgraph.graph.admin import Diagnosable, find
 from volgraph.graph.status import SPEC, Code, Impact, Problem
 from volgraph.graph.status.diagnosis import diagnose
-from volgraph.translators.cluster.afr.membership.state import Reject
-from volgraph.translators.cluster.afr.status import FACTS, RESURRECTS
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.status import FACTS, RESURRECTS
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

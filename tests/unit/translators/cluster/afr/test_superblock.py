@@ -6,10 +6,17 @@ import attrs
 import pytest
 
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr import superblock
-from volgraph.translators.cluster.afr.changelog import Keys
-from volgraph.translators.cluster.afr.options import ReplicaCounts
-from volgraph.translators.cluster.afr.superblock import FIELDS, NO_ID, History, Identity, ResyncMarker, Superblock
+from volgraph.translators.cluster.afr.mirror import superblock
+from volgraph.translators.cluster.afr.mirror.changelog import Keys
+from volgraph.translators.cluster.afr.mirror.options import ReplicaCounts
+from volgraph.translators.cluster.afr.mirror.superblock import (
+    FIELDS,
+    NO_ID,
+    History,
+    Identity,
+    ResyncMarker,
+    Superblock,
+)
 
 A, B, C = (letter * 16 for letter in (b"a", b"b", b"c"))
 PENDING = ("trusted.afr.x", "trusted.afr.y")

@@ -25,7 +25,7 @@ from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, ReadOnly, Server
-from volgraph.translators.cluster.afr.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.protocol.spec_watch import bricks_of
 from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.handshake import Program

@@ -12,9 +12,9 @@ from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, mi
 from tests.support.cluster.identity_bench import mirror_of_stores
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.options import ReplicaCounts
-from volgraph.translators.cluster.afr.quorum import Quorum
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.mirror.options import ReplicaCounts
+from volgraph.translators.cluster.afr.mirror.policy import Policy
+from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volspec import SpecError, parse
 

@@ -15,7 +15,7 @@ from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph import VolumeSync
 from volgraph.graph import Call, Written, fail
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.heal.history import ScrubCursor
+from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 
 pytestmark = pytest.mark.anyio
 

@@ -14,7 +14,7 @@ from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.service import PAUSE_SECONDS, PAUSE_SECONDS_MAX
+from volgraph.translators.cluster.afr.mirror.heal.service import PAUSE_SECONDS, PAUSE_SECONDS_MAX
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

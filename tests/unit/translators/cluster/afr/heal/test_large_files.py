@@ -20,8 +20,8 @@ from tests.support.cluster.bench import (
 )
 from volgraph.graph import Fd, Loc, fail
 from volgraph.translators.cluster.afr import HealReport
-from volgraph.translators.cluster.afr.heal import data as contents
-from volgraph.translators.cluster.afr.heal.compare import BLOCK_BYTES
+from volgraph.translators.cluster.afr.default.heal import data as contents
+from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

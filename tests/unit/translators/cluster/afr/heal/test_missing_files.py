@@ -16,9 +16,10 @@ from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, he
 from tests.support.cluster.power_loss import lose_power, sync_on_brick
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes, fail
 from volgraph.graph.xdata import CONTENTS_KEY
-from volgraph.translators.cluster.afr import Afr, journal
-from volgraph.translators.cluster.afr.changelog import ZEROS, Update
-from volgraph.translators.cluster.afr.heal import data as unbroken
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default import journal
+from volgraph.translators.cluster.afr.default.heal import data as unbroken
+from volgraph.translators.cluster.afr.mirror.changelog import ZEROS, Update
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio

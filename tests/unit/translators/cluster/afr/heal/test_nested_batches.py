@@ -7,10 +7,10 @@ import pytest
 from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink
 from volgraph.graph import Call, Fd, Graph, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import inode, runner
-from volgraph.translators.cluster.afr.heal.batch import can_batch_heal
-from volgraph.translators.cluster.afr.heal.run import Run
+from volgraph.translators.cluster.afr.default.heal import inode, runner
+from volgraph.translators.cluster.afr.default.heal.batch import can_batch_heal
+from volgraph.translators.cluster.afr.default.heal.run import Run
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.usefixtures("inline_contents")]
 

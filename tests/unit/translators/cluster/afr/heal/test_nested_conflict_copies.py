@@ -5,7 +5,7 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.entry_actions import parked_name
+from volgraph.translators.cluster.afr.default.heal.entry_actions import parked_name
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -8,9 +8,9 @@ import pytest
 from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import afr_of, mirror
 from volgraph.graph import ROOT_GFID, Loc
-from volgraph.translators.cluster.afr.heal import decisions
-from volgraph.translators.cluster.afr.heal.decisions import HOLD_SECONDS, Step
-from volgraph.translators.cluster.afr.scan import TreeWalk
+from volgraph.translators.cluster.afr.mirror.heal import decisions
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HOLD_SECONDS, Step
+from volgraph.translators.cluster.afr.mirror.scan import TreeWalk
 
 pytestmark = [pytest.mark.anyio, virtual_asyncio]
 

@@ -13,9 +13,9 @@ from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check
 from volgraph import HealReport
 from volgraph.graph import Fd
 from volgraph.testing import run
-from volgraph.translators.cluster.afr.heal import data
-from volgraph.translators.cluster.afr.heal.compare import BLOCK_BYTES
-from volgraph.translators.cluster.afr.heal.data import SLOW_BYTES
+from volgraph.translators.cluster.afr.default.heal import data
+from volgraph.translators.cluster.afr.default.heal.data import SLOW_BYTES
+from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES
 
 pytestmark = pytest.mark.virtual_time
 

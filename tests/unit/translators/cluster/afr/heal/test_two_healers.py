@@ -7,9 +7,9 @@ import anyio
 from tests.support.cluster.bench import Bench, clients
 from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.graph import Loc
-from volgraph.translators.cluster.afr.heal.sweep import BUSY_RETRY_SECONDS
-from volgraph.translators.cluster.afr.locks.held import held
-from volgraph.translators.cluster.afr.locks.internal import InodeLock
+from volgraph.translators.cluster.afr.default.heal.sweep import BUSY_RETRY_SECONDS
+from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
+from volgraph.translators.cluster.afr.mirror.locks.held import held
 
 
 async def hold_heal_lock(other: Bench, path: str, seconds: float) -> None:

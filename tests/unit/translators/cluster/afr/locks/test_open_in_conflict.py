@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.cluster.bench import Bench, afr_of, clients, create_open_file, heal_and_check, mirror
 from volgraph.graph import Fd, Flock, LockCommand, LockType
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.mirror.policy import Policy
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

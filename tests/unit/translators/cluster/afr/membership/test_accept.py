@@ -14,8 +14,8 @@ from tests.support.cluster.bench import FaultyLink, afr_of
 from tests.support.cluster.identity_bench import accept_and_heal, identity, mirror_of_stores, populated_stores, rejected
 from volgraph.graph import Graph, fail
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership import monitor
-from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.membership import monitor
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

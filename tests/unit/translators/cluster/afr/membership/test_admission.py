@@ -38,9 +38,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership import monitor
-from volgraph.translators.cluster.afr.membership.state import Reject
-from volgraph.translators.cluster.afr.superblock import NO_ID
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.membership import monitor
+from volgraph.translators.cluster.afr.mirror.superblock import NO_ID
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volspec import parse

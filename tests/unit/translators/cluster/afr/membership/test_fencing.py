@@ -32,8 +32,8 @@ from volgraph.graph import (
 from volgraph.graph.status.probe import status_of
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.fencing import enough
-from volgraph.translators.cluster.afr.quorum import quorum_of
+from volgraph.translators.cluster.afr.mirror.fencing import enough
+from volgraph.translators.cluster.afr.mirror.quorum import quorum_of
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

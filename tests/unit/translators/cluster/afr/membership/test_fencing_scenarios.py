@@ -27,7 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import failing
-from volgraph.translators.cluster.afr.locks.internal import METADATA_RANGE_START
+from volgraph.translators.cluster.afr.mirror.lock_types import METADATA_RANGE_START
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -9,8 +9,8 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import accept_and_heal, mirror_of_stores, populated_stores, rejected
 from volgraph.graph import State, fail
-from volgraph.translators.cluster.afr.membership.state import Reject
-from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.policy import Policy
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

@@ -37,8 +37,8 @@ from volgraph.graph import (
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.generations import BACK_SECONDS, FIRST_SECONDS, PAUSE_SECONDS
-from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.mirror.members import Reject
+from volgraph.translators.cluster.afr.mirror.membership.generations import BACK_SECONDS, FIRST_SECONDS, PAUSE_SECONDS
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.protocol.client.client import Client
 from volgraph.translators.protocol.server.server import Server

@@ -11,7 +11,7 @@ from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.superblock import ResyncMarker
+from volgraph.translators.cluster.afr.mirror.superblock import ResyncMarker
 
 pytestmark = pytest.mark.anyio
 

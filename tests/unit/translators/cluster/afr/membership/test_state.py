@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from volgraph.translators.cluster.afr.membership.admission import UsedDisks, admit
-from volgraph.translators.cluster.afr.membership.generations import proves_rollback
-from volgraph.translators.cluster.afr.membership.state import (
+from volgraph.translators.cluster.afr.mirror.members import (
     TRANSITIONS,
     Admission,
     Event,
@@ -22,7 +20,9 @@ from volgraph.translators.cluster.afr.membership.state import (
     State,
     TransitionError,
 )
-from volgraph.translators.cluster.afr.superblock import NO_ID, Identity, ResyncMarker, Superblock
+from volgraph.translators.cluster.afr.mirror.membership.admission import UsedDisks, admit
+from volgraph.translators.cluster.afr.mirror.membership.generations import proves_rollback
+from volgraph.translators.cluster.afr.mirror.superblock import NO_ID, Identity, ResyncMarker, Superblock
 
 A, B, C, X, Y, Z = (bytes([letter]) * 16 for letter in b"abcxyz")
 

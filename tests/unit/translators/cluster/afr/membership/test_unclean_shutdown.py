@@ -23,8 +23,8 @@ from volgraph.graph import (
 )
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.changelog import COUNTERS
-from volgraph.translators.cluster.afr.heal.resync import TRUSTED
+from volgraph.translators.cluster.afr.default.heal.resync import TRUSTED
+from volgraph.translators.cluster.afr.mirror.changelog import COUNTERS
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

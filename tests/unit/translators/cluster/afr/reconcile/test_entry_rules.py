@@ -11,11 +11,11 @@ import pytest
 
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph.types import Stat
-from volgraph.translators.cluster.afr.changelog import NONE, Changelog, Journal
-from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
-from volgraph.translators.cluster.afr.quorum import Copy, Quorum
-from volgraph.translators.cluster.afr.reconcile import entry as judge
-from volgraph.translators.cluster.afr.reconcile.entry import Absent, Directory, DirEntry, HealState, Keep, Split
+from volgraph.translators.cluster.afr.default.reconcile import entry as judge
+from volgraph.translators.cluster.afr.default.reconcile.entry import Absent, Directory, DirEntry, HealState, Keep, Split
+from volgraph.translators.cluster.afr.mirror.changelog import NONE, Changelog, Journal
+from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, Quorum
 from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, PreImage
 
 A, B = 0, 1

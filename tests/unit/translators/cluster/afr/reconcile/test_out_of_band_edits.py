@@ -15,7 +15,7 @@ from volgraph.graph import Call, Fd, Loc, NewAttributes, Translator
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Unify
-from volgraph.translators.cluster.afr.reconcile import inode as examining
+from volgraph.translators.cluster.afr.default.heal import sources as examining
 from volgraph.translators.storage.memory import MemoryStore
 
 ROOT = Call()

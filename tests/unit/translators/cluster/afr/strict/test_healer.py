@@ -10,7 +10,7 @@ from tests.support.cluster.strict_healing import change, new_stores, populate, s
 from volgraph.graph.admin import Membership, SelfHealing, find
 from volgraph.graph.healing import HealRequest
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.strict import healer
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
 

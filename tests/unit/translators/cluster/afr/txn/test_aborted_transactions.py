@@ -21,9 +21,9 @@ from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, aw
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail
 from volgraph.graph.runtime import tasks
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.txn import change as change_module
-from volgraph.translators.cluster.afr.txn import dir_write as names_module
-from volgraph.translators.cluster.afr.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.default.txn import change as change_module
+from volgraph.translators.cluster.afr.default.txn import dir_write as names_module
+from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ import volgraph
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID, Call, Loc, ReplyFuture, XattropKind, fail
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.txn import inode_write
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.txn import inode_write
+from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.bench import FaultyLink, afr_of, clients, create_open_file, lock_count, mirror
 from volgraph.graph import Translator, fail
-from volgraph.translators.cluster.afr.txn import eager_lock
+from volgraph.translators.cluster.afr.default.txn import eager_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

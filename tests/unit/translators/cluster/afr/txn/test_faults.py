@@ -12,9 +12,10 @@ import pytest
 
 from tests.support.cluster.bench import afr_of, heal_and_check, mirror
 from volgraph.graph import Gfid, State
-from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import inode, runner, service
-from volgraph.translators.cluster.afr.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.heal import inode, runner
+from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.heal import service
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

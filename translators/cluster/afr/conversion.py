@@ -1,0 +1,192 @@
+"""Converting healed bricks between the default rules and `strict-writes`.
+
+Both directions pass through the state in which every brick is marked `CONVERTING`, and no client uses such a brick. An
+interrupted conversion is therefore unambiguous: the volume is strict if any brick is still, or already, marked so.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from itertools import product
+from typing import ClassVar
+
+import attrs
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Event, Gfid, Graph, Loc, State, Translator
+from volgraph.graph.graph import own_nodes
+from volgraph.graph.helpers import entries_of
+from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.xdata import CLIENTS_KEY, STRICT_KEY, SUSPECT_KEY
+from volgraph.translators.common.cluster import INTERNAL_PID, synced
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parse_parked_name
+from volgraph.translators.storage.changelog import marked
+from volgraph.translators.storage.strict_mode import (
+    MODE_KEY,
+    BrickKind,
+    Mode,
+    ModeMarker,
+    ModeUser,
+    endpoint_of,
+    kind_of,
+    obstacle_in,
+)
+
+from .afr import Afr
+from .mirror import superblock
+from .mirror.changelog import Field
+from .mirror.members import Reject, Rejection
+from .mirror.membership.mode import CONVERT, conflict_with, mode_refusal
+from .mirror.scan import find_on, index_of, walk
+from .strict.holds import DIRTY_KEY
+
+CALL = Call(pid=INTERNAL_PID)
+ALL_XATTRS = CALL.with_xdata({"list-xattr": 1})
+HEAL_FIRST = Remedy(
+    f"give strict-writes its former value in {SPEC} until the volume is healthy; to see what it needs",
+    ("volgraph", "status", SPEC),
+)
+
+
+def mirrors_of_bricks(graph: Graph) -> list[Afr]:
+    """Return the mirrors that can have either mode."""
+    mirrors = [node for node in own_nodes(graph.top) if isinstance(node, Afr)]
+    return [each for each in mirrors if not any(map(obstacle_in, each.children))]
+
+
+@attrs.define(eq=False)
+class Converter(Translator, ModeUser):
+    """Takes the place and the name of a mirror, in order to change the mode of its bricks. It serves no fops."""
+
+    pending_names: Sequence[str] = ()
+    strict_writes: bool = attrs.field(default=True, init=False)
+    """Always true, so that servers keep the connection that marks their bricks."""
+
+    children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+
+    def notify(self, event: Event) -> None:
+        self.state = State.UP  # `modes` checks the children
+        if not event.rises:
+            super().notify(event)
+
+    async def modes(self) -> list[Mode | None]:
+        """Return each brick's mode. Raise ENOTCONN if one is offline, and EINVAL if the spec must not change it."""
+        pending = [Field.PENDING.key(name) for name in self.pending_names or [each.name for each in self.children]]
+        modes = []
+        for brick in self.children:
+            if brick.state is not State.UP:
+                lost = f"only if {brick.name} is lost for good, give it an empty directory on any host; then"
+                fact = f"{self.name} cannot be converted without {brick.name}: {brick.down_reason or 'no reply'}"
+                raise refusal(errno.ENOTCONN, fact, Remedy(f"bring {brick.name} back online"), Remedy(lost, CONVERT))
+            xattrs = (await brick.lookup(ALL_XATTRS, ROOT_LOC)).xdata
+            marker, members = ModeMarker.read(xattrs), superblock.decode(self.name, xattrs).members
+            if marker is not None and (conflict := conflict_with(marker, self.name, pending, members)):
+                raise mode_refusal(conflict, brick.name)
+            modes.append(None if marker is None else marker.mode)
+        return modes
+
+    async def settle(self) -> list[Mode | None]:
+        """Complete or undo an interrupted conversion, and return the `modes`."""
+        modes = await self.modes()
+        converting = [brick for brick, mode in zip(self.children, modes, strict=True) if mode is Mode.CONVERTING]
+        has_marked_format = any(kind_of(brick) is BrickKind.STRICT for brick in self.children)
+        if converting:
+            await self.require_unused()  # the conversion may still be running
+        if Mode.STRICT in modes:
+            await self._mark(converting, Mode.STRICT)
+        elif converting or has_marked_format:
+            await self._revert(converting)
+        return await self.modes()
+
+    async def convert(self, to_strict: bool) -> None:
+        """Convert a volume that has just been healed. Raise EBUSY, and keep its mode, if it has been used since."""
+        if any(mode is not (None if to_strict else Mode.STRICT) for mode in await self.modes()):
+            raise refusal(errno.EBUSY, f"another process has changed the mode of {self.name}", Remedy("", CONVERT))
+        await self._require_idle()
+        # Check again once no client can join, but while `settle` would still restore the old mode.
+        await self._mark(self.children if to_strict else self.children[1:], Mode.CONVERTING)
+        try:
+            await self._require_idle()
+        except OSError:
+            await (self._revert(()) if to_strict else self._mark(self.children, Mode.STRICT))
+            raise
+        if to_strict:
+            await self._mark(self.children, Mode.STRICT)
+        else:
+            await self._mark(self.children[:1], Mode.CONVERTING)
+            await self._revert(self.children)
+
+    async def require_unused(self) -> None:
+        """Raise EBUSY if a server has another client, and EINVAL if it does not support the mode."""
+        for brick in (each for each in self.children if endpoint_of(each).remote):
+            if kind_of(brick) is BrickKind.OTHER:
+                raise mode_refusal(Rejection(Reject.NOT_A_BRICK), brick.name)
+            if (await brick.getxattr(CALL, ROOT_LOC, CLIENTS_KEY)).values.get(CLIENTS_KEY) != b"0":
+                stop = Remedy("on all hosts, stop the mounts, keepers and other clients of the volume; then", CONVERT)
+                raise refusal(errno.EBUSY, f"another client uses {brick.name}", stop)
+
+    async def _require_idle(self) -> None:
+        await self.require_unused()
+        for brick in self.children:
+            root = (await brick.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
+            if root.get(SUSPECT_KEY) or superblock.decode(self.name, root).resync or await _has_counters(brick):
+                raise refusal(errno.EBUSY, f"{brick.name} still needs a heal", HEAL_FIRST)
+
+    async def _mark(self, bricks: Sequence[Translator], mode: Mode) -> None:
+        for brick in bricks:
+            await brick.setxattr(CALL, ROOT_LOC, ModeMarker(mode, self.name).xattrs)
+            await synced(brick)
+
+    async def _revert(self, with_records: Sequence[Translator]) -> None:
+        """Remove what the mode has stored on these bricks, and only then the markers of all."""
+        for brick in with_records:
+            await _destroy_parked(brick)
+            await _remove_records(brick)
+            await synced(brick)
+        for brick in self.children:
+            await _remove(brick, ROOT_GFID, MODE_KEY)
+            await synced(brick)
+
+
+async def _has_counters(brick: Translator) -> bool:
+    """Return whether an object that is not parked has a pending counter or a dirty flag."""
+    call = CALL.with_xdata({"list-xattr": 1, **Request.PLAIN.xdata})
+    for gfid in await index_of(brick, CALL) or ():
+        found = await find_on(brick, call, Loc(gfid))
+        if found and found.xdata and marked(found.xdata) and not CopyState.unpack(found.xdata.get(STRICT_KEY)).parked:
+            return True
+    return False
+
+
+async def _destroy_parked(brick: Translator) -> None:
+    async def remove_entries(directory: Gfid, call: Call) -> bool:
+        entries = [each for each in await entries_of(brick, CALL, directory, True) if each.name not in (b".", b"..")]
+        for entry in entries:
+            if entry.kind == DIRECTORY and directory == PARKING_GFID:  # park its entries for the next pass
+                await remove_entries(parse_parked_name(entry.name)[0], CALL.with_xdata(Request.FORCE.xdata))
+            await (brick.rmdir if entry.iatt is not None and entry.iatt.is_dir else brick.unlink)(
+                call, Loc(parent=directory, name=entry.name)
+            )
+        return bool(entries)
+
+    while await remove_entries(PARKING_GFID, CALL):
+        pass
+
+
+async def _remove_records(brick: Translator) -> None:
+    keys = RECORD_KEY, DIRTY_KEY
+    for key in keys:
+        await _remove(brick, ROOT_GFID, key)
+    async for directory in walk([brick], CALL.with_xdata(dict.fromkeys(keys, 0)), needs_all=True):
+        for entry, key in product(directory.entries, keys):
+            if entry.gfid and key in (entry.xdata or ()):
+                await _remove(brick, entry.gfid, key)
+
+
+async def _remove(brick: Translator, gfid: Gfid, key: str) -> None:
+    try:
+        await brick.removexattr(CALL, Loc(gfid), key)
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            raise

@@ -1,0 +1,307 @@
+"""Conflict copies: saving, under another name, what one replica has where the volume has something else.
+
+A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
+appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
+named so that the table's readers skip it (see `version_of`).
+
+Each replica's root stores a list of the conflict copies, so that `status` can report them without walking the volume.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator, fail
+from volgraph.graph.helpers import attributes_to_copy, copy_attributes
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.sparse import copy_sparse
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.heal.compare import PATH_MAX, own_xattrs
+from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.listing import COPYING, entries_of
+from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
+from volgraph.translators.cluster.afr.mirror.locks.held import held
+from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.report import on_replicas
+from volgraph.translators.cluster.afr.mirror.superblock import EVERY, ConflictCopy
+from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
+from volgraph.translators.common.missed_changes import LACKED
+
+from ..inspection import ABSENT
+from .context import HealContext
+
+log = get_logger("afr")
+
+# --- the list of conflict copies --------------------------------------------------------------------------------------
+# The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
+# leaves one unlisted. Every heal that comes across it adds it again, so that a new disk gets the list too. Any client
+# may remove a conflict copy without updating the list, so readers check which of the names still exist.
+
+
+async def record_conflict_copies(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
+    """Add conflict copies to the list on every online replica."""
+    from volgraph.translators.features.shard import BLOCK_DIRECTORY
+
+    if directory == BLOCK_DIRECTORY:  # users never see these entries
+        return
+    places = [(directory, name) for name in names]
+    if not all(_has(each, places) for each in await _lists(afr)):
+        await _change(afr, places)
+
+
+async def prune_conflict_copies(afr: ReplicaSet) -> None:
+    """Drop the conflict copies that no longer exist from the list.
+
+    Call this only at the end of a heal. During one, some do not have their name yet.
+    """
+    known = await _places(afr)
+    if len(await _still_there(afr, known)) < len(known):
+        with ignoring(log):  # a replica has just gone offline; the next heal retries
+            await _change(afr, forget=True)
+
+
+async def count_conflict_copies(afr: ReplicaSet) -> int:
+    """Return how many of the listed conflict copies still exist."""
+    return sum([await _count(afr, place) for place in await _places(afr)])
+
+
+async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:
+    """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
+    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
+    async with held(afr, sorted(afr.replicas.up), call, lock, f"{afr.name}:versions", wait=True):
+        known = await _places(afr)
+        known = await _still_there(afr, known) if forget else known
+        copies = tuple(dict.fromkeys((*new, *known)))
+        for root in afr.replicas.online_roots():
+            with ignoring(log):  # a full disk misses the update
+                await root.store(conflict_copies=copies)
+
+
+async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
+    """Return the union of all lists, since a replica that was offline may have missed additions."""
+    found = dict.fromkeys(place for each in await _lists(afr) for place in each)
+    return [(directory, name) for directory, name in found if name == EVERY or (directory, EVERY) not in found]
+
+
+async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
+    """Return the list of each online replica. One that cannot be read counts as empty."""
+    found = list[Sequence[ConflictCopy]]()
+    for root in afr.replicas.online_roots():
+        try:
+            found.append((await root.load("conflict_copies")).conflict_copies)
+        except OSError as error:
+            log_ignored(log, error)
+            found.append(())
+    return found
+
+
+def _has(known: Collection[ConflictCopy], places: Iterable[ConflictCopy]) -> bool:
+    return all((directory, name) in known or (directory, EVERY) in known for directory, name in places)
+
+
+async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[ConflictCopy]:
+    return [place for place in places if await _count(afr, place)]
+
+
+async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
+    """Count the conflict copies at `place`, on the first replica that has the name or the directory.
+
+    If a replica cannot tell, one is assumed to exist. Otherwise a transient error would drop it from the list for good.
+    """
+    assumed = 0
+    for child in afr.replicas.children_up():
+        try:
+            return await _count_on(afr, child, place)
+        except OSError as error:
+            if error.errno not in (*ABSENT, errno.ENOTDIR):
+                log_ignored(log, error)
+                assumed = 1
+    return assumed
+
+
+async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> int:
+    directory, name = place
+    if name == EVERY:
+        return sum(
+            is_conflict_copy(entry.name) for entry in await entries_of(child, afr.replicas.own_call(), directory)
+        )
+    await child.lookup(afr.replicas.own_call(), Loc(parent=directory, name=name))
+    return 1
+
+
+# --- saving conflict copies -------------------------------------------------------------------------------------------
+
+
+async def set_attributes(
+    healing: HealContext,
+    child: int,
+    loc: Loc,
+    iatt: Iatt,
+    wanted: Mapping[str, bytes],
+    present: Mapping[str, bytes],
+    with_times: bool = True,
+) -> None:
+    """Give a replica's object the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`."""
+    node, new = healing.child(child), attributes_to_copy(iatt, with_times)
+    await copy_attributes(node, healing.call, loc, new, wanted, present, setattr_call=healing.call_with_ctime(iatt))
+
+
+async def save_entry_as_conflict(healing: HealContext, child: int, name: bytes) -> bytes:
+    """Rename one replica's entry of the directory being healed to a conflict name, and return that name."""
+    conflict_entry = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
+    return await _renamed(healing, child, name, conflict_entry)
+
+
+async def rename_to_free_name(healing: HealContext, child: int, name: bytes, wanted: bytes) -> bytes:
+    """Rename one replica's entry to `wanted`, or to a conflict name if that is taken. Return the new name."""
+    at = Loc(parent=healing.gfid, name=wanted)
+    free = await _free_name(healing, child, at) if await _is_taken(healing, at) else wanted
+    return await _renamed(healing, child, name, free)
+
+
+async def _renamed(healing: HealContext, child: int, name: bytes, new: bytes) -> bytes:
+    old = Loc(parent=healing.gfid, name=name)
+    await healing.child(child).rename(healing.call, old, Loc(parent=healing.gfid, name=new))
+    return new
+
+
+async def save_data_as_conflict(healing: HealContext, child: int, winners: Collection[int], rule: str) -> Gfid:
+    """Save a replica's contents of a file as a conflict copy, before they are overwritten.
+
+    Return the parent directory, which needs healing because the other replicas lack the new entry. After ENOSPC nothing
+    has changed.
+    """
+    place = await healing.place_on(child)
+    parent, iatt = Loc(place.parent), healing.copies[child].iatt
+    try:
+        async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
+            conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+            await _journal_missing_entry(healing, child, conflict_entry)
+            await healing.child(child).rename(healing.call, unfinished, conflict_entry)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
+        failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
+        raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
+    log_saved(healing, child, place, conflict_entry.name, winners, rule)
+    healing.afr.replicas.invalidate(place.parent)
+    return place.parent
+
+
+def log_saved(healing: HealContext, child: int, place: Loc, name: bytes, winners: Collection[int], rule: str) -> None:
+    """Log that a replica's object at `place` is now the conflict copy `name`."""
+    healing.afr.heal_log.record(Step.SAVE, place, [child], winners, f"{rule}; the copy is {os.fsdecode(name)}")
+
+
+async def replace_symlink(healing: HealContext, child: int, source: int, target: bytes, rule: str) -> Gfid:
+    """Change the target of a symlink on one replica. Return its parent directory, which needs healing.
+
+    No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless the policy
+    discards it.
+    """
+    place = await healing.place_on(child)
+    node, call = healing.child(child), healing.call
+    if not healing.policy.discard:
+        old = (await node.readlink(call, healing.loc, PATH_MAX)).target
+        conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+        await _journal_missing_entry(healing, child, conflict_entry)
+        await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, conflict_entry, 0)
+        log_saved(healing, child, place, conflict_entry.name, [source], rule)
+    healing.afr.heal_log.record(Step.OVERWRITE_DATA, place, [child], [source], rule)
+    await node.unlink(call, place)
+    await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
+    return place.parent
+
+
+async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> None:
+    """Journal that the other replicas lack an entry, before it is created on this one alone."""
+    others = [other for other in range(len(healing.afr.replicas.keys.pending)) if other != child]
+    await healing.store(healing.keys.blame(others, [Kind.ENTRY], {new.name: LACKED}), [child], new.parent)
+
+
+async def give_own_gfid(healing: HealContext, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
+    """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
+    node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
+    healing.afr.heal_log.record(Step.CONFIRM, at, [child], (), "it becomes a separate file, with a new gfid")
+    async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
+        await node.rename(healing.call, unfinished, at)
+    return (await node.lookup(healing.call, at)).iatt
+
+
+@asynccontextmanager
+async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new: Gfid) -> AsyncIterator[Loc]:
+    """Duplicate a file on one child and yield the hidden location of the duplicate, for the caller to rename.
+
+    The duplicate is complete and synced by then.
+    """
+    node, call = healing.child(child), healing.call
+    unfinished = Loc(parent=parent.gfid, name=COPYING + new.hex().encode())
+    await node.mknod(call.with_xdata({"gfid-req": new}), unfinished, stat.S_IFREG | 0o600, 0, 0)
+    try:
+        if not await copy_sparse(node, node, call, Fd(iatt.gfid, os.O_RDONLY), Fd(new, os.O_RDWR), iatt.size):
+            raise fail(errno.EIO, f"{node.name} returns fewer than the file's {iatt.size} bytes")
+        found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
+        xattrs = own_xattrs(healing.afr.replicas.keys, found.xdata or {})
+        of_the_old = ("trusted.afr.", *UPPER_LAYER_XATTRS)  # these describe the old gfid's object
+        wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
+        await set_attributes(healing, child, Loc(new), iatt, wanted, {})
+        await node.fsync(call, Fd(new, os.O_RDWR), 0)
+        yield unfinished
+    except OSError:
+        with ignoring(log):
+            await node.unlink(call, unfinished)
+        raise
+
+
+def conflict_names(afr: ReplicaSet, replica: str, name: bytes) -> Iterator[bytes]:
+    """Yield the names to try: `name.conflict-b-2025-12-31.jpg`, and then with -2, -3 and so on after the date."""
+    day = time.strftime("%Y-%m-%d", time.gmtime(afr.seams.clock.time_ns() // 10**9))
+    tag = f".conflict-{replica.replace('/', '-')[:64]}-{day}"
+    for number in range(1, 1000):
+        yield version_of(name, tag if number == 1 else f"{tag}-{number}")
+
+
+async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
+    """Return a conflict name that no online replica has, and add it to the list that `status` checks."""
+    for name in conflict_names(healing.afr, healing.name(child), at.name):
+        if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
+            await record_conflict_copies(healing.afr, at.parent, [name])
+            return name
+    raise fail(errno.EEXIST, "this name already has 999 conflict copies from today; remove some")
+
+
+async def _is_taken(healing: HealContext, at: Loc) -> bool:
+    for child in healing.members:
+        try:
+            await healing.child(child).lookup(healing.call, at)
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):
+                continue
+            if error.errno != errno.ENODATA:
+                raise
+        return True
+    return False
+
+
+# --- sharded files ----------------------------------------------------------------------------------------------------
+# A `features/shard` above splits a file into blocks, and only the first is stored at the file's name. The others are
+# named after its gfid and may be stored in other afrs. A duplicate with a new gfid would therefore have only the first
+# block, yet look like a complete file.
+
+CANNOT_BE_KEPT = (
+    "the file is sharded, so the losing version cannot be saved as a conflict copy; save its first block with"
+    " cp --copy, then resolve with --discard"
+)
+
+
+async def has_more_blocks(healing: HealContext, child: int, gfid: Gfid) -> bool:
+    """Return whether the sharded file is longer than what this replica stores under its gfid."""
+    from volgraph.translators.features import shard  # lazy: rarely needed
+
+    return await shard.has_more_blocks(healing.child(child), healing.call, gfid)

@@ -1,0 +1,372 @@
+"""The full heal after a power loss, and the heal of a split-brain in an inner afr.
+
+A power loss leaves children suspect (see `SuspectReplicas`):
+
+1. If some children are suspect, they are rebuilt: everything is copied to them.
+2. If all are suspect, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
+   differ without any counter, so the last change is in doubt. Such objects are first flagged as dirty, and then healed
+   like any in-doubt change.
+
+Once nothing remains to heal, the suspect children are marked as trusted again.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Acknowledged,
+    Answers,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Outcome,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.graph import own_nodes
+from volgraph.graph.logs import get_logger
+from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
+from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, about, clear, flag, only
+from volgraph.translators.cluster.afr.mirror.heal.compare import (
+    compare_bytes,
+    device,
+    keep_keys_from_above,
+    own_xattrs,
+    targets,
+    without_dirty_flags,
+)
+from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.listing import list_directory
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, direction
+from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.replicas import UNRECONCILED
+from volgraph.translators.cluster.afr.mirror.scan import visit_objects
+
+from ..inspection import ABSENT, copies_of, look
+from .context import HealContext
+
+log = get_logger("afr")
+
+TRUSTED = b"0"
+"""The value of `SUSPECT_KEY` that clears the suspect state when it is set on a brick's root."""
+
+
+async def before_full_heal(afr: ReplicaSet) -> None:
+    """Prepare the full heal of suspect children, if all children are online.
+
+    If some are suspect, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
+    error of a child that cannot be queried.
+    """
+    suspects, replicas = afr.suspects, afr.replicas
+    children = [replicas.children[child] for child in sorted(suspects.children & replicas.up)]
+    for outcome in await fan_out(children, Translator.lookup, replicas.own_call(), ROOT_LOC):
+        if outcome.value is not None:  # another client may have healed the child meanwhile
+            suspects.learn(replicas.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
+    if not replicas.all_online:
+        return
+    if len(suspects.children) == len(replicas.children):
+        await flag_differing_objects(afr)
+    else:
+        suspects.rebuilding |= suspects.children
+
+
+async def after_full_heal(afr: ReplicaSet) -> None:
+    """Tell the suspect children that they are trusted again, if all children are online.
+
+    Call this once nothing remains to heal.
+    """
+    suspects, replicas = afr.suspects, afr.replicas
+    if not replicas.all_online:
+        return
+    all_suspect = len(suspects.children) == len(replicas.children)
+    suspects.rebuilt |= suspects.children if all_suspect else suspects.children & suspects.rebuilding
+    await trust_rebuilt(afr)
+
+
+async def trust_rebuilt(afr: ReplicaSet) -> None:
+    """Clear the suspect state of the children that a heal has rebuilt.
+
+    If the suspect children form a quorum by themselves, only an afr above can know what they have lost, so this is left
+    to that afr.
+    """
+    suspects, replicas = afr.suspects, afr.replicas
+    if suspects.decisive and afr.below_another:
+        return
+    if suspects.decisive and suspects.rebuilt and afr.is_inner:
+        await suspects.report_to_mirror_above(replicas.up)
+    for child in sorted(suspects.rebuilt):
+        try:
+            await _trust(afr, child)
+        except OSError as error:
+            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
+
+
+async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+    """Handle the notice from an afr above that it has healed this one and trusts it again.
+
+    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any brick is told.
+    Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
+    """
+    if not call.internal:
+        raise fail(errno.EPERM, SUSPECT_KEY)
+    if dict(values) != {SUSPECT_KEY: TRUSTED}:
+        raise fail(errno.EINVAL, SUSPECT_KEY)
+    suspects = afr.suspects
+    if not suspects.children <= suspects.rebuilt:
+        await afr.heal(full=True)
+    if not suspects.children <= suspects.rebuilt:
+        raise fail(errno.EIO, f"{afr.name}: the heal after the unclean shutdown is not complete")
+    for child in sorted(suspects.children):
+        await _trust(afr, child)
+    for outcome in await afr.fencing.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
+        if outcome.error is not None and outcome.errno != errno.ENODATA:
+            raise outcome.error
+    return Acknowledged()
+
+
+async def _trust(afr: ReplicaSet, child: int) -> None:
+    await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
+    afr.suspects.learn(child, False)
+
+
+# --- all replicas are suspect -----------------------------------------------------------------------------------------
+
+
+async def flag_differing_objects(afr: ReplicaSet) -> None:
+    """Flag every object whose good copies differ as dirty, since its last change is in doubt.
+
+    Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
+    """
+    await _heal_below(afr)
+    await _flag_if_different(afr, ROOT_GFID)
+    await visit_objects(afr.children, afr.replicas.own_call(), lambda iatt: _flag_if_different(afr, iatt.gfid))
+
+
+async def _heal_below(afr: ReplicaSet) -> None:
+    """Heal the inner afrs first. Until then, such an afr may show a different replica from one call to the next."""
+    for node in afr.afrs_below:
+        if not (await node.heal(full=True)).clean:
+            raise fail(errno.EBUSY, f"{node.name} is not healed yet")
+    for child in afr.children:  # an afr behind a server heals itself
+        if ((await child.lookup(afr.replicas.own_call(), ROOT_LOC)).xdata or {}).get(SUSPECT_KEY) == UNRECONCILED:
+            raise fail(errno.EBUSY, f"{child.name} is not healed yet")
+
+
+async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
+    """Compare the good copies of one object, and flag it as dirty if they differ.
+
+    A missing copy is noticed when its parent is compared.
+    """
+    asking = afr.replicas.own_call().with_xdata({**afr.replicas.keys.asked, "list-xattr": 1})
+    outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
+    found = {
+        afr.replicas.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
+    }
+    copies = {child: Copy(reply.iatt, Changelog.read(afr.replicas.keys, reply.xdata)) for child, reply in found.items()}
+    if not copies:
+        return
+    different = await _differing_kinds(afr, gfid, found, copies)
+    marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
+    await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
+
+
+async def _differing_kinds(
+    afr: ReplicaSet, gfid: Gfid, found: Mapping[int, LookedUp], copies: Mapping[int, Copy]
+) -> set[Kind]:
+    """Return the kinds of change in which the unblamed copies differ."""
+
+    def good(kind: Kind) -> list[int]:
+        return sorted(direction(copies, kind, afr.replicas.quorum.majority).sources)
+
+    first = next(iter(copies.values())).iatt
+    different: set[Kind] = set()
+    if _differ([_attributes(afr, found[child]) for child in good(Kind.METADATA)]):
+        different.add(Kind.METADATA)
+    if conflict([copy.iatt for copy in copies.values()]):
+        pass  # they are different objects, so their contents cannot be compared
+    elif first.is_dir:
+        listings = [
+            await list_directory(child, afr.replicas.own_call(), gfid) for child in _nodes(afr, good(Kind.ENTRY))
+        ]
+        names = [{name: (iatt.gfid, iatt.kind) for name, iatt in listing} for listing in listings]
+        if _differ(names):
+            different.add(Kind.ENTRY)
+    elif first.is_file:
+        is_encoded = any(ENCODED_KEY in (reply.xdata or {}) for reply in found.values())
+        if await _bytes_differ(afr, {child: copies[child].iatt for child in good(Kind.DATA)}, is_encoded):
+            different.add(Kind.DATA)
+    elif first.is_symlink and len(set(await targets(afr.replicas.own_call(), _nodes(afr, copies), gfid))) > 1:
+        different.add(Kind.METADATA)
+    return different
+
+
+def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
+    return [afr.children[child] for child in sorted(children)]
+
+
+def _reply_of(outcome: Outcome[LookedUp]) -> LookedUp | None:
+    """Return the reply, or None if the child does not have the object. Other errors are raised."""
+    if outcome.error is not None and outcome.errno not in ABSENT:
+        raise outcome.error
+    return outcome.value
+
+
+def _differ(things: Sequence[object]) -> bool:
+    return any(thing != things[0] for thing in things)
+
+
+def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
+    """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
+    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.replicas.keys, copy.xdata or {}))
+    return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
+
+
+async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt], is_encoded: bool) -> bool:
+    try:
+        return len(iatts) > 1 and not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
+    except OSError as error:
+        if error.errno != errno.EBADMSG or not is_encoded:
+            raise
+        return True  # the power loss has torn a block
+
+
+async def _mark_outcome_unknown(
+    afr: ReplicaSet, holders: Sequence[Translator], gfid: Gfid, kinds: Collection[Kind]
+) -> None:
+    for kind in kinds:
+        answers = Answers[Any]()
+        flag(afr.replicas.keys.dirty, kind).send(answers, holders, afr.replicas.own_call(), Loc(gfid))
+        for outcome in await answers.all():
+            if outcome.error is not None:
+                raise outcome.error
+        afr.replicas.invalidate(gfid)
+
+
+# --- nested split-brain -----------------------------------------------------------------------------------------------
+# Nested split-brain: healing a split-brain in an inner afr from the afr above it.
+#
+# The replicas below one child, the *torn* child, blame each other, while another child has missed nothing. All replicas
+# below the torn child will be overwritten, so it does not matter which of them wins in the meantime. The steps are:
+#
+# 1. The good child blames the torn child as a whole.
+# 2. One replica of the torn child is declared good, and its siblings are healed from it.
+# 3. The torn child is healed like any other stale child.
+#
+# If the healer is killed between two steps, the torn child is known to be stale.
+#
+# Nothing is done in three cases:
+#
+# - A replica below the torn child also blames the other child. Then no child is known to be good.
+# - A replica below the torn child is offline. It may blame the other child.
+# - The split-brain concerns directory entries. An entry that only one replica has may be the last link to a file that
+#   no other child has.
+
+HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
+"""Metadata comes first, because a file in metadata split-brain cannot be written."""
+
+
+@define
+class NestedSplitBrain:
+    """The children that have a split-brain below them."""
+
+    nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
+    """The inner afrs that are in split-brain, by kind of change and by child."""
+    records: list[Changelog] = field(factory=list)
+    """The outer afr's changelog counters, as stored on each replica below these children."""
+
+    @property
+    def children(self) -> set[int]:
+        return {child for nodes in self.nodes.values() for child in nodes}
+
+
+async def heal_nested_split_brain(healing: HealContext) -> None:
+    """Heal a split-brain below one child, provided that another child has missed nothing."""
+    if not healing.afr.afrs_below:
+        return
+    torn, good = await _find_nested_split_brains(healing)
+    if not good:
+        return
+    for kind in [kind for kind in HEALED_FROM_ABOVE if torn.nodes[kind]]:
+        async with healing.holding(kind):
+            await healing.inspect()
+            torn, good = await _find_nested_split_brains(healing)
+            if good and torn.nodes[kind]:
+                healing.rules[kind] = f"the replicas below {healing.names(sorted(torn.nodes[kind]))} are in conflict"
+                await healing.blame(kind, good, sorted(torn.nodes[kind]))
+                for node in [each for nodes in torn.nodes[kind].values() for each in nodes]:
+                    await _take_one_copy(node, healing.gfid, kind)
+        await healing.inspect()
+
+
+def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
+    """Return each afr below that can have a split-brain, lowest first, paired with the index of its child."""
+    nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
+    return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet) and not node.strict_writes]
+
+
+async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBrain, frozenset[int]]:
+    """Return the nested split-brains, and the children that no replica blames."""
+    afr, torn = healing.afr, NestedSplitBrain()
+    if len(healing.copies) < len(afr.children) or conflict([copy.iatt for copy in healing.copies.values()]):
+        return torn, frozenset()
+    kinds = contents_of(next(iter(healing.copies.values())).iatt)
+    records: dict[int, list[Changelog]] = defaultdict(list)
+    unsure: set[int] = set()  # a replica below did not reply, or lacks the object
+    for child, node in _afrs_by_child(afr):
+        outcomes = await look(node, healing.call, healing.loc, afr.replicas.keys.asked)
+        copies = copies_of(node.replicas.keys, outcomes)
+        if len(node.children) not in (len(copies), sum(each.errno in ABSENT for each in outcomes.values())):
+            unsure.add(child)
+        records[child] += [
+            Changelog.read(afr.replicas.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
+        ]
+        for kind in kinds:
+            if copies and _is_split(node, copies, kind):
+                torn.nodes[kind].setdefault(child, []).append(node)
+    torn.records = [record for child in torn.children for record in records[child]]
+    good = _unblamed_children(healing, torn, kinds)
+    for nodes in torn.nodes.values():
+        for child in unsure & nodes.keys():
+            del nodes[child]  # the child may turn out to be the good one
+    return torn, good
+
+
+def _is_split(afr: ReplicaSet, copies: Mapping[int, Copy], kind: Kind) -> bool:
+    return direction(afr.suspects.as_if_blamed(copies, kind), kind, afr.replicas.quorum.majority).split
+
+
+def _unblamed_children(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) -> frozenset[int]:
+    """Return the children that are blamed neither at this level nor by a replica below a torn child."""
+    afr = healing.afr
+    good = frozenset(healing.copies) - torn.children
+    for kind in kinds:
+        good &= direction(afr.suspects.as_if_blamed(healing.copies, kind), kind, afr.replicas.quorum.majority).sources
+    return frozenset(child for child in good if not any(record.blames(child, kinds) for record in torn.records))
+
+
+async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
+    """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not suspect."""
+    healing = HealContext(node, gfid, node.replicas.own_call())
+    async with healing.locked(kind):
+        copies = healing.copies
+        if _is_split(node, copies, kind):
+            taken = min(node.suspects.prefer_trusted(copies))
+            if kind is Kind.METADATA:
+                await keep_keys_from_above(healing, taken)
+            rule = "the copies are in conflict, and the mirror above will overwrite them all"
+            healing.log(Step.MARK_STALE, copies.keys() - {taken}, [taken], rule)
+            await healing.blame(kind, [taken], copies.keys() - {taken})
+            for witness, copy in sorted(copies.items()):
+                observed = {healing.keys.pending[taken]: only(copy.record.pending[taken], kind)}
+                await healing.store(clear(observed), [witness])
+    await node.heal(gfid)

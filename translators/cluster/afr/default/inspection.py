@@ -1,0 +1,322 @@
+"""Inspection: reading the changelog counters of an object to determine which copies are good.
+
+Counters alone do not reveal every stale copy. A copy is also refused if a damaged one may be newer, or if it belongs to
+an open file whose unlink the replica missed.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Mapping
+from typing import NoReturn
+
+from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
+from volgraph.graph.fanout import call_each
+from volgraph.graph.features import PathHint, lookup_path
+from volgraph.graph.logs import get_logger, ignoring
+from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
+from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
+
+from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind
+from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.replicas import Inspection
+
+log = get_logger("afr")
+
+# --- damaged copies ---------------------------------------------------------------------------------------------------
+# Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
+#
+# The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
+
+
+async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
+    """Return the damaged copies that may have changes which all `others` lack.
+
+    There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
+    not newer either.
+    """
+    quorum = afr.replicas.quorum
+    if quorum.overlaps and quorum.met(others):
+        return []
+    candidates = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
+    return [child for child in sorted(candidates) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
+
+
+async def reject_if_stale(
+    afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
+) -> None:
+    """Raise an error if the readable `copies` may be stale.
+
+    The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
+    """
+    for child, outcome in outcomes.items():
+        error = outcome.error
+        known = None if error is None else await _remembered(afr, child, gfid, error, copies)
+        if known is not None and _is_newest(afr, known, copies):
+            cause = error.filename if isinstance(error, UnreachableFile) else "a disk of its pool is offline or lost"
+            raise OSError(errno.ENOTCONN, f"its newest version is only on {afr.replicas.name_of(child)} ({cause})")
+    damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
+    if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
+        names = " and ".join(map(afr.replicas.name_of, newer))
+        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
+
+
+async def _remembered(
+    afr: ReplicaSet, child: int, gfid: Gfid, error: OSError, others: Collection[int]
+) -> Remembered | None:
+    """Return what a pool has recorded about a file whose lookup failed. One behind a server has to be asked."""
+    if isinstance(error, UnreachableFile):
+        return error.remembered
+    is_unreachable = error.errno in (errno.ENOTCONN, errno.EIO) and child in afr.replicas.up
+    if is_unreachable and may_have_served_pool(afr.children[child]):
+        with ignoring(log):  # it has no record, or the whole replica is going offline
+            call = afr.replicas.own_call()
+            return await afr.fencing.ask_one(child, lambda node: fetch_remembered(node, call, gfid), others)
+    return None
+
+
+def _is_newest(afr: ReplicaSet, remembered: Remembered, copies: Mapping[int, Copy]) -> bool:
+    return all(remembered.is_newer_than(afr.replicas.keys.pending[child], copy.iatt) for child, copy in copies.items())
+
+
+# --- open files that were unlinked while a replica was offline --------------------------------------------------------
+# A replica that missed the unlink still has the file under its name, and is the only one that finds it by gfid. It is
+# excluded nevertheless:
+#
+# - It is not read. It may have missed writes, and the counters that showed this disappeared with the file on the other
+#   replicas.
+# - It is not written. A heal would take the change for an out-of-band edit and resurrect the file.
+
+
+async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
+    """Return the replicas that still have a name for this open file, although it is unlinked on the others.
+
+    They no longer count as good from now on, even if the others are then not a quorum.
+    """
+    state = afr.replicas.inodes.known(target.gfid)
+    if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.replicas.up):
+        return NO_REPLICAS
+    others, is_removed = frozenset(afr.replicas.up - state.missed_removal), False
+    for child in sorted(others):
+        try:
+            found = await afr.fencing.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
+        except OSError as error:  # a replica on which the file was not open has deleted it with its last name
+            had_every_name = child not in state.missed_link and child not in afr.replicas.resyncing
+            is_removed = is_removed or (had_every_name and error.errno in (errno.ENOENT, errno.ESTALE))
+        else:
+            if found.iatt.nlink:
+                return NO_REPLICAS
+            is_removed = True
+    if not is_removed:
+        return NO_REPLICAS
+    state.readable -= state.missed_removal
+    return state.missed_removal
+
+
+# --- finding the good copies ------------------------------------------------------------------------------------------
+
+ABSENT = (errno.ENOENT, errno.ESTALE)
+"""The errors with which a child reports that it has no such object."""
+INSPECTIONS_MAX = 8
+"""Maximum number of attempts while concurrent changes keep invalidating the result."""
+
+
+async def look(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, path_hint: PathHint = ()
+) -> dict[int, Outcome[LookedUp]]:
+    """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
+
+    With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object on that child.
+    """
+    counters, children = afr.replicas.keys.asked, afr.replicas.children_up()
+    asking = call.with_xdata({**asked, **counters} if asked else counters)
+    answers = (
+        call_each(children, lookup_path, asking, path_hint)
+        if path_hint
+        else wind(children, Translator.lookup, asking, loc)
+    )
+    if afr.laggard_timeout:
+        good = afr.replicas.known_readable(loc.gfid) or frozenset(afr.replicas.up)
+        outcomes = await afr.fencing.gather(answers, good)
+    else:
+        outcomes = await answers.all()
+    return {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
+
+
+def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the copies that the children found, with their changelog counters."""
+    return {
+        child: Copy(outcome.value.iatt, Changelog.read(keys, outcome.value.xdata))
+        for child, outcome in outcomes.items()
+        if outcome.value is not None
+    }
+
+
+async def nothing_is_pending(afr: ReplicaSet) -> bool:
+    """Return whether no online replica blames another for any object.
+
+    Return False if one cannot report that, such as a volume that is distributed over several bricks.
+    """
+    asking = afr.replicas.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
+    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
+    return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
+
+
+async def lookup_move_counters(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
+    """Look an object up by gfid, with its counters for missed moves."""
+    return await look(afr, call, Loc(gfid), afr.replicas.keys.move_request)
+
+
+def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the copies that the children found, with their counters for missed moves."""
+    return {
+        child: Copy(outcome.value.iatt, Changelog.of_moves(keys, outcome.value.xdata))
+        for child, outcome in outcomes.items()
+        if outcome.value is not None
+    }
+
+
+def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the `moved_copies` that have a say in the object's location.
+
+    For a file these are the copies that hold its data, since it could not be read anywhere else. Arbiters count only
+    while a replica that may have the data is offline.
+    """
+    found, without_bytes = moved_copies(keys, outcomes), file_arbiters(copies_of(keys, outcomes))
+    holding = {child: copy for child, copy in found.items() if child not in without_bytes}
+    all_replied = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
+    return holding if holding or all_replied else found
+
+
+async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
+    """Return the replicas that missed a change of a file's link count. They are asked only if the counts differ."""
+    if len({copy.iatt.nlink for copy in copies.values() if not copy.iatt.is_dir}) < 2:
+        return NO_REPLICAS
+    witnesses = moved_copies(afr.replicas.keys, await lookup_move_counters(afr, afr.replicas.own_call(), gfid))
+    stale = frozenset(copies) - unblamed(witnesses, [Kind.ENTRY])
+    if not all(copy.iatt.nlink for copy in copies.values()):  # an open file without a name gets no counter
+        stale |= afr.replicas.inodes[gfid].missed_removal
+    return stale
+
+
+async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
+    """Return the children that an object may be read from.
+
+    The cached result is used unless membership has changed or `fresh` is set. Raises ENOTCONN if too few children are
+    online, and EIO if there are copies but none is known to be good. Other errors are those of the children.
+    """
+    if not afr.replicas.quorum.met(afr.replicas.up):
+        raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
+    state = None if fresh else afr.replicas.cached(gfid)
+    return (state or await inspect(afr, call, gfid)).readable or raise_no_good_copy(afr, gfid)
+
+
+def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
+    """Return the error for a file with no complete copy online. It names the replica to bring back."""
+    replicas = afr.replicas
+    offline = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
+    here = " and ".join(map(replicas.name_of, sorted(incomplete)))
+    why = f"the copy on {here} is partial" + (
+        f"; bring {' or '.join(offline)} online for the whole file" if offline else ""
+    )
+    error = ReplicasDiffer(afr.name, why)
+    error.filename = f"{afr.name}: {why}"  # for a caller that does not show `why`
+    return error
+
+
+def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
+    """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
+    replicas = afr.replicas
+    offline = [
+        name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in file_arbiters
+    ]
+    if offline:
+        where = " or ".join(offline)
+        raise fail(errno.ENOTCONN, f"{afr.name}: the data of {gfid.text} is only on {where}, which is offline")
+
+
+def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
+    """Raise the error for an object that has no good copy."""
+    state = afr.replicas.inodes.known(gfid)
+    if state is not None and state.incomplete:
+        raise partial_copy_error(afr, state.incomplete)
+    if state is not None and state.file_arbiters:
+        reject_if_data_offline(afr, gfid, state.file_arbiters)
+    raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+
+
+async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
+    """Ask every child which replicas it blames.
+
+    Retry if something changed meanwhile, since the replies may not show how that change ended.
+    """
+    for _ in range(INSPECTIONS_MAX):
+        epoch, moment = afr.replicas.epoch, afr.replicas.moment
+        outcomes = await look(afr, call, Loc(gfid))
+        if not afr.replicas.quorum.met(
+            {child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}
+        ):
+            raise fail(errno.ENOTCONN, f"{afr.name}: too few replicas replied for a quorum")
+        require_quorum(afr, outcomes)
+        copies = copies_of(afr.replicas.keys, outcomes)
+        if not copies:
+            error = combined_error(list(outcomes.values()))
+            raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
+        if len(copies) < len(outcomes):
+            await reject_if_stale(afr, gfid, outcomes, copies)
+        inspection = inspection_of(afr, gfid, epoch, moment, copies)
+        inspection.stale_links = await stale_links(afr, gfid, copies)
+        if afr.replicas.inodes[gfid].learn(inspection):
+            break
+    return inspection
+
+
+def inspection_of(afr: ReplicaSet, gfid: Gfid, epoch: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
+    """Evaluate the copies. `epoch` and `moment` are the values in `Replicas` when the children were asked."""
+    alike = not conflict([copy.iatt for copy in copies.values()])
+    good = afr.suspects.readable(copies) if alike else frozenset[int]()
+    good = afr.fencing.readable(gfid, good)
+    for copy in copies.values():
+        if any(copy.record.unverified):
+            afr.replicas.unverified[gfid] = copy.iatt.size
+    return Inspection(epoch, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
+
+
+def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    """Raise an error unless a quorum has reported what it has.
+
+    A child with a failing disk may be the only one that blames another replica.
+    """
+    answers = (*ABSENT, errno.ENODATA)  # ENODATA: an object without a gfid
+    if not afr.replicas.quorum.met(
+        {child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in answers}
+    ):
+        raise combined_error([outcome for outcome in outcomes.values() if outcome.errno not in ABSENT])
+
+
+async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: bool = False) -> frozenset[int]:
+    """Return the children that an object may be read from, including a file that was unlinked while open.
+
+    The children cannot find such a file by gfid. So this client's cached state is used, less the copies that have since
+    missed a change. The open fd keeps that state in the cache.
+
+    Raises ENOTCONN if the good replicas are offline, and EIO if no copy is known to be good.
+    """
+    gone: OSError | None = None
+    try:
+        if not await missed_unlink(afr, target):
+            return await readable_copies(afr, call, target.gfid, fresh)
+    except OSError as error:
+        if isinstance(target, Loc) or error.errno not in ABSENT:
+            raise
+        gone = error
+    state = afr.replicas.inodes.known(target.gfid)
+    if state is None:
+        raise gone or fail(errno.ESTALE, target.gfid)
+    if not state.readable:
+        raise_no_good_copy(afr, target.gfid)
+    if not state.readable & afr.replicas.up:
+        raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is online")
+    return state.readable & afr.replicas.up

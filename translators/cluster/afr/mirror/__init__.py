@@ -1,0 +1,1 @@
+"""What both replication protocols share. This package imports neither."""

@@ -1,0 +1,404 @@
+"""Construction of afr's components, dispatch of child events to them, and the operator commands."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import TypeVar, cast
+
+import attrs
+
+from volgraph.graph import (
+    ChildChanged,
+    ChildDown,
+    ChildUp,
+    Contention,
+    Event,
+    Fd,
+    Gfid,
+    ObjectsChanged,
+    ParentDown,
+    ReplyFuture,
+    State,
+    children_first,
+    fail,
+)
+from volgraph.graph.admin import Diagnosable
+from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.walk import WalkCounter
+
+from ..default.heal.daemon import HealDaemon
+from ..default.heal.repairs import CallerRepairs
+from ..default.heal.run import ignore
+from ..default.outdated import ResyncMarkers, watch
+from ..default.read.inode_read import settle_inode
+from ..default.txn.dir_write import EntryWriter
+from ..default.txn.eager_lock import OpenTransactions
+from ..default.txn.inode_write import DataWriter
+from ..strict import StrictMirror
+from ..strict.healer import StrictHealer
+from ..strict.holds import DIRTY_KEY
+from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
+from .fencing import Fencing
+from .heal.decisions import HealLog
+from .heal.service import HealService
+from .heal.throttle import Throttle
+from .listing import ListingCache
+from .locks.forwarded import CallerLocks
+from .locks.open_fds import OpenFiles
+from .locks.posix import ApplicationLocks
+from .members import State as MemberState
+from .membership.clients import DegradedLocks, StaleMarkers, require_known_to_none
+from .membership.monitor import MembershipMonitor
+from .membership.reconfigure import accept, older_than, require_removable, take_out
+from .policy import Policy
+from .replica_set import ReadChoice, ReplicaSet
+from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, SuspectReplicas
+from .scan import JoinedIndices
+from .status import AfrStatus, as_text
+
+log = get_logger("afr")
+
+P = TypeVar("P")
+
+
+@attrs.define(eq=False, repr=False)
+class Assembly(ReplicaSet):
+    """The lifecycle, event handling and commands of `Afr`."""
+
+    transactions: OpenTransactions = attrs.field(init=False, repr=False)
+    files: OpenFiles = attrs.field(init=False, repr=False)
+    caller_locks: CallerLocks = attrs.field(init=False, repr=False)
+    application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
+    content_changes: DataWriter = attrs.field(init=False, repr=False)
+    name_changes: EntryWriter = attrs.field(init=False, repr=False)
+    monitor: MembershipMonitor = attrs.field(init=False, repr=False)
+    resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
+    crawler: HealService = attrs.field(init=False, repr=False)
+    indices: JoinedIndices = attrs.field(init=False, repr=False)
+    walks: WalkCounter = attrs.field(init=False, factory=WalkCounter, repr=False)
+    offline_log: OfflineLog = attrs.field(init=False, repr=False)
+    stale_markers: StaleMarkers = attrs.field(init=False, repr=False)
+    degraded_locks: DegradedLocks = attrs.field(init=False, repr=False)
+    strict: StrictMirror = attrs.field(init=False, repr=False)
+    """Exists only with `strict-writes`."""
+
+    async def start(self) -> None:
+        """Create the components.
+
+        This is deferred until start because a process may validate a spec of thousands of volumes and start only a few.
+        """
+        salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
+        replicas = self.replicas = Replicas(self.name, self.children, self.asked_quorum, self._keys(), salt)
+        self.offline_log = OfflineLog(replicas)
+        self.degraded_locks = DegradedLocks(self, lambda: self.application_locks.unrecovered())
+        self.outdated = OutdatedReplicas(replicas, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
+        self.stale_markers = StaleMarkers(self)
+        clock = self.seams.clock
+        self.fencing = Fencing(
+            replicas, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
+        )
+        self.suspects = SuspectReplicas(replicas)
+        self.clocks = Clocks(replicas, self.suspects, clock)
+        self.listing_cache = ListingCache(replicas, clock)
+        self.choice = ReadChoice.from_options(self)
+        self.choice.set_client_salt(salt[0])
+        self.transactions = OpenTransactions(self)
+        self.eager_locks = self.strict.holds if self.strict_writes else self.transactions
+        self.files = OpenFiles(self)
+        self.caller_locks = CallerLocks(self, None if self.strict_writes else partial(settle_inode, self))
+        self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
+        self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
+        self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
+        self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
+        self.changed = self.monitor.generations.changed
+        self.resync_markers = ResyncMarkers(self)
+        self.heal_log = HealLog(self)
+        if self.strict_writes:
+            self.healer = self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
+        else:
+            self.healer = self.crawler = daemon = HealDaemon(self)
+            self.repairs = CallerRepairs(self, daemon.runner, daemon.faults)
+        self.indices = JoinedIndices(self)
+        if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
+            raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")
+
+    def _keys(self) -> Keys:
+        pending = tuple(map(Field.PENDING.key, self.pending_names or [child.name for child in self.children]))
+        if self.strict_writes:
+            return Keys.of(self.name, pending, DIRTY_KEY)
+        dirty = self.dirty_key or (Field.DIRTY.key(self.name) if self.afrs_below else DEFAULT_DIRTY_KEY)
+        return Keys.of(self.name, pending, dirty, frozenset((len(self.children) - 1,) if self.arbiter_count else ()))
+
+    async def stop(self) -> None:
+        self.transactions.stop()
+        self.heal_log.close()
+
+    def implementation(self, protocol: type[P]) -> P | None:
+        if cast(type, protocol) is Diagnosable and hasattr(self, "indices"):  # `start` has created the components
+            return cast(P, self._status)
+        return super().implementation(protocol)
+
+    # --- child events ------------------------------------------------------------------------------------------------
+
+    def notify(self, event: Event) -> None:
+        """Dispatch an event to the components. Parents see this node as up while a quorum of its children is up."""
+        if isinstance(event, ParentDown):
+            self._about_to_stop()
+        child = self.replicas.index.get(event.source) if event.rises else None
+        if child is None:
+            super().notify(event)
+        elif isinstance(event, ObjectsChanged):
+            # The other client's change may have missed a replica, and a cache above would keep that stale data.
+            for gfid in [gfid for gfid, _ in event.objects] or list(self.replicas.inodes):
+                self.replicas.invalidate(gfid)
+            self.rise(event)
+        elif isinstance(event, Contention):
+            self._contended(event)
+        elif isinstance(event, ChildUp):
+            self.monitor.link_up(child)
+            self.fencing.back(child)
+        elif isinstance(event, ChildDown):
+            self.offline_log.child_down(child, event.reason)
+            self.fencing.cut(child)
+            self.suspects.child_down(child)
+            self.monitor.link_down(child, event.reason)
+        elif isinstance(event, ChildChanged):
+            self.replicas.epoch += 1
+            self.eager_locks.close_all_soon()  # a brick that reconnected below the child has none of their locks
+            self.application_locks.changed(child)
+            self.crawler.wake()
+            self._notify_parents(better=True)
+            self.monitor.changed(child)
+
+    def _about_to_stop(self) -> None:
+        self.offline_log.close()
+        self.stale_markers.close()
+        self.monitor.close()
+        self.fencing.close()
+        self.application_locks.close()
+        self.eager_locks.disable_eager_locks()
+        self.monitor.generations.close()
+
+    def _contended(self, event: Contention) -> None:
+        """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
+        if event.domain != self.eager_locks.domain:
+            self.rise(event)
+        elif not event.name:
+            self.eager_locks.contended(event.gfid, is_dir=event.name is not None)
+
+    def update_members(self, better: bool) -> None:
+        """Decide which admitted replicas serve, and carry out the effects of all transitions since the last call.
+
+        `better` means that a child connected or reported new state, so operations that failed may now succeed.
+        """
+        members, was_suspect = self.replicas.members, self.suspects.decisive
+        self.stale_markers.exchange()
+        members.select_serving(self.fencing.fenced)
+        online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
+        arrived, departed = online - members.online, members.active - active
+        self.offline_log.log_returns(active)
+        for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
+            self.replicas.epoch += 1
+            self.eager_locks.child_state_changed(child)
+            for change in self.replicas.in_flight:
+                change.live.discard(child)
+        members.refresh()
+        if arrived:
+            self.crawler.wake()
+            self.monitor.generations.came_up()
+            if self.outdated.being_healed():
+                self.tasks.start_daemon(watch(self))
+        for child in sorted(departed):
+            members[child].departures += 1
+            members[child].departed_ns = self.seams.clock.time_ns()
+            self.files.child_down(child)
+            self.application_locks.child_down(child)
+        self.application_locks.wake()
+        if self.monitor.checking:
+            self.resync_markers.mark_where_needed()
+            for child in sorted(members.rolled_back & members.quarantined):
+                self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
+        self.degraded_locks.update()
+        self._notify_parents(better or self.suspects.decisive != was_suspect)
+
+    def _publish_outdated(self) -> None:
+        self.degraded_locks.update()
+        self.stale_markers.update()
+
+    def _notify_parents(self, better: bool) -> None:
+        """Report this node's state to its parents. It is not reported down until every child has reported in."""
+        if self.replicas.quorum.met(self.replicas.up):
+            if self.state is not State.UP:
+                self.rise(ChildUp(self))
+            elif better:
+                self.rise(ChildChanged(self))
+        elif self.state is State.UP or (
+            self.state is State.UNKNOWN and all(each.heard for each in self.replicas.members)
+        ):
+            self.rise(ChildDown(self, self._status.down_reason()))
+        else:
+            self._update_down_reason()
+
+    def _update_down_reason(self) -> None:
+        if self.state is not State.UP:
+            self.down_reason = self._status.down_reason()
+        self.graph.node_changed()
+
+    # --- state for the operator --------------------------------------------------------------------------------------
+
+    @property
+    def _status(self) -> AfrStatus:
+        return AfrStatus(self, self.monitor)
+
+    @property
+    def kept_out(self) -> Mapping[str, str]:
+        """The rejected replicas, by name, each with the reason and the remedies as text."""
+        return as_text(self._status.rejected()) if hasattr(self, "monitor") else {}
+
+    @property
+    def left_out(self) -> Mapping[str, str]:
+        """Replicas missing from the spec, by name, each with a warning that it may have newer changes."""
+        return as_text(self._status.unconfigured())
+
+    @property
+    def stale_replicas(self) -> dict[str, list[str]]:
+        """A map from each replica that missed changes by this client to the replicas that have them."""
+        name_of = self.replicas.name_of
+        return {
+            name_of(child): sorted(map(name_of, self.outdated.newer_than(child))) for child in self.outdated.children
+        }
+
+    def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
+        """Adopt another client's `stale_replicas`, except where a newer replica is online beside the stale one."""
+        numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.replicas.up
+        for name in stale.keys() & numbers.keys():
+            newer = frozenset(numbers[each] for each in numbers.keys() & stale[name])
+            if newer and not (numbers[name] in up and newer & up):
+                self.outdated.missed([numbers[name]], newer)
+                self.update_members(better=False)
+
+    @property
+    def settled(self) -> bool:
+        return self.monitor.settled
+
+    @property
+    def health(self) -> str:
+        """A comma-separated summary for the operator.
+
+        It gives `up` or `down`, each rejected or fenced replica with the reason, the replicas missing from the spec,
+        and the error that ended the last heal.
+        """
+        return self._status.summary()
+
+    # --- disconnect and release --------------------------------------------------------------------------------------
+
+    def disconnect(self, client: str) -> None:
+        self.mirrors_above.disconnect(client)
+        self.caller_locks.waiters.gone(client)
+        self.application_locks.disconnected(client)
+        super().disconnect(client)
+
+    def release(self, fd: Fd) -> None:
+        """Release an fd on the children once no transaction needs it for its post-op or unlock.
+
+        That includes transactions that finish in the background: a server refuses an unlock through a released fd, and
+        the lock would stay.
+        """
+        self.application_locks.released(fd)
+        transaction = self.transactions.held_through(fd)
+        if transaction is None:
+            self._release_after(fd, [*self.finishing])
+        else:
+            self.transactions.close_soon(fd.gfid)
+            self._release_after(fd, [*self.finishing, transaction.over])
+
+    def _release_after(self, fd: Fd, pending: list[ReplyFuture[None]]) -> None:
+        while pending:
+            if not (work := pending.pop()).settled:
+                work.when_settled(lambda: self._release_after(fd, pending))
+                return
+        super().release(fd)
+        self.files.released(fd)
+
+    # --- commands ----------------------------------------------------------------------------------------------------
+
+    async def accept(self, child_name: str, join: bool = False, told: Callable[[HealItem], object] = ignore) -> None:
+        """Accept a rejected replica. It is treated as empty, and the next full heal resyncs it.
+
+        The other replicas are healed first, and `told` is called for each object healed. A change that one of them
+        missed may now exist on a single replica, since the replaced disk is gone. If that replica went offline, the new
+        disk and the stale one would form a quorum.
+
+        Raise EINVAL if there is no such child or no other child to resync from, ENOTCONN if a child is unreachable, and
+        ENOTEMPTY if the disk belongs to another mirror and `join` is false.
+        """
+        await self.monitor.quiet()
+        if len(self.replicas.up) > 1 and child_name in self.kept_out:
+            with ignoring(log):  # a failing disk must not block the replacement of another
+                await self.heal(told=told)
+        self.crawler.after_accept = []
+        numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
+        for other in [other for number in numbers for other in self.monitor.generations.discard_former(number)]:
+            self.monitor.probe(other)
+            await self.monitor.quiet()
+        await accept(self, self.monitor, self.resync_markers, child_name, join)
+        self.outdated.abandon(numbers[0])
+
+    async def older_than(self, child_name: str) -> list[str]:
+        """Return the replicas known to lack changes that only this child's former disk has.
+
+        Accepting a new disk in its place abandons those changes.
+        """
+        await self.monitor.quiet()
+        return older_than(self, self.monitor, child_name)
+
+    async def take_out(self, copy: str) -> None:
+        """Permanently remove a replica that is offline or not in the spec.
+
+        Afterwards this graph must be closed and reopened without the replica. Raise EINVAL, EBUSY or ENOTCONN as
+        `reconfigure.take_out` does.
+        """
+        await self.monitor.quiet()
+        number = require_removable(self, copy)
+        if number in self.replicas.left_out:
+            await require_known_to_none(self, self.replicas.members.identities, number)
+        self.outdated.abandon(number)
+        self.stale_markers.withdrawn = True
+        self.update_members(better=True)  # abandon its unique changes so the others can serve
+        await self.rest()
+        await take_out(self, self.monitor, self.resync_markers, lambda: self.crawler.candidates(False), copy)
+
+    async def heal(
+        self,
+        gfid: Gfid | None = None,
+        full: bool = False,
+        policy: Policy | None = None,
+        name: bytes = b"",
+        told: Callable[[HealItem], object] = ignore,
+        pace: Throttle | None = None,
+    ) -> HealReport:
+        """Heal one object, or every object in the bricks' heal indices.
+
+        `full` compares the whole tree. `policy` resolves split-brain. `name` restricts the heal to one directory entry.
+        `told` is called for each object as soon as it is healed. `pace` throttles the heal.
+        """
+        await self.monitor.quiet()
+        await self.rest()
+        report = await self.crawler.heal_on_request(gfid, full, policy, name, told, pace)
+        await self.heal_log.flush()
+        return report
+
+    async def pending(self, on: Collection[int] | None = None) -> HealReport:
+        """Report the objects that need a heal, without healing them.
+
+        `on` selects the replicas whose changelogs are read; the default is all that are online.
+        """
+        await self.rest()
+        return await self.crawler.pending(on)
+
+    async def rest(self) -> None:
+        """Release all eager locks and their dirty flags, and wait until that is done."""
+        await self.eager_locks.close_all()

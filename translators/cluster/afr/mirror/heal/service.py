@@ -1,0 +1,256 @@
+"""What every healer shares: background scheduling, taking turns, listeners, and the containment of bugs."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from traceback import extract_tb
+from typing import TypeAlias
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import (
+    Gfid,
+    ReplyFuture,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.healing import HealReport
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.translators.cluster.afr.default.heal.context import HealDeferred, SplitBrain
+from volgraph.translators.cluster.afr.default.heal.data import STAYS_SECONDS
+from volgraph.translators.cluster.afr.default.heal.run import OnHealed
+
+from ..policy import Policy
+from ..replica_set import ReplicaSet
+from ..scan import INDICES, index_of
+from .throttle import HealProgress, Throttle
+
+# --- containing unexpected exceptions ---------------------------------------------------------------------------------
+# An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
+# mount would disappear, and later writes would land on the file system below it. So it becomes an error of that heal,
+# with a one-line message for the operator and the traceback in the log.
+
+log = get_logger("afr")
+
+
+@define(eq=False)
+class Faults:
+    """Reports the unexpected exceptions of one healer."""
+
+    _mirror: str
+    _traced: set[str] = field(init=False, factory=set)
+    """The errors whose traceback has been logged. The same one may recur for a million files."""
+
+    def report(self, fault: Exception, what: object) -> str:
+        """Log an exception that kept `what` from being healed, and return a one-line message."""
+        *_, place = extract_tb(fault.__traceback__)
+        line = f"internal error: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
+        trace = None if line in self._traced else fault
+        self._traced.add(line)
+        log.error("%s: cannot heal %s: %s", self._mirror, what, line, exc_info=trace)
+        return line
+
+    @contextmanager
+    def as_errors(self, what: object) -> Iterator[None]:
+        """Convert unexpected exceptions to EIO."""
+        try:
+            yield
+        except (OSError, HealDeferred, SplitBrain):
+            raise
+        except Exception as fault:
+            raise OSError(errno.EIO, self.report(fault, what)) from fault
+
+
+# --- the service ------------------------------------------------------------------------------------------------------
+
+HEALED_LISTED = 10_000
+"""Maximum number of healed objects that a background heal lists. There may be millions."""
+AFTER_ACCEPT_MAX = 100
+"""Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
+PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
+"""Initial and maximum retry delay of the background heal. It doubles with each error."""
+
+
+Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
+"""A callback for finished heals.
+
+It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
+too, and the report.
+"""
+
+
+@define(eq=False)
+class HealService(ABC):
+    """Runs the heals of one afr: on request, and automatically when a child comes back online."""
+
+    afr: ReplicaSet
+    trouble: str = field(init=False, default="")
+    """A message about the error of the last volume-wide heal."""
+    listeners: list[Listener] = field(init=False, factory=list)
+    """Called after every heal, including background heals."""
+    after_accept: list[HealReport] | None = field(init=False, default=None)
+    """Reports of the heals since the operator accepted a replica.
+
+    The accepting command includes them in the report of its own heal, which starts shortly afterwards.
+    """
+    heal_progress: HealProgress | None = field(init=False, default=None)
+    """Progress of the running volume-wide heal."""
+    pause: float = field(init=False, default=PAUSE_SECONDS)
+    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
+    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
+
+    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
+    changelog counter.
+    """
+    _pausing: bool = field(init=False, default=False)
+    _wanted: bool = field(init=False, default=False)
+    _running: ReplyFuture[None] | None = field(init=False, default=None)
+    _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
+    _began: float = field(init=False)
+    faults: Faults = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.faults = Faults(self.afr.name)
+        self._began = self.afr.seams.clock.monotonic()
+
+    # --- what a healer implements ------------------------------------------------------------------------------------
+
+    @property
+    @abstractmethod
+    def may_heal(self) -> bool:
+        """Whether enough replicas are online."""
+
+    @abstractmethod
+    async def heal(self, gfid: Gfid | None, full: bool, *, pace: Throttle | None = None) -> HealReport:
+        """Heal one object, or all. `full` also compares the copies that are not known to differ."""
+
+    @abstractmethod
+    async def heal_on_request(
+        self,
+        gfid: Gfid | None,
+        full: bool,
+        policy: Policy | None,
+        name: bytes,
+        on_healed: OnHealed,
+        pace: Throttle | None,
+    ) -> HealReport:
+        """Like `heal`, for an operator who waits for the result. See `Assembly.heal`."""
+
+    @abstractmethod
+    async def _heal_in_background(self, listed: float) -> HealReport:
+        """Heal what is known to need it. The report lists at most `listed` healed objects."""
+
+    @abstractmethod
+    async def finish_interrupted(self) -> None:
+        """Make the outcome of a killed process's changes final, before anyone reads them."""
+
+    @abstractmethod
+    async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
+        """Return the objects that may need healing, according to the replicas `on` or those online."""
+
+    @abstractmethod
+    async def pending(self, on: Collection[int] | None = None) -> HealReport:
+        """Report what needs healing, without changing anything."""
+
+    # --- scheduling --------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Start a background heal as soon as enough children are online. Call this when a child comes up."""
+        self._wanted = True
+        if self.afr.self_heal_daemon and self.may_heal and self._running is None:
+            self._running = ReplyFuture()
+            self.afr.tasks.start_daemon(self._background())
+
+    def wake_later(self) -> None:
+        """Start a background heal after a delay.
+
+        Call this when a replica missed a change but stays online. The cause, such as a full disk, may persist.
+        """
+        if self.afr.self_heal_daemon and not self._pausing:
+            self._pausing = True
+            self.afr.tasks.start_daemon(self._wake_after_pause())
+
+    async def _background(self) -> None:
+        try:
+            while self._wanted:
+                self._wanted = False
+                listed = HEALED_LISTED if self.after_accept is None else math.inf
+                report = await self._heal_in_background(listed)
+                if not report.pending and not report.failed:
+                    self.pause = PAUSE_SECONDS
+                elif self.trouble or self.afr.replicas.all_online:
+                    self.wake_later()  # otherwise a returning child wakes the healer
+        except OSError as error:
+            log_ignored(log, error)
+            self.wake_later()
+        finally:
+            running, self._running = self._running, None
+            if running is not None:
+                running.resolve(None)
+
+    def _may_exit_soon(self) -> bool:
+        """Return whether this process may exit at any moment, like a command that only lists a directory."""
+        return self.afr.graph.options.one_shot or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
+
+    async def _wake_after_pause(self) -> None:
+        """Wake the healer after the retry delay. If too few children are online then, the next to come up wakes it."""
+        pause, self.pause = self.pause, min(2 * self.pause, PAUSE_SECONDS_MAX)
+        await self.afr.seams.clock.sleep(pause)
+        self._pausing = False
+        self.wake()
+
+    async def rest(self) -> None:
+        """Wait until no background heal is running."""
+        while self._running is not None:
+            with ignoring(log):
+                await self._running
+
+    async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
+        """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
+        found: set[Gfid] = set()
+        for number in sorted(self.afr.replicas.up if on is None else on):
+            part = await index_of(self.afr.children[number], self.afr.replicas.own_call(), indices)
+            if part is None:
+                return None
+            found |= part
+        return found
+
+    async def outstanding(self) -> set[Gfid]:
+        """Return the objects that the bricks list as work for a heal. This is cheap enough to poll."""
+        return await self.marked() or set()
+
+    @asynccontextmanager
+    async def _my_turn(self) -> AsyncIterator[None]:
+        await self._turn.acquire()
+        try:
+            yield
+        finally:
+            if self._turn.statistics().owner == anyio.get_current_task():  # not if cancelled in `_turn_released`
+                self._turn.release()
+
+    @asynccontextmanager
+    async def _turn_released(self) -> AsyncIterator[None]:
+        """Let other heals run during the block. Those that are already waiting run before it ends."""
+        heal_progress = self.heal_progress
+        self._turn.release()
+        try:
+            yield
+        finally:
+            await self._turn.acquire()
+        self.heal_progress = heal_progress
+
+    def _set_trouble(self, trouble: str) -> None:
+        if trouble != self.trouble:
+            self.trouble = trouble
+            self.afr.graph.node_changed()
+
+    def publish(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+        if self.after_accept is not None and len(self.after_accept) < AFTER_ACCEPT_MAX:
+            self.after_accept.append(report)
+        for listener in self.listeners:
+            listener(gfid, compared, report)

@@ -1,0 +1,370 @@
+"""Forwarded locks, which callers above take through an afr. Each is held on all online replicas or on none."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from volgraph.graph import (
+    Acknowledged,
+    Answers,
+    Call,
+    EntryLockCommand,
+    Fd,
+    Gfid,
+    LockCommand,
+    LockType,
+    Outcome,
+    ReplyFuture,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.xdata import WITHDRAW_KEY
+
+from ..lock_types import EntryLock, FcntlLock, InodeLock, Lock
+from ..quorum import combined_error
+from ..replica_set import ReplicaSet
+from ..replicas import Replicas
+from .held import unlock, wait_for_unlocks
+
+
+@define
+class Granted:
+    """A held lock, with the first replica's reply."""
+
+    reply: Any
+    children: list[int]
+    """The replicas that granted it."""
+    since: dict[int, int]
+    """Each replica's `Replicas.departures` count when it was asked. One that has disconnected since lost the lock."""
+
+    def on(self, replicas: Replicas) -> frozenset[int]:
+        """Return the replicas that granted the lock and have not disconnected since."""
+        return frozenset(child for child in self.children if replicas.departures[child] == self.since[child])
+
+
+@define(eq=False)
+class Waiter:
+    """A caller whose lock is being acquired on one replica after another.
+
+    The caller gives up by unlocking before it has the lock, or by being cancelled.
+    """
+
+    gave_up: bool = False
+    waits_on: int | None = None
+    """The replica on which it is blocked."""
+    kept: Granted = field(factory=lambda: Granted(None, [], {}))
+    """What the other replicas had granted when this wait began."""
+    after_wait: Callable[[], Awaitable[object]] | None = None
+    """Awaited after each blocking wait, before the next replica is asked."""
+    since: dict[int, int] = field(factory=dict)
+    """As in `Granted`."""
+    unlocking: ReplyFuture[Any] | None = None
+    """After a cancellation: settled when everything has been released."""
+    holds: list[int] = field(factory=list)
+    """Once the lock is fully acquired: the replicas that granted it, and fenced ones that still may."""
+
+
+class Waiters:
+    """The callers waiting for locks, by request."""
+
+    def __init__(self) -> None:
+        self._waiters: dict[tuple[object, ...], list[Waiter]] = {}
+
+    @contextmanager
+    def waiting(self, waiter: Waiter, call: Call, lock: Lock, domain: str) -> Iterator[None]:
+        """Register the waiter for `give_up` and `gone` for the duration of the block."""
+        key = _key(call, lock, domain)
+        self._waiters.setdefault(key, []).append(waiter)
+        try:
+            yield
+        finally:
+            self._waiters[key].remove(waiter)
+            if not self._waiters[key]:
+                del self._waiters[key]
+
+    def give_up(self, call: Call, lock: Lock, domain: str) -> None:
+        """Cancel a wait because the caller unlocked. Of several identical waits only the last ends, as on a brick."""
+        for waiter in self._waiters.get(_key(call, lock, domain), ())[-1:]:
+            waiter.gave_up = True
+
+    def gone(self, client: str) -> None:
+        """Cancel a disconnected client's waits, so that they do not proceed to the next replica."""
+        for key, waiters in self._waiters.items():
+            if key[0] == client:
+                for waiter in waiters:
+                    waiter.gave_up = True
+
+
+def _key(call: Call, lock: Lock, domain: str) -> tuple[object, ...]:
+    """Return a key that is the same for a lock request and its unlock."""
+    return (call.client, call.lk_owner, domain, *lock.covers)
+
+
+TURNS_MAX = 64
+"""How many times `wait_in_turn` restarts before it falls back to `wait_in_order`."""
+
+
+@define(eq=False)
+class LockAcquisition:
+    """The acquisition of one caller's lock on the online replicas."""
+
+    afr: ReplicaSet
+    call: Call
+    lock: Lock
+    domain: str
+    waiter: Waiter
+    outcomes: dict[int, Outcome[Any]] = field(factory=dict)
+
+    @property
+    def granted(self) -> Granted:
+        children = [child for child, outcome in sorted(self.outcomes.items()) if outcome.ok]
+        return Granted(None, children, self.waiter.since)
+
+    @property
+    def busy(self) -> list[int]:
+        """The replicas on which another client holds the lock."""
+        return sorted(child for child, outcome in self.outcomes.items() if outcome.errno == errno.EAGAIN)
+
+    @property
+    def asked(self) -> list[int]:
+        """The replicas that granted the lock, and fenced ones that still may."""
+        fenced = self.afr.fencing.fenced
+        return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
+
+    async def unlock(self) -> None:
+        """Release the lock on all replicas in `asked`, and wait for the replies."""
+        await wait_for_unlocks(self.afr, unlock(self.afr, self.asked, self.call, self.lock, self.domain))
+        self.outcomes = {}
+
+    async def everywhere(self) -> None:
+        """Try the lock on all online replicas concurrently."""
+        await self._take(sorted(self.afr.replicas.up), wait=False)
+
+    async def wait_in_order(self) -> None:
+        """Block on one replica after another. All clients use the same order, which prevents deadlock."""
+        await self.unlock()
+        for child in sorted(self.afr.replicas.up):
+            await self._wait_on(child)
+
+    async def wait_in_turn(self) -> None:
+        """Wait for the lock without holding it on any replica before the first busy one.
+
+        1. Block on the first busy replica.
+        2. Try the replicas before it. If one is busy, restart from there.
+        3. Block on the replicas after it, in order.
+
+        A replica that was down has dropped its locks. When it returns, the client that holds the lock on the others
+        reacquires it there. If a waiter held it on that replica, the holder would lose its lock.
+        """
+        for _ in range(TURNS_MAX):
+            first = self.busy[0]
+            await self.unlock()
+            await self._wait_on(first)
+            await self._take([child for child in self.afr.replicas.up if child < first], wait=False)
+            if not self.busy:
+                for child in sorted(child for child in self.afr.replicas.up if child > first):
+                    await self._wait_on(child)
+                # Cover replicas that connected or reconnected meanwhile.
+                await self._take(list(self.afr.replicas.up - self.granted.on(self.afr.replicas)), wait=False)
+            if self.waiter.gave_up or (not self.busy and self._decided):
+                return
+            if not self.busy:
+                await self.unlock()
+                await self.everywhere()
+                if not self.busy:
+                    return
+        await self.wait_in_order()
+
+    @property
+    def _decided(self) -> bool:
+        """False if a retry is worthwhile: a quorum is online and none refused, but reconnects left too few holders."""
+        quorum = self.afr.replicas.quorum
+        gone = {child for child, outcome in self.outcomes.items() if outcome.errno == errno.ENOTCONN}
+        refused = self.outcomes.keys() - gone - set(self.granted.children)
+        return quorum.met(self.granted.on(self.afr.replicas)) or bool(refused) or not quorum.met(self.afr.replicas.up)
+
+    async def _wait_on(self, child: int) -> None:
+        """Block for the lock on one replica.
+
+        EDEADLK is raised immediately. The next replica could not detect the deadlock, because the clients waiting for
+        this one are blocked here.
+        """
+        if not self.waiter.gave_up:
+            self.waiter.kept, self.waiter.waits_on = self.granted, child
+            await self._take([child], wait=True)
+            self.waiter.waits_on = None
+            await self._run_after_wait()
+            outcome = self.outcomes.get(child)
+            if outcome is not None and outcome.error is not None and outcome.errno == errno.EDEADLK:
+                await self.unlock()
+                raise outcome.error
+
+    async def _run_after_wait(self) -> None:
+        try:
+            if self.waiter.after_wait is not None:
+                await self.waiter.after_wait()
+        except OSError:
+            await self.unlock()
+            raise
+
+    async def _take(self, children: Sequence[int], wait: bool) -> None:
+        """Request the lock on these replicas and record their outcomes."""
+        afr, answers = self.afr, Answers[Any]()
+        for child in sorted(set(children) - afr.fencing.fenced):
+            self.waiter.since[child] = afr.replicas.departures[child]
+            self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
+        # A replica that blocks the caller is not a straggler. The wait ends if it is fenced for another reason.
+        withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
+        try:
+            outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up), (), withdrawal)
+        except Exception:  # a bug in a child, which may nevertheless have granted the lock
+            unsure = {afr.replicas.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
+            with suppress(Exception):
+                await wait_for_unlocks(
+                    afr, unlock(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain)
+                )
+            raise
+        self.outcomes |= {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
+
+
+def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: str) -> None:
+    """Withdraw the waiter's blocked request, at most once: a second unlock could release a lock held earlier."""
+    child, waiter.waits_on = waiter.waits_on, None
+    if child is not None:
+        withdrawing = call.with_xdata({**(call.xdata or {}), WITHDRAW_KEY: 1})
+        lock.unlock(Answers(), (afr.children[child],), withdrawing, domain)
+
+
+class CallerLocks:
+    """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
+
+    def __init__(self, afr: ReplicaSet, settle: Callable[[Gfid], Awaitable[None]] | None) -> None:
+        """`settle` decides unknown outcomes of an object's changes. It is None if every read does that."""
+        self._afr, self._settle = afr, settle
+        self.waiters = Waiters()
+
+    async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
+        """Acquire a caller's lock on all online replicas or on none.
+
+        All replicas are tried concurrently. If another client holds the lock on one of them and `wait` is true, block
+        on one replica after another. Without `wait`, release the others and raise EAGAIN.
+
+        Raise ENOTCONN without a quorum, and ECANCELED if the caller gave up waiting. If the caller is cancelled, a task
+        of the graph releases whatever was or will be granted.
+        """
+        afr, waiter = self._afr, waiter or Waiter()
+        work = afr.tasks.start(self._hold(call, lock, domain, wait, waiter))
+        try:
+            return await work
+        except Exception:
+            raise
+        except BaseException:
+            waiter.gave_up = True
+            withdraw(afr, waiter, call, lock, domain)
+            waiter.unlocking = work
+            if work.settled:
+                waiter.unlocking = afr.tasks.start(wait_for_unlocks(afr, unlock(afr, waiter.holds, call, lock, domain)))
+            raise
+
+    async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
+        replicas = self._afr.replicas
+        if not replicas.quorum.met(replicas.up):
+            raise fail(errno.ENOTCONN, f"{replicas.name}: quorum is not met")
+        asking = LockAcquisition(self._afr, call, lock, domain, waiter)
+        with self.waiters.waiting(waiter, call, lock, domain):
+            await asking.everywhere()
+            if asking.busy:
+                refused = asking.outcomes[asking.busy[0]].error
+                assert refused is not None
+                if not wait:
+                    await asking.unlock()
+                    raise refused
+                await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
+            if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
+                try:
+                    await self._revalidate(lock, wait)
+                except Exception:  # a bug in a child
+                    await asking.unlock()
+                    raise
+        if waiter.gave_up:
+            await asking.unlock()
+            raise fail(errno.ECANCELED, replicas.name)
+        granted = asking.granted
+        if not replicas.quorum.met(granted.on(replicas)):
+            error = combined_error([outcome for outcome in asking.outcomes.values() if not outcome.ok])
+            await asking.unlock()
+            raise error
+        waiter.holds = asking.asked
+        granted.reply = asking.outcomes[granted.children[0]].value
+        return granted
+
+    async def _revalidate(self, lock: Lock, wait: bool) -> None:
+        """Make the new holder of a lock see every write of its previous holder, which may have missed a replica.
+
+        A lock on an open file may guard other files too, such as a database's journal or the blocks of a sharded file,
+        and those may be on another mirror of the volume. A mirror above locks only what it changes, and sends
+        `SETTLE_KEY` when it needs that. Entry locks need nothing, because every lookup asks all replicas.
+
+        Settling an unknown outcome may wait for another client. For a request that must not `wait`, and for other
+        files, that is left to the first read.
+        """
+        afr, gfid = self._afr, lock.target.gfid
+        if isinstance(lock, EntryLock):
+            return
+        if afr.may_have_other_clients:
+            afr.replicas.expire(gfid)
+        if isinstance(lock, InodeLock) and (afr.is_inner or not isinstance(lock.target, Fd)):
+            return
+        for mirror in afr.afrs_in_graph:
+            if mirror.may_have_other_clients:
+                mirror.replicas.expire_all()
+            if isinstance(lock, FcntlLock):
+                mirror.replicas.lock_granted()
+        if wait and self._settle is not None and not afr.replicas.known_readable(gfid):
+            with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
+                await self._settle(gfid)
+
+    async def unlock(self, call: Call, lock: Lock, domain: str) -> Any:
+        """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.
+
+        Children that are down get the unlock too, because a cluster may have children that are up and still hold the
+        lock.
+        """
+        self.waiters.give_up(call, lock, domain)
+        outcomes = await wait_for_unlocks(
+            self._afr, unlock(self._afr, range(len(self._afr.children)), call, lock, domain)
+        )
+        for outcome in outcomes:
+            if outcome.ok:
+                return outcome.value
+        raise combined_error(outcomes)
+
+    async def lock_range(self, call: Call, domain: str, lock: InodeLock, command: LockCommand) -> Acknowledged:
+        """Handle `inodelk` and `finodelk`."""
+        unlocks, waits = lock.flock.type == LockType.UNLOCK, command == LockCommand.WAIT
+        return await self._answer(call, domain, lock, unlocks, waits)
+
+    async def lock_names(self, call: Call, domain: str, lock: EntryLock, command: EntryLockCommand) -> Acknowledged:
+        """Handle `entrylk` and `fentrylk`."""
+        unlocks, waits = command == EntryLockCommand.UNLOCK, command == EntryLockCommand.LOCK
+        return await self._answer(call, domain, lock, unlocks, waits)
+
+    async def _answer(self, call: Call, domain: str, lock: Lock, unlocks: bool, waits: bool) -> Acknowledged:
+        """Lock or unlock. Raise EINVAL for a domain that this afr uses itself.
+
+        A caller above could otherwise hold a lock that its own change needs here, and deadlock.
+        """
+        if domain in (self._afr.name, self._afr.healing_domain):
+            error = fail(errno.EINVAL, domain)
+            error.add_note(f"an afr above {self._afr.name} needs another name: both would lock in the same domain")
+            raise error
+        reply: Acknowledged
+        if unlocks:
+            reply = await self.unlock(call, lock, domain)
+        else:
+            reply = (await self.hold(call, lock, domain, waits)).reply
+        return reply

@@ -1,0 +1,356 @@
+"""Coordination with other clients that use the same servers.
+
+Clients may differ in which replicas they know and use. Three mechanisms make that visible:
+
+- Each client registers the replicas of its spec with every server.
+- It holds a degraded-client lock on the servers for each replica that it is not using.
+- It keeps a host-local stale marker for each replica that missed its changes.
+
+None of them has any effect after the client has exited.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+
+from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
+from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.net.asyncio import Sockets
+from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
+from volgraph.graph.status import Code, Remedy, one_line, refusal
+from volgraph.graph.status.diagnosis import diagnose
+from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
+from volgraph.translators.common.cluster import REFUSALS
+from volgraph.translators.storage.base import DOMAIN_PREFIX
+
+from ..changelog import NO_REPLICAS
+from ..lock_types import InodeLock
+from ..replica_set import ReplicaSet
+from ..superblock import NO_ID, Identity
+
+# --- replica registration ---------------------------------------------------------------------------------------------
+# Registration protects two operations from clients whose specs list different replicas:
+#
+# - Adding a replica. Changes by a client that does not know the new replica would not be recorded as missed there, so
+#   it would serve stale files. It is accepted only once all clients have registered it.
+# - Removing a replica. One that an old spec omits looks lost. If it were removed while other clients use it, it would
+#   be rejected along with their latest changes. Removal is refused while another client knows it.
+
+log = get_logger("afr")
+
+
+def registration_keys(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:
+    """Yield the getxattr keys that register this client's replicas with the server of a child."""
+    if identity is not None and any(node.remote for node in children_first(afr.children[child])):
+        for replica in range(len(afr.children)):
+            if identity.at(replica) == NO_ID:
+                yield _not_knowing_key(afr, replica)  # on its own, the only form that older servers understand
+        yield NOT_KNOWING_KEY + " ".join(afr.replicas.keys.pending[: len(afr.children)])
+
+
+async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: int) -> None:
+    """Raise EBUSY if another client uses one of `others` and has not registered the `new` replica."""
+    for number in sorted(others):
+        node, name = afr.children[number], afr.replicas.name_of(new)
+        count = await _number(afr, node, _not_knowing_key(afr, new))
+        if count is None:  # an older server
+            count = await _number(afr, node, CLIENTS_KEY)
+        if count:  # None for a local disk, which has one owner process that all others go through
+            clients = "another client uses" if count == 1 else f"{count} other clients use"
+            stop = Remedy(f"on all hosts, reload or stop the clients whose spec lacks {name}, and try again")
+            raise refusal(errno.EBUSY, f"{clients} {node.name} and may not know replica {name}", stop)
+
+
+def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
+    """Before adding or replacing a replica, warn about first-release servers, which do not track client specs."""
+    verify = Remedy.run("stop all clients that have the old spec; then", "scrub")
+    for node in (afr.children[number] for number in sorted(others)):
+        if any(problem.code == Code.OLD_SERVER for each in children_first(node) for problem in diagnose(each)):
+            fact = f"the server of {node.name} runs the first release and cannot detect clients with the old spec"
+            log.warning("%s: %s", afr.name, one_line(fact, [verify]))
+
+
+async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replica: int) -> None:
+    """Raise EBUSY if another client has a replica in its spec that this spec omits."""
+    for number in sorted(others):
+        name = afr.replicas.name_of(replica)
+        if await others_that_know(afr, number, replica):
+            raise refusal(
+                errno.EBUSY,
+                f"replica {name} is in use: another client has it in its spec",
+                Remedy("if this spec is out of date, get the current one"),
+                Remedy(f"to remove {name}, first reload or stop all clients whose spec has it"),
+            )
+
+
+async def others_that_know(afr: ReplicaSet, child: int, replica: int) -> int:
+    """Return how many other clients use the child and have the replica in their specs."""
+    return await _number(afr, afr.children[child], KNOWING_KEY + afr.replicas.keys.pending[replica]) or 0
+
+
+def _not_knowing_key(afr: ReplicaSet, replica: int) -> str:
+    return NOT_KNOWING_KEY + afr.replicas.keys.pending[replica]
+
+
+async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
+    """Read a count from a server. Return None if no server knows this key. A failed request is not a count of 0."""
+    with ignoring(log, errno.ENODATA, errno.EINVAL, *REFUSALS):
+        value = bytes((await node.getxattr(afr.replicas.own_call(), ROOT_LOC, key)).values.get(key, b""))
+        return int(value[:9]) if value.isdigit() else None
+    return None
+
+
+# --- degraded-client locks --------------------------------------------------------------------------------------------
+# These locks tell `status` on any host which replicas a running client is not using.
+#
+# A restarted server may be healed and look healthy while a client still does not use it, because the client has not
+# reconnected or has not learned of the heal. If the operator then stopped the next server, that client would lose the
+# volume. It could never learn of the heal either, since only the newer replica can prove it.
+#
+# For each unused replica, the client holds a shared lock on the root of every server it is using. These locks block
+# nobody; `status` only counts them. They end with the client and leave nothing on disk.
+
+SHARED = InodeLock(ROOT_LOC, Flock(LockType.READ))
+ATTEMPTS = 10
+RETRY_SECONDS = 0.3
+
+
+@define(eq=False)
+class DegradedLocks:
+    afr: ReplicaSet
+    unrecovered: Callable[[], frozenset[int]]
+    """Returns the replicas that lack one of the application's locks. They count as unused."""
+    _locked: dict[int, frozenset[int]] = field(init=False, factory=dict)
+    """By server, the replicas for which a lock was taken there."""
+    _servers: Collection[int] = field(init=False, default=())
+    """The servers that were online at the last update. Any other server may have lost its locks."""
+    _call: Call | None = field(init=False, default=None)
+
+    def update(self) -> None:
+        """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
+        afr = self.afr
+        members, servers = afr.replicas.members, _servers(afr)
+        unused = members.quarantined | members.where(lambda member: member.absent or member.needs) | self.unrecovered()
+        if any(self._locked.get(server, NO_REPLICAS) - unused for server in servers):
+            self._invalidate_cache()
+        for server in servers:
+            locked = self._locked.get(server, NO_REPLICAS)
+            kept = locked & unused if server in self._servers else NO_REPLICAS
+            for replica in sorted(locked - kept):
+                SHARED.unlock(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
+            for replica in sorted(unused - kept):
+                SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica), wait=False)
+            self._locked[server] = unused
+        self._servers = servers
+
+    def _invalidate_cache(self) -> None:
+        """Invalidate the cached good copies of all objects.
+
+        The cache may still blame a replica that another client has healed. A change would then fail if the other
+        replicas went offline in the middle of it.
+        """
+        self.afr.replicas.epoch += 1
+        self.afr.eager_locks.close_all_soon()
+
+    def _own_call(self) -> Call:
+        """Return the internal call whose lock owner holds all these locks."""
+        self._call = self._call or self.afr.replicas.own_call()
+        return self._call
+
+
+async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
+    """Return the names of the replicas that are online here but that some running client is not using."""
+    if not _servers(afr):
+        return ()
+    keys = {replica: DOMAIN_PREFIX + _domain(afr, replica) for replica in sorted(afr.replicas.up)}
+    asking = afr.replicas.own_call().with_xdata(dict.fromkeys(keys.values(), 0))
+    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
+    counts = [outcome.value.xdata or {} for outcome in outcomes if outcome.value is not None]
+    return tuple(
+        afr.replicas.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts)
+    )
+
+
+async def missing_clients(afr: ReplicaSet) -> list[str]:
+    """Return the names of the replicas whose server lacks a client that has registered them with another server.
+
+    A client that is suspended, or has not noticed a restart, takes no degraded-client lock. Servers with standbys are
+    skipped, because their clients may use different hosts.
+    """
+    remotes = find_all((afr.children[server] for server in _servers(afr)), Remote)
+    servers = [node for node, remote in remotes.items() if not remote.standbys]
+
+    async def has_fewer_clients(server: Translator) -> bool:
+        key = KNOWING_KEY + afr.replicas.keys.pending[afr.replicas.index[server]]
+        counts = dict[Translator, int | None]()
+        for node in servers:
+            with ignoring(log):  # the status reports a failing server by itself
+                counts[node] = await _number(afr, node, key)
+        own = counts.get(server)
+        return own is not None and any(own < (count or 0) for count in counts.values())
+
+    lacking = [server for server in servers if await has_fewer_clients(server)]
+    if lacking:  # a client may be starting or exiting
+        await afr.seams.clock.sleep(RETRY_SECONDS)
+    return [server.name for server in lacking if await has_fewer_clients(server)]
+
+
+async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
+    """Raise EBUSY if another client may still use the disk that is about to be replaced.
+
+    Such a client has the old address in its spec. Its changes would go to the old disk and would not be recorded as
+    missed by the new one. It is recognized by knowing the replica without holding a degraded-client lock for it. A
+    client that has just started takes that lock shortly, so the check is retried.
+    """
+    for _ in range(ATTEMPTS):
+        if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
+            return
+        await afr.seams.clock.sleep(RETRY_SECONDS)
+    name = afr.replicas.name_of(child)
+    raise refusal(
+        errno.EBUSY,
+        f"another client may still use the old disk of {name}",
+        Remedy("stop the old server, and try again"),
+        Remedy("or, on all hosts, stop the clients that have its address or are suspended (Ctrl-Z)"),
+    )
+
+
+async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
+    key = DOMAIN_PREFIX + _domain(afr, child)
+    knowing = await others_that_know(afr, server, child)
+    locks = (await afr.children[server].lookup(afr.replicas.own_call().with_xdata({key: 0}), ROOT_LOC)).xdata or {}
+    without = locks.get(key)
+    return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is this client's
+
+
+def _servers(afr: ReplicaSet) -> list[int]:
+    """Return the online children that other clients can reach. Empty in a simulation, which has no operator."""
+    if not isinstance(afr.seams.network, Sockets):
+        return []
+    return [each for each in sorted(afr.replicas.up) if any(node.remote for node in children_first(afr.children[each]))]
+
+
+def _domain(afr: ReplicaSet, replica: int) -> str:
+    return f"{afr.replicas.keys.pending[replica]}.volgraph-unused"
+
+
+# --- host-local stale markers -----------------------------------------------------------------------------------------
+# With these markers, one user's processes tell each other that a remote replica is outdated.
+#
+# A client that wrote while a replica was offline knows not to use that replica alone. A newly started client cannot
+# know this, and would read stale data while reporting the volume as available. So from the first missed change on, the
+# first client keeps a marker file in a directory that the user's processes share. A marker written later could come
+# after another client has already admitted the replica.
+#
+# The writer holds a lock on its marker, so the marker of an exited process does not count. An early marker, for a
+# replica that is still offline, also does not count while its writer is stopped, because the writer could not withdraw
+# it if another client healed the replica.
+#
+# Local disks need no markers, since one process owns the volume and the others go through it.
+
+ENDING = ".behind"
+EARLY_ENDING = ".early" + ENDING
+
+
+@define(eq=False)
+class StaleMarkers:
+    afr: ReplicaSet
+    withdrawn: bool = False
+    """Whether the operator has abandoned the newer replica through this client, or the client is shutting down."""
+    _disks: dict[int, bytes] = field(init=False, factory=dict)
+    """Each child's UUID as listed by the replicas, since it may have been offline since this client started."""
+    _own: dict[tuple[int, frozenset[int], str], tuple[Path, int]] = field(init=False, factory=dict)
+    """This client's marker files and the descriptors that lock them, by child, newer replicas and suffix."""
+
+    def exchange(self) -> None:
+        """Update this client's markers, and set `Member.reported_newer` from those of other clients."""
+        afr, members = self.afr, self.afr.replicas.members
+        shared = isinstance(afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
+        if not shared or not any(node.remote for node in children_first(afr)):
+            return
+        for identity in filter(None, (members[child].identity for child in sorted(members.admitted))):
+            self._disks |= {other: disk for other, disk in enumerate(identity.everyone) if disk != NO_ID}
+        self.update()
+        serving = members.may_serve(members.admitted)
+        at_risk = serving if len(serving) < len(members) and not self.withdrawn else NO_REPLICAS
+        for member in members:
+            member.reported_newer = self._newer(member.identity, serving) if member.index in at_risk else ()
+
+    def close(self) -> None:
+        self.withdrawn = True
+        self.update()
+
+    def update(self) -> None:
+        """Update this client's markers. Call when a replica becomes outdated or is known to be healed."""
+        behind, members, keys = self.afr.outdated, self.afr.replicas.members, self.afr.replicas.keys.pending
+        refused = members.admitted - members.may_serve(members.admitted)
+        children = () if self.withdrawn else behind.children & self._disks.keys()
+        wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
+        for child, newer, ending in wanted - self._own.keys():
+            with ignoring(log):  # without the directory, each client knows only of its own changes
+                self._own[child, newer, ending] = _create_marker(
+                    self._disks[child], [keys[other] for other in newer], ending
+                )
+        for outdated in self._own.keys() - wanted:
+            marker, lock = self._own.pop(outdated)
+            with ignoring(log):
+                marker.unlink()
+            os.close(lock)
+
+    def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
+        """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
+        here = {self.afr.replicas.keys.pending[each] for each in serving}
+        if identity is not None:
+            for newer in _read_markers(identity.own):
+                if here.isdisjoint(newer):
+                    return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))
+        return ()
+
+
+def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
+    """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes.
+
+    The marker gets its final name only once it is written and locked. Other clients would delete an unlocked one and
+    take an empty one for complete.
+    """
+    marker = Path(runtime_dir(), f"{disk.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
+    begun = marker.with_suffix(".begun")
+    file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        with open(file, "wb", closefd=False) as writing:
+            writing.write("\n".join(newer).encode("utf-8", "surrogateescape"))
+        begun.rename(marker)
+    except OSError:
+        os.close(file)
+        begun.unlink(missing_ok=True)
+        raise
+    return marker, file
+
+
+def _read_markers(disk: bytes) -> Iterator[list[str]]:
+    """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
+    for marker in Path(runtime_dir_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
+        with ignoring(log), marker.open("rb") as file:
+            if os.fstat(file.fileno()).st_uid != os.geteuid():
+                continue
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                marker.unlink()
+            except BlockingIOError:
+                if not marker.name.endswith(EARLY_ENDING) or _writer_runs(marker):
+                    yield file.read().decode("utf-8", "surrogateescape").split("\n")
+
+
+def _writer_runs(marker: Path) -> bool:
+    """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
+    pid = marker.name.split(".")[1].partition("-")[0]
+    with ignoring(log):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
+    return False

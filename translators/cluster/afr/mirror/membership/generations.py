@@ -1,0 +1,301 @@
+"""Generation numbers, which detect replicas that have been rolled back.
+
+A disk that was restored from a backup, reverted to a snapshot or replaced by an old clone has valid UUIDs and a
+consistent changelog. Only its generation number, a counter on its root, shows that it is old.
+
+Each replica advances its generation periodically while there are changes, once more when the client exits, and when an
+offline replica returns (see `came_up`):
+
+1. The number on the replica's own root is incremented and the time of use is stored with it. Both are synced.
+2. The other replicas record the new number on their roots.
+
+Each number is stored under the position of its replica in the member list. When a replica is removed, later ones move
+up one position and keep their numbers.
+
+A replica that reports 41 where another has recorded 57 has been rolled back. A replica's number does not advance while
+all others are offline, because nobody could record it and a restored disk would catch up. One that catches up alongside
+a third replica is detected by its solo runs (see `superblock`).
+
+The generation advances after the changes it covers. Otherwise a backup taken in between would have the new number
+without the changes, and would go undetected.
+
+No clock or lock is needed, because every recorded number was true and numbers only grow. Some clients write without
+advancing the generation: older releases, GlusterFS clients and killed processes. The next client that writes advances
+it for them. GlusterFS bricks have no generation numbers.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Protocol
+
+from volgraph.graph import Call, XattropKind, children_first, fail
+from volgraph.graph.logs import get_logger, ignoring
+from volgraph.translators.cluster.afr.default.journal import Support, journal_support
+from volgraph.translators.common.cluster import INTERNAL_PID, synced
+
+from ..members import Member, Sighting
+from ..options import no_journal_warning
+from ..replica_set import ReplicaSet
+from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
+
+log = get_logger("afr")
+
+FIRST_SECONDS = 2.0
+"""The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
+BACK_SECONDS = 1.0
+"""The delay from a replica's return to the next generation, since others may be returning too."""
+PAUSE_SECONDS = 600.0
+"""The minimum interval between two generations triggered by changes."""
+
+
+def proves_rollback(witness: int, theirs: Sighting, child: int, own: Sighting) -> bool:
+    """Return whether the witness has recorded a generation that the child has not reached, or reached without it.
+
+    A replica of another volume is not a valid witness, nor is one that the child knows was replaced or removed. But the
+    child need not know the witness, since its backup may date from the witness's predecessor.
+    """
+    recorded, disk = theirs.generations[child], theirs.identity.own
+    if recorded <= own.generations[child] and not in_solo_run(own.superblock.solo_runs, disk, recorded):
+        return False
+    are_placed = theirs.identity.fits(witness) and own.identity.fits(child)
+    if not are_placed or theirs.identity.at(child) != own.identity.own:
+        return False
+    listed = own.identity.at(witness)
+    return listed == disk or (listed != NO_ID and not own.superblock.has_retired(disk))
+
+
+class Monitor(Protocol):
+    """The interface of `MembershipMonitor` that `Generations` uses."""
+
+    @property
+    def checking(self) -> bool: ...
+    def probe(self, child: int) -> None: ...
+    def members_on(self, child: int) -> list[int]: ...
+    def positions_on(self, child: int) -> Sequence[int]: ...
+    async def read_member_lists(self) -> None: ...
+    async def write_member_lists(self) -> None: ...
+
+
+class Generations:
+    """Advances the replicas' generation numbers, and maintains `Member.seen`, `former` and `rolled_back`."""
+
+    def __init__(self, afr: ReplicaSet, monitor: Monitor) -> None:
+        self._afr, self._members, self._monitor = afr, afr.replicas.members, monitor
+        self.replies = 0
+        """The number of probe replies so far, which orders probes and replies."""
+        self._due = False
+        """Whether an advance is scheduled."""
+        self._not_before = -math.inf
+        """When the minimum interval after the last advance ends."""
+        self._closing = False
+        self._supported: dict[int, bool] = {}
+        """Whether each child supports generation numbers."""
+
+    # --- rollback detection ------------------------------------------------------------------------------------------
+
+    @property
+    def _sightings(self) -> dict[int, Sighting]:
+        return {member.index: member.seen for member in self._members if member.seen is not None}
+
+    def learn(self, member: Member, root: Superblock, sent_at: int) -> set[int]:
+        """Record the reply to a probe that was sent after `sent_at` replies. Return the children to probe again.
+
+        If another replica has recorded a higher generation for the child:
+
+        - If that was known when the probe was sent, the child has been rolled back.
+        - If it became known later, the child may have advanced after replying. It is probed again and judged by the new
+          reply.
+        """
+        self.replies += 1
+        child = member.index
+        self._keep_former(member, root.identity)
+        if root.identity is None:
+            member.seen, member.rolled_back = None, False
+            return set()
+        numbers = tuple(root.generations.get(position, 0) for position in self._monitor.positions_on(child))
+        seen = member.seen = Sighting(root.identity, numbers, root, self.replies)
+        again = {other for other, its in self._sightings.items() if proves_rollback(child, seen, other, its)}
+        again -= self._members.rolled_back
+        proofs = [each.sequence for _, each in self._proofs(child)]
+        if not proofs:
+            member.rolled_back = False
+        elif min(proofs) <= sent_at:
+            member.rolled_back = True
+        elif not member.rolled_back:
+            again.add(child)
+        return again
+
+    def _keep_former(self, member: Member, identity: Identity | None) -> None:
+        """Keep a disk's last reply if its child now has another disk or none. It counts until the disk returns.
+
+        Only a disk that a peer lists is kept, so that a foreign one cannot displace it.
+        """
+        own, last = None if identity is None else identity.own, member.seen
+        if member.former is not None and member.former.identity.own == own:
+            member.former = None
+        elif last is not None and last.identity.own != own:
+            peers = [each for other, each in self._sightings.items() if other != member.index]
+            if any(peer.identity.at(member.index) == last.identity.own for peer in peers):
+                member.former = last
+
+    def discard_former(self, child: int) -> Collection[int]:
+        """Discard a child's former disk, which the operator has declared lost. Return the children to probe again."""
+        former, self._members[child].former = self._members[child].former, None
+        return sorted(self._members.rolled_back) if former else ()
+
+    def _proofs(self, child: int) -> list[tuple[int, Sighting]]:
+        """Return the (replica, reply) pairs that record a generation which this child has lost."""
+        own = self._members[child].seen
+        replies = [(member.index, each) for member in self._members for each in (member.seen, member.former) if each]
+        return [(witness, each) for witness, each in replies if own and proves_rollback(witness, each, child, own)]
+
+    def witnesses(self, child: int) -> list[int]:
+        """Return the replicas, online or not, that recorded a generation which this one has lost."""
+        return sorted({witness for witness, _ in self._proofs(child)})
+
+    def own_number(self, child: int) -> int:
+        seen = self._members[child].seen
+        return 0 if seen is None else seen.generations[child]
+
+    def recorded(self, child: int) -> int:
+        """Return the highest generation that other replicas have recorded for this one."""
+        return max((each.generations[child] for other, each in self._sightings.items() if other != child), default=0)
+
+    def for_accepted(self, child: int, keeps_id: bool) -> dict[int, int]:
+        """Return the generation numbers, by replica, to store on the root of a child that is being accepted.
+
+        Its own number must not be lower than any recorded for it. The others' numbers come from their own roots,
+        because the child may hold higher ones from before it was removed.
+
+        With `keeps_id`, the numbers it has recorded for the others are not raised. They passed their latest generations
+        without it, so they would appear rolled back if it recorded those.
+        """
+        numbers = {other: each.generations[other] for other, each in self._sightings.items()}
+        if keeps_id:
+            own = self._members[child].seen
+            numbers = {other: min(number, own.generations[other] if own else 0) for other, number in numbers.items()}
+        return numbers | {child: max(self.own_number(child), self.recorded(child))}
+
+    # --- advancing ---------------------------------------------------------------------------------------------------
+
+    def changed(self) -> None:
+        """Schedule an advance after a change, without waiting for it.
+
+        After an idle period the advance is prompt, because until it happens a backup from any time in that period would
+        pass for the current disk.
+        """
+        if self._due or not self._monitor.checking:
+            return
+        now = self._afr.seams.clock.monotonic()
+        seconds = max(FIRST_SECONDS, self._not_before - now)
+        self._not_before = now + seconds + PAUSE_SECONDS
+        self._schedule_advance(seconds)
+
+    def came_up(self) -> None:
+        """Schedule an advance if an offline replica has returned and another one is online to record it.
+
+        An operator who upgrades a server takes a snapshot first and may roll back minutes later. Without an advance in
+        between, the snapshot would pass for the current disk.
+        """
+        online = [self._members[child] for child in self._members.online]
+        if len(online) > 1 and any(member.generation_due for member in online) and self._monitor.checking:
+            for member in online:
+                member.generation_due = False
+            self._schedule_advance(BACK_SECONDS)
+
+    def close(self) -> None:
+        """Start any pending advance now. The graph waits for it before it stops."""
+        self._closing = True
+        if self._due:
+            self._afr.tasks.start(self._advance_once())
+
+    def _schedule_advance(self, seconds: float) -> None:
+        self._due = True
+        if self._closing:
+            self._afr.tasks.start(self._advance_once())
+        else:
+            self._afr.tasks.start_daemon(self._advance_later(seconds))
+
+    async def _advance_later(self, seconds: float) -> None:
+        await self._afr.seams.clock.sleep(seconds)
+        with ignoring(log):  # ENOTCONN: an asyncio application has cancelled all its tasks
+            await self._afr.tasks.start(self._advance_once())
+        for child in sorted(self._members.online):  # an old disk may have been swapped in while this client runs
+            self._monitor.probe(child)
+
+    async def _advance_once(self) -> None:
+        """Advance the generation once. Every recorded number remains true if the process is killed partway."""
+        self._due = False
+        afr, passed = self._afr, dict[int, int]()
+        await self._monitor.read_member_lists()
+        await self._monitor.write_member_lists()
+        up = sorted(afr.replicas.up)
+        children = [child for child in up if await self._supports_generations(child)]
+        is_alone = len(up) == 1 and len(self._monitor.members_on(up[0])) > 1
+        step = 0 if is_alone else 1
+        for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
+            with ignoring(log):  # the number may not be durable, so the others must not record it
+                passed[child] = await number
+        for recording in [afr.tasks.start(self._record(child, passed)) for child in children]:
+            with ignoring(log):
+                await recording
+
+    async def _supports_generations(self, child: int) -> bool:
+        """Return False for a GlusterFS brick, which would list its root as needing a heal forever.
+
+        This is asked once, after the first change, which is also the time to warn of a child without a journal.
+        """
+        if child not in self._supported:
+            support = await journal_support(self._afr.children[child], Call(pid=INTERNAL_PID))
+            self._supported[child] = support is not Support.NONE
+            if support is not Support.FULL:
+                log.warning("%s: %s", self._afr.name, no_journal_warning(self._afr.replicas.name_of(child)))
+        return self._supported[child]
+
+    async def _next(self, child: int, step: int, up: Collection[int]) -> int:
+        """Add `step` to a child's own generation, and return the number once it is durable.
+
+        Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
+        must not catch up.
+        """
+        root, position = (
+            self._afr.replicas.root(child, Call(pid=INTERNAL_PID)),
+            self._monitor.positions_on(child)[child],
+        )
+        before, offline = self.own_number(child), self._offline_ids(child, up)
+        stored = await root.load("generations", "solo_runs", positions=[position])
+        if stored.generations.get(position, 0) < before:
+            raise fail(errno.ESTALE)
+        number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
+        if child not in self._members.resyncing:
+            await root.store(last_used_ns=await self._time_on(child))
+        await synced(root.node)
+        if offline and step:  # after the sync, so that a power loss cannot leave a run without its number
+            with ignoring(log):
+                await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
+        return number
+
+    async def _time_on(self, child: int) -> int:
+        """Return the current time by the replica's clock. A local disk uses ours."""
+        afr = self._afr
+        is_remote = any(node.remote for node in children_first(afr.children[child]))
+        return max(0, await afr.clocks.time_on(child) if is_remote else afr.seams.clock.time_ns())
+
+    def _offline_ids(self, child: int, up: Collection[int]) -> list[bytes]:
+        """Return the UUIDs in the child's member list whose replicas are not in `up`."""
+        seen = self._members[child].seen
+        return [seen.identity.at(each) for each in self._monitor.members_on(child) if each not in up] if seen else []
+
+    async def _record(self, witness: int, passed: Mapping[int, int]) -> None:
+        """Record the other replicas' new generations on a child's root.
+
+        If a higher number was already stored, another client was faster and its number is written back.
+        """
+        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
+        news = {positions[child]: number for child, number in passed.items() if child != witness}
+        while news:
+            before = await root.update_generations(XattropKind.GET_AND_SET, news)
+            news = {position: before[position] for position in news if before[position] > news[position]}

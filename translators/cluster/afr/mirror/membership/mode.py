@@ -1,0 +1,110 @@
+"""Agreement between a spec and the mode that its bricks store (see `storage.strict_mode`)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Generator, Sequence
+from typing import Any
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Translator
+from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
+
+from ..members import MODE_CONFLICTS, Reject, Rejection
+from ..replica_set import ReplicaSet
+from ..superblock import MemberOrder
+
+PAGE_BYTES = 4096
+CONVERT = ("volgraph", "convert", SPEC)
+RESIZE = (
+    Remedy(
+        "to change the number of replicas, convert the volume, change it, and convert it back; first list the original"
+        f" replicas in {SPEC} and turn strict-writes off, then",
+        CONVERT,
+    ),
+    Remedy("a conversion needs all replicas: replace a dead one with an empty directory on any host, and accept that"),
+)
+
+FACTS = {
+    Reject.STRICT: "its brick uses strict-writes, and the spec does not",
+    Reject.UNCONVERTED: "its brick has not been converted to strict-writes",
+    Reject.CONVERTING: "its conversion to or from strict-writes is unfinished",
+    Reject.RENAMED: "its brick belongs to a mirror with strict-writes that is named {error}",
+    Reject.RESIZED: "the spec adds or omits a replica, which strict-writes does not allow",
+    Reject.UNKNOWN_MODE: "its mode marker is damaged, or is from a later release",
+    Reject.NOT_A_BRICK: "strict-writes needs a brick, and its server exports another volume or lacks that mode",
+}
+
+
+def conflict_of(afr: ReplicaSet, child: int, marker: ModeMarker | None, member_list: Sequence[str]) -> Rejection | None:
+    """Return why the spec must neither use nor overwrite a child, or None. A missing marker is left to admission."""
+    if afr.strict_writes and kind_of(afr.children[child]) is BrickKind.OTHER:
+        return Rejection(Reject.NOT_A_BRICK)
+    if marker is None:
+        return None
+    if conflict := conflict_with(marker, afr.name, afr.replicas.keys.pending[: len(afr.children)], member_list):
+        return conflict
+    if marker.mode is Mode.CONVERTING:
+        return Rejection(Reject.CONVERTING)
+    return None if afr.strict_writes else Rejection(Reject.STRICT)
+
+
+def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members: Sequence[str]) -> Rejection | None:
+    """Return why a spec with this mirror name and these pending keys cannot even convert a marked brick, or None."""
+    if marker.mode is Mode.UNKNOWN:
+        return Rejection(Reject.UNKNOWN_MODE)
+    if marker.mirror != name:
+        return Rejection(Reject.RENAMED, error=marker.mirror)
+    is_resized = len(members) not in (0, len(pending)) or MemberOrder.of(pending, members).unconfigured
+    return Rejection(Reject.RESIZED) if is_resized else None
+
+
+def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequence[Remedy]:
+    """Return the next steps for one of the `FACTS`. If other replicas serve, the disk is wrong rather than the spec."""
+    match rejection.reason:
+        case Reject.CONVERTING:
+            return [Remedy("unless the conversion is still running", CONVERT)]
+        case Reject.UNKNOWN_MODE:
+            return [Remedy("update volgraph")]
+        case Reject.NOT_A_BRICK:
+            return [Remedy(f"export a storage/posix volume for {name}, with this release of volgraph")]
+        case Reject.UNCONVERTED if others_serve:
+            return [Remedy.run(f"to fill {name} from the other replicas", "accept", name)]
+        case _ if others_serve:
+            return [Remedy.run(f"mount the right disk for {name}; or give it an empty directory, then", "accept", name)]
+        case Reject.RENAMED:
+            return [Remedy(f"name the mirror {rejection.error} in {SPEC}")]
+        case Reject.RESIZED:
+            return RESIZE
+        case Reject.STRICT:
+            keep = Remedy(f"add `option strict-writes on` to the mirror in {SPEC}")
+            return [keep, Remedy("only to return to the default rules, stop all clients; then", CONVERT)]
+    return [Remedy("stop all clients; then", CONVERT), Remedy(f"or remove option strict-writes from {SPEC}")]
+
+
+def require_matching_mode(afr: ReplicaSet, leaving: int | None = None) -> None:
+    """Before a membership change, raise EINVAL if the spec disagrees with a replica other than `leaving`."""
+    members = afr.replicas.members
+    is_unconverted = not any(member.marked_strict for member in members)
+    reasons = MODE_CONFLICTS | {Reject.UNCONVERTED} if is_unconverted else MODE_CONFLICTS
+    for child in sorted(members.rejected_as(*reasons) - {leaving}):
+        name, rejection = members[child].name, members[child].rejection
+        assert rejection is not None
+        raise mode_refusal(rejection, name, bool(members.admitted))
+
+
+def mode_refusal(rejection: Rejection, name: str, others_serve: bool = False) -> OSError:
+    fact = FACTS[rejection.reason].format(error=rejection.error)
+    return refusal(errno.EINVAL, f"{name}: {fact}", *remedies_for(rejection, name, others_serve))
+
+
+def is_empty(node: Translator, call: Call) -> Generator[Awaitable[Any], Any, bool]:
+    """Return whether a root has no entries, as part of a `monitor.Conversation`."""
+    root = Fd(ROOT_GFID, is_dir=True)
+    yield node.opendir(call, ROOT_LOC, root)
+    try:
+        page: Entries = yield node.readdir(call, root, PAGE_BYTES, 0)
+    finally:
+        node.release(root)
+    return NO_FILES.issuperset(entry.name for entry in page.entries)

@@ -1,0 +1,687 @@
+"""The membership monitor, which probes each child's superblock and applies the admission decision.
+
+It keeps an empty mount point, a replaced disk or a brick of another volume from being mistaken for a replica. The
+decisions are in `admission`, and the states in `state`; this module does the I/O. If all children have replied and
+none has a UUID, this is the first use and UUIDs are assigned. That happens only once.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Fd,
+    LookedUp,
+    ReadyReply,
+    ReplyFuture,
+    Translator,
+    Xdata,
+    children_first,
+    fan_out,
+)
+from volgraph.graph import State as Link
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import with_errno
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.reply_checks import describe_fault
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
+from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
+from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
+
+from .. import superblock
+from ..changelog import Keys
+from ..members import FAULTS, Admission, Event, IdentityWrite, Member, Reject, Rejection, State
+from ..replica_set import ReplicaSet
+from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, known_keys
+from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
+from .clients import registration_keys
+from .generations import Generations
+from .mode import conflict_of, is_empty
+
+log = get_logger("afr")
+
+STARTUP_WAIT_SECONDS = 2.0
+"""How long admission waits at startup for a child that has not replied."""
+RETRY_SECONDS = 3.0
+"""The interval between probes while a child is up but not serving."""
+SUCCESSOR_SECONDS = 10.0
+"""The interval between probes that check whether an offline child has been replaced."""
+QUIET_SECONDS = 10.0
+"""How long `quiet` waits for a child that does not reply."""
+VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
+"""An xattr on the root of each brick of a GlusterFS volume."""
+
+Conversation: TypeAlias = Generator[Awaitable[Any], Any, None]
+"""A sequence of fops sent to one child, each after the previous reply.
+
+The generator yields each fop's awaitable and is resumed with the reply, or with the error as an exception.
+"""
+
+
+@define(eq=False)
+class _Channel:
+    """The monitor's bookkeeping for the I/O with one child."""
+
+    probe: object | None = None
+    """A token for the probe in flight, which distinguishes it from earlier ones."""
+    written: Identity | None = None
+    """The identity written to the child, until it has been read back."""
+    member_list: tuple[str, ...] = ()
+    """The member list on its root, as last read or written."""
+    volume_id: bytes = b""
+    """The id assigned by glusterd, if the child is a GlusterFS volume."""
+    other_mirrors: set[Identity] = field(factory=set)
+    """The identities of other mirrors on its root."""
+    logged_bug: str = ""
+    """The last bug logged, to avoid repeating it at every probe."""
+
+
+class MembershipMonitor:
+    """Probes each child that comes up, and fires the link and admission events of the members.
+
+    `update` is called after those events, with True if operations that failed may now succeed. `explain` is called
+    instead while admission is still waiting for the first replies.
+    """
+
+    def __init__(self, afr: ReplicaSet, update: Callable[[bool], None], explain: Callable[[], None]) -> None:
+        self._afr, self._members = afr, afr.replicas.members
+        self._update, self._explain = update, explain
+        self.generations = Generations(afr, self)
+        self._channels = [_Channel() for _ in afr.children]
+        self._used = UsedDisks()
+        self._writing: object | None = None
+        """A token for the identity write in flight, or None."""
+        self._first_use = False
+        self._next_write: IdentityWrite | None = None
+        """`_first_use` and `_next_write` are from the last `Admission`."""
+        self._may_mark = afr.strict_writes
+        """Whether this client may mark an empty volume as strict: once, and only before it has used the volume."""
+        self._deferred = False
+        """Whether admission must be decided again once the monitor is `settled`."""
+        self._seen_uuid = False
+        """Whether any replica has reported its own UUID, even if it is now offline. If so, the first use is over."""
+        self._new_ids: tuple[bytes, ...] = ()
+        """The UUIDs that this client proposes at first use."""
+        self._order = MemberOrder()
+        """The replicas' positions in the member lists when this client started."""
+        self._keys_of_spec = afr.replicas.keys.pending
+        self._awaits_first_replies = True
+        self._unchecked = False
+        """Whether checking is off because a child cannot store its identity."""
+        self.began_new = False
+        """Whether this client initialized a new mirror because no child had a UUID."""
+        self._closed = False
+        self._timing_startup = self._retrying = self._watching_successors = False
+        """Which of the background tasks are running."""
+
+    @property
+    def checking(self) -> bool:
+        return self._afr.known_children and not self._unchecked
+
+    @property
+    def settled(self) -> bool:
+        """Whether no probe or identity write is in flight."""
+        return not self._in_flight and self._writing is None
+
+    async def quiet(self) -> None:
+        """Wait until `settled`, but at most `QUIET_SECONDS`, since a child may hang."""
+        with anyio.move_on_after(QUIET_SECONDS):
+            while not self.settled:
+                await self._afr.graph.next_change()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no replica has a UUID yet, so that all must be up to initialize the mirror."""
+        identities = self._members.identities
+        blank = bool(identities) and not any(identities.values()) and not self._seen_uuid
+        return blank and (self._first_use or (self._awaits_first_replies and self.checking))
+
+    def is_forgotten(self, child: int) -> bool:
+        """Return whether a child is down and has been removed from the online replicas' member lists."""
+        return self._members[child].state is State.DOWN and self.is_unlisted(child)
+
+    def is_unlisted(self, child: int) -> bool:
+        """Return whether no other replica lists this one. A disk or empty mount point may still be in its place."""
+        return is_on_no_list(child, {other: each for other, each in self._members.identities.items() if other != child})
+
+    def new_id(self, child: int) -> bytes:
+        """Return a new UUID for a child. A GlusterFS volume gets its volume id, unless that was used here before."""
+        used = {each for member in self._members if member.seen for each in member.seen.superblock.predecessors}
+        used.update(each for member in self._members for each in member.predecessors)
+        used.update(each for member in self._members if member.identity for each in member.identity.everyone)
+        volume_id = self._channels[child].volume_id
+        return volume_id if volume_id and volume_id not in used else self._afr.seams.new_gfid()
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def link_up(self, child: int) -> None:
+        """Handle a child coming up. It is admitted after its probe, or immediately if checking is off."""
+        member = self._members[child]
+        if not member.connected:
+            member.fire(Event.LINK_UP)
+        if member.superblock is not None or child in self._in_flight:
+            return
+        if not self.checking and kind_of(self._afr.children[child]) is not BrickKind.STRICT:
+            member.heard, member.superblock = True, Superblock()
+            self._decide(better=True)
+        elif member.heard:
+            self._probe_peers(member)
+        self.probe(child)
+
+    def link_down(self, child: int, reason: str) -> None:
+        if self._members[child].state is not State.DOWN:
+            self._members[child].fire(Event.LINK_DOWN, reason, closing=self._closed)
+        self._abandon(child)
+        self._decide(better=False)
+        self._probe_idle(self._members.identities)  # another client may have started to resync one of them
+        if self.checking and not self._watching_successors and self._has_servers:
+            self._watching_successors = True
+            self._afr.tasks.start_daemon(self._watch_successors())
+
+    def changed(self, child: int) -> None:
+        """Probe a child again after a change below it, which may have made it suspect or trusted again."""
+        self._probe_idle(self._members.identities.keys() & {child})
+
+    def close(self) -> None:
+        """Stop probing, because the graph is shutting down."""
+        self._closed = True
+
+    # --- background tasks --------------------------------------------------------------------------------------------
+
+    @property
+    def _has_servers(self) -> bool:
+        return any(node.remote for node in children_first(self._afr))
+
+    async def _watch_successors(self) -> None:
+        """Probe the online children periodically while one is offline.
+
+        The operator may replace the offline child through another client, and the children that know this may
+        themselves be offline by the time the old disk returns.
+        """
+        while True:
+            await self._afr.seams.clock.sleep(SUCCESSOR_SECONDS)
+            if all(child.state is Link.UP for child in self._afr.children):
+                break
+            self._probe_idle(self._members.identities)
+        self._watching_successors = False
+
+    @property
+    def _has_idle_member(self) -> bool:
+        return bool(self._members.in_state(State.REJECTED, State.STANDBY))
+
+    async def _retry(self) -> None:
+        """Probe all children periodically while one is rejected or on standby.
+
+        Its fault may have cleared. Or another client may have accepted it, or removed the replica it is waiting for,
+        which changes the UUID lists on every child.
+        """
+        while self._has_idle_member:
+            await self._afr.seams.clock.sleep(RETRY_SECONDS)
+            self._probe_idle(self._members.identities.keys() | self._members.rejected_as(*FAULTS))
+            if any(member.reported_newer for member in self._members):  # the client that reported it may have exited
+                self._decide(better=True)
+        self._retrying = False
+
+    async def _end_startup_wait(self) -> None:
+        await self._afr.seams.clock.sleep(STARTUP_WAIT_SECONDS)
+        if self._awaits_first_replies:
+            self._awaits_first_replies = False
+            self._decide(better=True)
+
+    # --- probing -----------------------------------------------------------------------------------------------------
+
+    def probe(self, child: int) -> None:
+        """Read the child's superblock and decide admission again.
+
+        A child that is down or fenced is skipped. It is probed when it comes up or its fence ends.
+        """
+        if not self._closed and self._members[child].connected and child not in self._afr.fencing.fenced:
+            self._converse(self._look_up_root(child))
+
+    @property
+    def _in_flight(self) -> set[int]:
+        return {child for child, channel in enumerate(self._channels) if channel.probe is not None}
+
+    def _probe_idle(self, children: Iterable[int]) -> None:
+        for child in sorted(set(children) - self._in_flight):
+            self.probe(child)
+
+    def _probe_peers(self, member: Member) -> None:
+        """Probe the other children again before admitting one that has returned.
+
+        While it was offline, the operator may have accepted another disk in its place through another client, so their
+        earlier replies do not count. If the old disk were admitted, later changes would go to it instead of the new
+        one.
+        """
+        peers = list(self._members.identities)
+        for peer in peers:
+            self.probe(peer)
+        member.unconfirmed_by = self._in_flight.intersection(peers) or member.unconfirmed_by
+
+    def _confirm(self, peer: int) -> bool:
+        """Stop waiting for a child that has replied or gone down. Return whether that confirms a returning child."""
+        confirmed = any(member.unconfirmed_by == {peer} for member in self._members)
+        for member in self._members:
+            member.unconfirmed_by.discard(peer)
+        return confirmed
+
+    def _abandon(self, child: int) -> None:
+        """Ignore the replies still to come from a child that has gone down or failed."""
+        self._channels[child].probe = self._channels[child].written = None
+        self._confirm(child)
+
+    def _look_up_root(self, child: int) -> Conversation:
+        afr, channel = self._afr, self._channels[child]
+        token = channel.probe = object()
+        request: dict[str, Any] = superblock.request(afr.name, superblock.PROBED, range(len(afr.replicas.keys.pending)))
+        request |= {COUNT_KEY: COUNT_VALUE, "list-xattr": 1}
+        if child in afr.choice.shared:
+            request[VOLUME_ID_KEY] = ID_BYTES
+        sent_at, fault = self.generations.replies, None
+        try:
+            reply: LookedUp = yield afr.children[child].lookup(Call(pid=INTERNAL_PID, xdata=request), ROOT_LOC)
+            xdata = dict(reply.xdata or {})
+        except Exception as error:
+            fault = self._fault(child, Reject.UNREADABLE, error)
+        if channel.probe is not token:
+            return  # the child went down or was probed again meanwhile
+        channel.probe = None
+        if fault is None:
+            self._probed(self._members[child], xdata, sent_at)
+            return
+        self._members[child].heard = True
+        if self.checking:
+            self._exclude(child, fault)
+        afr.graph.node_changed()  # the code that opens the volume waits for this reply
+
+    def _probed(self, member: Member, xdata: Xdata, sent_at: int) -> None:
+        """Handle the reply to a probe. If it may be out of date, discard it and probe again."""
+        child, root = member.index, superblock.decode(self._afr.name, xdata)
+        if (conflict := conflict_of(self._afr, child, ModeMarker.read(xdata), root.members)) is not None:
+            member.heard = True
+            self._exclude(child, conflict)
+            self._afr.graph.node_changed()
+            return
+        if self._learn_member_order(child, root.members):
+            for each in (child, *self._members.identities):
+                self.probe(each)
+            return
+        root = attrs.evolve(root, identity=self._order_on(child).in_spec_order(root.identity))
+        self._seen_uuid |= root.identity is not None and root.identity.own != NO_ID
+        again = self.generations.learn(member, root, sent_at)
+        for each in sorted(again & {child, *self._members.identities, *self._in_flight}):
+            self.probe(each)
+        if child not in again and member.connected:  # those probes run synchronously, and it may have gone down
+            self._learn(member, root, xdata)
+
+    def _learn(self, member: Member, root: Superblock, xdata: Xdata) -> None:
+        """Record a child's reply, and decide admission again if anything changed."""
+        child = member.index
+        member.heard, member.blames_peers = True, bool(xdata.get(COUNT_KEY))
+        self._learn_mirrors_above(child, xdata)
+        if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
+            self._channels[child].volume_id = volume_id
+        news = self._afr.suspects.learn(child, bool(xdata.get(SUSPECT_KEY)))
+        news |= self._confirm(child)
+        was_marked, member.marked_strict = member.marked_strict, ModeMarker.read(xdata) is not None
+        news |= was_marked != member.marked_strict
+        if self.checking:
+            news |= (root.resync is None) != (member.resync is None) or root.predecessors != member.predecessors
+            member.resync = root.resync
+            self._members.refresh()
+            news |= self._learn_superblock(member, root)
+            news |= member.rolled_back != member.is_rejected(Reject.ROLLED_BACK)
+        elif member.superblock is None:  # it had a mode marker
+            member.superblock, news = Superblock(), True
+        # Identities are written only while no probe is in flight, so the last reply must trigger that in any case.
+        if news or (self.settled and (self._deferred or self._next_write or self._lost_identity())):
+            self._decide(better=True)
+        elif self.settled:
+            self._afr.graph.node_changed()
+
+    def _learn_superblock(self, member: Member, root: Superblock) -> bool:
+        """Record a child's superblock. Return whether its identity is new, or could not be stored."""
+        channel, identity = self._channels[member.index], root.identity
+        news = member.superblock is None or member.identity != identity
+        if member.is_rejected(*FAULTS):
+            member.fire(Event.RECHECK)
+        member.superblock = root
+        written, channel.written = channel.written, None
+        if written not in (None, identity) and not news:
+            self._stop_checking(member.index, "it accepts the value and does not store it")
+            return True
+        if news and identity not in (None, written):
+            self._probe_blank_children()
+        if news:
+            self._converse(self._register_replicas(member.index, identity))
+        return news
+
+    def _probe_blank_children(self) -> None:
+        """Probe blank children again, because a child has an identity written by another client.
+
+        That client may have initialized the others too, after they replied.
+        """
+        for child in [each for each, identity in self._members.identities.items() if identity is None]:
+            if child not in self._in_flight:
+                self._members[child].superblock = None
+                self.probe(child)
+
+    def _learn_mirrors_above(self, child: int, xdata: Xdata) -> None:
+        """Detect a mirror above from the identities of other mirrors on the roots.
+
+        A mirror above gives this whole afr one UUID, whereas an earlier mirror of the same bricks gave each its own.
+        """
+        afr = self._afr
+        found = superblock.identities(xdata)
+        self._channels[child].other_mirrors = {identity for name, identity in found.items() if name != afr.name}
+        on_roots = [each.other_mirrors for each in self._channels if each.other_mirrors]  # a new brick has none yet
+        afr.is_inner = bool(afr.mirrors_above or (on_roots and set.intersection(*on_roots)))
+
+    def _register_replicas(self, child: int, identity: Identity | None) -> Conversation:
+        """Register the replicas that this client knows with the child's server."""
+        for key in registration_keys(self._afr, child, identity):
+            try:
+                yield self._afr.children[child].getxattr(Call(pid=INTERNAL_PID), ROOT_LOC, key)
+            except Exception as error:  # an older server refuses, which is harmless
+                self._fault(child, Reject.UNREADABLE, error)
+
+    def _exclude(self, child: int, fault: Rejection) -> None:
+        """Reject a child that is up but failing, until it replies properly."""
+        member = self._members[child]
+        member.superblock, member.unconfirmed_by = None, set()
+        member.reject(fault)
+        self._abandon(child)
+        self._decide(better=False)
+
+    # --- admission ---------------------------------------------------------------------------------------------------
+
+    def _decide(self, better: bool) -> None:
+        """Decide which children are admitted, and at first use write the next identity.
+
+        `better` means that a child connected or reported new state, so operations that failed may now succeed.
+        """
+        afr, members = self._afr, self._members
+        self._deferred &= not self.settled
+        if self._deferred or self._waits_for_others():
+            self._explain()
+            return
+        if self.checking:
+            admission = admit(members, self._used, afr.state is Link.UP, self._proposed_ids())
+            self._used.add(members, admission.admitted)
+        else:
+            admission = Admission(frozenset(members.identities))
+        if afr.strict_writes:
+            self._may_mark &= afr.state is not Link.UP
+            if self._marking_due(admission):
+                self._deferred = True
+                if self.settled:
+                    self._converse(self._mark_if_empty())
+                return
+            admission = without_restored(without_unconverted(admission, members), members)
+        self._first_use, self._next_write = admission.first_use, admission.write
+        members.apply(admission)
+        if admission.write is None or members.active != admission.admitted:  # a new mirror is not reported as down
+            self._update(better)
+        if self._has_idle_member and not self._retrying:
+            self._retrying = True
+            afr.tasks.start_daemon(self._retry())
+        if admission.write is not None and self.settled:
+            self.began_new = True
+            self._converse(self._write_identity(*admission.write))
+        elif self.settled and (lost := self._lost_identity()) is not None:
+            self._converse(self._write_identity(*lost, os.XATTR_CREATE))
+
+    def _waits_for_others(self) -> bool:
+        """Return whether admission at startup must still wait for more children to reply.
+
+        Without this wait the fastest child would win, even a disk of another mirror or a removed replica. A silent
+        child is waited for at most `STARTUP_WAIT_SECONDS`.
+        """
+        if not self._awaits_first_replies or not self.checking:
+            return False
+        members = self._members
+        cannot_be_outvoted = 2 * len(agreeing(members.identities)) > len(members)
+        if cannot_be_outvoted or all(member.heard for member in members):
+            self._awaits_first_replies = False
+            return False
+        if not self._timing_startup and self._has_servers:
+            self._timing_startup = True
+            self._afr.tasks.start_daemon(self._end_startup_wait())
+        return True
+
+    # --- marking an empty volume as strict ---------------------------------------------------------------------------
+
+    def _marking_due(self, admission: Admission) -> bool:
+        """Return whether a replica lacks the mode marker, although all are present and need no heal."""
+        members = self._members
+        has_all = admission.write is not None or len(admission.admitted) == len(self._afr.replicas.keys.pending)
+        is_idle = not any(each.blames_peers or each.resync for each in members)
+        return self._may_mark and has_all and is_idle and not all(each.marked_strict for each in members)
+
+    def _mark_if_empty(self) -> Conversation:
+        """Mark all replicas if none has a file, and probe them again. The files may be from a client that was first."""
+        afr, call, child = self._afr, Call(pid=INTERNAL_PID), 0
+        self._writing = object()
+        try:
+            for child in range(len(afr.children)):
+                if not (yield from is_empty(afr.children[child], call)):
+                    break
+            else:
+                for child in range(len(afr.children)):
+                    yield from _store_on_root(afr.children[child], ModeMarker(Mode.STRICT, afr.name).xattrs)
+            self._may_mark = False
+        except Exception as error:
+            if self._members[child].connected:
+                self._exclude(child, self._fault(child, Reject.UNWRITABLE, error))
+        for each in self._members.identities:
+            self.probe(each)
+        self._writing = None
+        self._decide(better=True)
+
+    # --- writing identities ------------------------------------------------------------------------------------------
+
+    def _proposed_ids(self) -> tuple[bytes, ...]:
+        """Return the UUIDs for a new mirror, or none once this client has seen an existing one.
+
+        If all its disks are unmounted later, the empty mount points are not a new mirror.
+        """
+        if not self._new_ids and not any(self._members.identities.values()):
+            self._new_ids = tuple(self._afr.seams.new_gfid() for _ in self._channels)
+        # A GlusterFS volume uses its own id, which it may have only just reported.
+        ids = tuple(channel.volume_id or own for channel, own in zip(self._channels, self._new_ids, strict=False))
+        return () if self._seen_uuid else ids
+
+    def _lost_identity(self) -> tuple[int, Identity] | None:
+        """Return a GlusterFS child that has lost its identity, together with the identity to restore.
+
+        A GlusterFS volume loses its root xattrs when it moves to other bricks. Its UUID here is the id that glusterd
+        gave it, so the other replicas still recognize it.
+        """
+        identities = self._members.identities
+        if self.checking:
+            for child in identities:
+                if identities[child] is None and (volume_id := self._channels[child].volume_id):
+                    for other in filter(None, map(identities.get, sorted(self._members.admitted))):
+                        if other.at(child) == volume_id:
+                            return child, Identity(volume_id, other.everyone)
+        return None
+
+    def _write_identity(self, child: int, identity: Identity, flags: int) -> Conversation:
+        """Write an identity to a child's root and sync it. A child that lost it in a power cut would be rejected."""
+        afr, token = self._afr, object()
+        self._writing, pending = token, afr.replicas.keys.pending
+        stored = Identity(identity.own, self._order.in_stored_order(identity.everyone))
+        values = superblock.encode(afr.name, identity=stored, members=self._order.in_stored_order(pending))
+        if rules := afr.wanted_copies.stamp(pending):
+            values |= superblock.encode(afr.name, replica_rules=rules)
+        fault, code = None, None
+        try:
+            yield from _store_on_root(afr.children[child], values, flags)
+        except Exception as error:
+            fault, code = self._fault(child, Reject.UNWRITABLE, error), getattr(error, "errno", None)
+        if self._writing is not token:
+            return
+        self._writing = None
+        if self._members[child].superblock is None:
+            self._decide(better=False)
+        elif fault is None or code == errno.EEXIST:  # read it back: if another client wrote first, its value wins
+            self._channels[child].written = identity
+            self.probe(child)
+        elif code in REFUSALS and not afr.strict_writes:
+            self._stop_checking(child, fault.error)
+            self._decide(better=True)
+        else:
+            self._exclude(child, fault)
+            afr.graph.node_changed()
+
+    def _stop_checking(self, child: int, reason: str) -> None:
+        """Admit all children unchecked, because one cannot store its identity."""
+        log.warning(
+            "%s: replicas are not checked, because %s refuses %s (%s); an empty or wrong disk would go undetected",
+            *(self._afr.name, self._members[child].name, superblock.IDENTITY.key(self._afr.name), reason),
+        )
+        self._unchecked = True
+
+    # --- member lists ------------------------------------------------------------------------------------------------
+
+    def _learn_member_order(self, child: int, member_list: tuple[str, ...]) -> bool:
+        """Learn from a root which replicas the spec renames, reorders or omits.
+
+        Return True if this is new. All children must then be probed again, because the order of the UUIDs in earlier
+        replies was unknown and there are more keys to request.
+        """
+        afr = self._afr
+        self._channels[child].member_list = member_list
+        self._detect_removed()
+        if not self.checking or afr.state is Link.UP or self._order.positions:
+            return False
+        keys = known_keys(self._keys_of_spec, [channel.member_list for channel in self._channels])
+        if renamed := keys != afr.replicas.keys.pending and not afr.pending_names:
+            self._use_pending_keys(keys)
+        self._order = MemberOrder.of(afr.replicas.keys.pending, member_list)
+        if self._order.positions:
+            self._use_pending_keys((*afr.replicas.keys.pending, *self._order.unconfigured))
+        return renamed or bool(self._order.positions)
+
+    def _use_pending_keys(self, pending: tuple[str, ...]) -> None:
+        replicas = self._afr.replicas
+        replicas.keys = Keys.of(self._afr.name, pending, replicas.keys.dirty, replicas.keys.arbiters)
+
+    def _detect_removed(self) -> None:
+        """Detect replicas that were removed through another client, which no root lists any more.
+
+        Such a replica no longer needs to be blamed if the spec omits it, and nobody waits for the changes that only it
+        had.
+        """
+        replicas = self._afr.replicas
+        lists = [self._channels[child].member_list for child in self._members.admitted]
+        if lists and all(lists):
+            listed = {key for each in lists for key in each}
+            gone = frozenset(replica for replica, key in enumerate(replicas.keys.pending) if key not in listed)
+            replicas.forgotten = gone.difference(range(len(replicas.children)))
+            for replica in gone:
+                self._afr.outdated.abandon(replica)
+
+    def _order_on(self, child: int) -> MemberOrder:
+        """Return the replicas' positions in the lists on this child's root.
+
+        They differ from those on other roots if the child was removed, or was offline when another replica was. Another
+        client may also have just removed a replica, which moves the later ones up.
+        """
+        own = self._channels[child].member_list
+        return MemberOrder.of(self._afr.replicas.keys.pending, own) if own else self._order
+
+    def positions_on(self, child: int) -> Sequence[int]:
+        """Return the position of each replica on this child's root."""
+        return self._order_on(child).positions or range(len(self._afr.replicas.keys.pending))
+
+    def members_on(self, child: int) -> list[int]:
+        """Return the members according to a child's root, in the order of its lists."""
+        identity = self._members[child].identity
+        in_order = self._order_on(child).in_stored_order(range(len(self._afr.replicas.keys.pending)))
+        return [replica for replica in in_order if identity is not None and identity.at(replica) != NO_ID]
+
+    async def read_member_lists(self) -> None:
+        """Reread the member lists on the roots. Call before a write that depends on their order."""
+        afr = self._afr
+        call = Call(pid=INTERNAL_PID, xdata=superblock.request(afr.name, ["members"]))
+        for outcome in await fan_out(afr.replicas.children_up(), Translator.lookup, call, ROOT_LOC):
+            if outcome.value is not None:
+                channel = self._channels[afr.replicas.index[outcome.child]]
+                channel.member_list = superblock.decode(afr.name, outcome.value.xdata).members
+        self._detect_removed()
+
+    async def write_member_lists(self) -> None:
+        """Write all members' pending keys to every root, so that a client whose spec omits a replica learns of it."""
+        replicas = self._afr.replicas
+        if self._order.unconfigured or not replicas.all_online:
+            return
+        for child in sorted(replicas.up):
+            member_list = self._order_on(child).in_stored_order(replicas.keys.pending)
+            if self._channels[child].member_list != member_list:
+                with ignoring(log):
+                    await replicas.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
+                    self._channels[child].member_list = member_list
+
+    # --- conversations -----------------------------------------------------------------------------------------------
+
+    def _fault(self, child: int, reason: Reject, error: Exception) -> Rejection:
+        """Describe a child's exception. A bug is logged with its traceback, since there is no caller to raise it to."""
+        if isinstance(error, OSError):
+            log.debug("%s: a request to %s failed: %s", self._afr.name, self._members[child].name, str(error))
+            return Rejection(reason, error=str(with_errno(error).strerror))
+        bug = describe_fault(error)
+        if self._channels[child].logged_bug != bug:
+            self._channels[child].logged_bug = bug
+            log.error("%s: %s", self._afr.name, bug, exc_info=error)
+        return Rejection(Reject.BUG, error=bug)
+
+    def _converse(self, conversation: Conversation, answer: ReplyFuture[Any] | None = None) -> None:
+        """Start a conversation, or resume it with the reply it was waiting for.
+
+        It runs synchronously for as long as the child replies immediately. A graph of such children is therefore up as
+        soon as it is opened, without starting a task.
+        """
+        try:
+            awaited = next(conversation) if answer is None else _resume(conversation, answer)
+            while type(awaited) is ReadyReply:
+                awaited = conversation.send(awaited.value)
+        except StopIteration:
+            return
+        future = self._afr.tasks.coming(awaited)
+        future.when_settled(partial(self._converse, conversation, future))
+
+
+def _store_on_root(node: Translator, values: Mapping[str, bytes], flags: int = 0) -> Conversation:
+    """Set xattrs on a child's root, and sync it."""
+    call, root = Call(pid=INTERNAL_PID), Fd(ROOT_GFID, is_dir=True)
+    yield node.setxattr(call, ROOT_LOC, values, flags)
+    yield node.opendir(call, ROOT_LOC, root)
+    try:
+        yield node.fsyncdir(call, root)
+    except OSError as error:
+        if error.errno not in NEVER_SYNCED:
+            raise
+        log_ignored(log, error)
+    finally:
+        node.release(root)
+
+
+def _resume(conversation: Conversation, answer: ReplyFuture[Any]) -> Awaitable[Any]:
+    """Resume a conversation with a settled reply, and return the next awaitable."""
+    try:
+        reply = answer.result()
+    except Exception as error:
+        return conversation.throw(error)
+    return conversation.send(reply)

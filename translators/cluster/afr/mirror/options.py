@@ -1,0 +1,369 @@
+"""The options of afr, including per-file replica counts, and their validation against its children."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import takewhile
+from typing import ClassVar
+
+import attrs
+
+from volgraph.graph import FOPS, Capability, Translator, all_capabilities, children_first, option
+from volgraph.graph import options as kinds
+from volgraph.graph._attrs import frozen
+from volgraph.graph.healing import RULE_FORMS
+from volgraph.graph.options import Converted
+from volgraph.graph.registry import USE_GLUSTERFS
+from volgraph.translators.common.cluster import fits, pattern_warning
+from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
+
+from .changelog import NO_REPLICAS, is_ambiguous_name
+from .policy import Policy
+from .quorum import Quorum, quorum_of, risks_of
+
+# --- per-file replica counts ------------------------------------------------------------------------------------------
+# The patterns of `option replicate *.pdf:3,*:2`.
+#
+# Every replica has every directory entry, but only the first N children hold a file's data, where N comes from the
+# matching pattern. The others are the file's arbiters (`file_arbiters`): they store an empty file with the right owner,
+# mode and attributes. They vote and blame like any replica, and are never read.
+#
+# Each file's changelog records its arbiters, so the patterns are consulted only when a file is created or gets another
+# name, and during a heal of all files.
+
+ANY_CASE = "any case"
+"""Tags rules that were applied case-insensitively. The files of a mirror without the tag are checked again."""
+
+
+@frozen
+class ReplicaCounts:
+    rules: tuple[tuple[str, int], ...]
+    """Pairs of file name pattern and replica count. The first match applies."""
+    children: int
+    everywhere: bool = attrs.field(init=False)
+    """Whether every replica holds the data of every file."""
+
+    @everywhere.default
+    def _all_rules_want_all(self) -> bool:
+        return all(number == self.children for _, number in self.rules)
+
+    @classmethod
+    def parse(cls, text: str, children: int) -> ReplicaCounts:
+        """Parse the option value. Raise ValueError with a description of the problem if it is invalid."""
+        rules = list[tuple[str, int]]()
+        for rule in filter(None, map(str.strip, text.split(","))):
+            pattern, _, number = rule.rpartition(":")
+            if not pattern or not number.isdecimal():
+                raise ValueError(f"'{rule}' is not a pattern with a number of copies")
+            if not 1 <= int(number) <= children:
+                raise ValueError(f"'{rule}' asks for {int(number)} copies, and there are {children} children")
+            rules.append((pattern, int(number)))
+        return cls(tuple(rules), children)
+
+    @property
+    def numbers(self) -> frozenset[int]:
+        """The replica counts that a file can have."""
+        return frozenset((self.children, *(number for _, number in self.rules)))
+
+    def stamp(self, pending: Sequence[str]) -> tuple[str, ...]:
+        """Return `Superblock.replica_rules` for when all files conform. Empty if every replica holds every file."""
+        rules = ",".join(f"{pattern}:{number}" for pattern, number in self.rules)
+        return () if self.everywhere else (ANY_CASE, rules, *pending)
+
+    def of(self, name: bytes) -> int:
+        """Return how many replicas should hold the data of a file with this name; all if no pattern matches."""
+        return next((number for pattern, number in self.rules if fits(name, pattern)), self.children)
+
+    def file_arbiters(self, name: bytes, up: Collection[int]) -> frozenset[int]:
+        """Return the arbiters for a new file.
+
+        The choice normally ignores which replicas are online, since an offline one is healed when it returns. But if
+        all intended data replicas are offline, the file could not be written. It then gets no arbiters until the next
+        heal of all files.
+        """
+        number = self.of(name)
+        return frozenset(range(number, self.children)) if any(child < number for child in up) else NO_REPLICAS
+
+
+# --- options ----------------------------------------------------------------------------------------------------------
+
+STRICT_REPLICAS_MIN = 3
+SERVER_EACH = "give each replica its own server, or a different volume of this server"
+
+
+def loses_journal(child: Translator) -> bool:
+    """Return whether a child, or a node below it, declares that it does not keep the journal."""
+    return Capability.JOURNAL not in all_capabilities(children_first(child))[child]
+
+
+def no_journal_warning(replica: str) -> str:
+    return f"replica {replica} does not keep the journal of missed changes, so a heal may restore deleted files"
+
+
+@attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
+class AfrSettings(Translator, ModeUser):
+    """The options of `Afr`."""
+
+    quorum_type: str = option(
+        kinds.one_of("none", "fixed", "auto"),
+        default="",
+        help="how many replicas must be online. none: one; fixed: `quorum-count`; auto: more than half, or exactly"
+        " half including the first. The default is auto for more than two children, otherwise none",
+    )
+    quorum_count: int = option(
+        kinds.integer(low=1), default=1, help="with quorum-type fixed: how many replicas must be online"
+    )
+    read_subvolume: str = option(kinds.text, default="", help="the child to read from, if its copy is good")
+    choose_local: bool = option(kinds.boolean, default=True, help="prefer a replica on this host for reads")
+    read_hash_mode: int = option(
+        kinds.integer(low=0, high=3),
+        default=1,
+        help="how reads are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and client; 3:"
+        " the one with the fewest outstanding reads",
+    )
+    strict_reads: bool = option(
+        kinds.boolean,
+        default=False,
+        help="query all replicas before each read, and reply only if a quorum has the same good copy. No later read"
+        " then returns older data",
+    )
+    eager_lock: bool = option(
+        kinds.boolean,
+        default=True,
+        help="keep a file locked after a write, so that the next write costs one round trip",
+    )
+    eager_entry_lock: str = option(
+        kinds.one_of("auto", "on", "off"),
+        default="auto",
+        help="keep a directory locked after an entry operation, so that the next one costs one round trip. If other"
+        " clients also change the directory, only single entries are locked for a while. auto: on unless a child"
+        " is on a GlusterFS server, whose healer would resurrect removed entries if a brick went down with the"
+        " directory locked",
+    )
+    post_op_delay: Converted[float] = option(
+        kinds.duration(low=0),
+        default=1.0,
+        key="post-op-delay-secs",
+        help="how long a file or directory stays locked for the next change; it may take up to twice as long. flush,"
+        " fsync and lock contention release it immediately",
+    )
+    optimistic_change_log: bool = option(
+        kinds.boolean,
+        default=False,
+        help="while all replicas are current, skip the dirty flag for entry and metadata operations. This saves two"
+        " round trips, but if a client dies during an operation, replicas may differ without any pending counter",
+    )
+    ensure_durability: bool = option(
+        kinds.boolean, default=True, help="fsync overwritten data before clearing the dirty flag"
+    )
+    laggard_timeout: Converted[float] = option(
+        kinds.duration(low=0),
+        default=0.0,
+        help="how long to wait for a replica after a quorum has replied; 0 waits indefinitely. A late replica is"
+        " blamed for what it misses and is fenced until it has replied to everything or disconnects. Set this on"
+        " all clients of a volume, with a longer time for an afr above another",
+    )
+    self_heal_daemon: bool = option(
+        kinds.boolean, default=True, help="heal in the background as soon as a replica comes back online"
+    )
+    pending_names: Converted[tuple[str, ...]] = option(
+        kinds.words(),
+        default=(),
+        key="afr-pending-xattr",
+        help="the name of each child in the changelog keys. The default is its name in the spec",
+    )
+    dirty_key: str = option(
+        kinds.text,
+        default="",
+        key="afr-dirty-xattr",
+        help="the xattr that flags changes in flight. The default is trusted.afr.dirty, or trusted.afr.NAME.dirty,"
+        " with this volume's name, above another afr",
+    )
+    favorite_child_policy: str = option(
+        kinds.text,
+        default="",
+        help="which version wins a split-brain: `source=CHILD`, `newest`, `largest` or `majority`. The other"
+        " versions are saved as conflict copies. By default the operator decides each case",
+    )
+    known_children: bool = option(
+        kinds.boolean,
+        default=True,
+        help="identify each replica by a UUID on its root, and quarantine new, wrong and restored disks until the"
+        " operator accepts them",
+    )
+    replicate: str = option(
+        kinds.text,
+        default="",
+        help="how many replicas hold a file's data, by file name: `*.pdf:3,*:2`. The first matching pattern applies,"
+        " ignoring case; without a match, all do. The first children hold the data. The others are the file's"
+        " arbiters: they store its entry and vote, but are never read",
+    )
+
+    arbiter_count: int = option(
+        kinds.integer(low=0, high=1),
+        default=0,
+        help="1: the last child is the arbiter of a volume that GlusterFS manages. It stores all entries and votes,"
+        " but holds no file data. For your own mirrors use `replicate` instead",
+    )
+    thin_arbiter: str = option(
+        kinds.text, default="", help="not supported: a child that records only which replica is stale"
+    )
+    strict_writes: bool = option(
+        kinds.boolean,
+        default=False,
+        help="acknowledge a change only when a majority has a current copy, and recover stale copies first if"
+        " necessary. It needs three or more bricks, and the bricks store it: after changing it, run `volgraph convert`",
+    )
+
+    children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+    exclusive: ClassVar[bool] = True
+    needs: ClassVar[frozenset[Capability]] = frozenset(
+        (Capability.PARTIAL_WRITES, Capability.XATTRS, Capability.XATTROP, Capability.LOCKS)
+    )
+    ignored_options: ClassVar[frozenset[str]] = frozenset(
+        (
+            *(f"{what}-{about}" for what in ("data", "metadata", "entry") for about in ("self-heal", "change-log")),
+            *("background-self-heal-count", "heal-wait-queue-length", "data-self-heal-algorithm", "self-heal", "debug"),
+            *("data-self-heal-window-size", "quorum-reads", "lock-node", "pre-op-compat", "full-lock"),
+            *("locking-scheme", "granular-entry-heal", "consistent-metadata", "iam-self-heal-daemon", "node-uuid"),
+            *("iam-nfs-daemon", "heal-timeout", "shd-max-threads", "shd-wait-qlength", "use-anonymous-inode"),
+            *("volume-id", "strict-readdir", "*-lock-server-count", "halo-*"),
+            *("use-compound-fops", "self-heal-readdir-size", "read-subvolume-index"),
+        )
+    )
+
+    def problems(self) -> Sequence[tuple[str | None, str, str]]:
+        """Return (option, problem, hint) for each option that does not fit the children."""
+        found: list[tuple[str | None, str, str]] = []
+        count, names = len(self.children), [child.name for child in self.children]
+        if self.quorum_type == "fixed" and self.quorum_count > count:
+            found.append(
+                ("quorum-count", f"a quorum of {self.quorum_count} needs more than {count} children", f"1 to {count}")
+            )
+        if self.pending_names and len(self.pending_names) != count:
+            found.append(("afr-pending-xattr", f"needs {count} names, one per child", f"write {','.join(names)}"))
+        if self.read_subvolume and self.read_subvolume not in names:
+            found.append(("read-subvolume", f"'{self.read_subvolume}' is not a child", f"one of {', '.join(names)}"))
+        try:
+            Policy.parse(self.favorite_child_policy, names)
+        except OSError:
+            found.append(
+                (
+                    "favorite-child-policy",
+                    f"'{self.favorite_child_policy}' does not choose a version",
+                    f"write {RULE_FORMS}",
+                )
+            )
+        found += self._arbiter_problems()
+        found += [
+            (None, f"{one} and {other} are the same replica: {export}", SERVER_EACH)
+            for one, other, export in self._twins()
+        ]
+        if self.thin_arbiter:
+            found.append(("thin-arbiter", f"'{self.thin_arbiter}' is a thin arbiter: not supported", USE_GLUSTERFS))
+        if self.strict_writes:
+            found += self._strict_problems()
+        return found
+
+    def _strict_problems(self) -> Iterator[tuple[str | None, str, str]]:
+        """Yield what `strict-writes` cannot work with: children, other options, and the fops of a subclass."""
+        count = len(self.children)
+        if count < STRICT_REPLICAS_MIN:
+            problem = (
+                f"strict-writes needs at least {STRICT_REPLICAS_MIN} replicas, so that a majority survives an outage"
+            )
+            hint = "list all replicas; to change their number, first remove the option and run `volgraph convert`"
+            yield "strict-writes", problem, hint
+        for node in filter(None, map(obstacle_in, self.children)):
+            problem = f"strict-writes needs the terms that bricks store, and '{node.name}' is a {node.type_name}"
+            yield "strict-writes", problem, f"use local or served bricks, and put other translators above {self.name}"
+        has_arbiters = False
+        with suppress(ValueError):  # `_arbiter_problems` reports an invalid option
+            has_arbiters = not self.wanted_copies.everywhere
+        has_other_count = self.quorum_type == "fixed" and self.quorum_count != count // 2 + 1
+        for key, is_set, reason in (
+            ("quorum-type", self.quorum_type == "none", "always uses a majority"),
+            ("quorum-count", has_other_count, "always uses a majority"),
+            ("replicate", has_arbiters, "needs the data on every replica that votes"),
+            ("arbiter-count", self.arbiter_count, "needs the data on every replica that votes"),
+            ("optimistic-change-log", self.optimistic_change_log, "needs a dirty flag before every change"),
+            ("laggard-timeout", self.laggard_timeout, "must wait for every replica that it has locked"),
+            ("favorite-child-policy", self.favorite_child_policy, "has no split-brain to resolve"),
+            ("ensure-durability", not self.ensure_durability, "must sync a copy before it counts as current"),
+            ("known-children", not self.known_children, "must recognize a replaced disk"),
+            ("afr-dirty-xattr", self.dirty_key, "has a fixed dirty key"),
+        ):
+            if is_set:
+                yield key, f"conflicts with strict-writes, which {reason}", f"remove option {key}"
+        for subclass in takewhile(lambda each: not each.__module__.startswith(f"{__package__}."), type(self).__mro__):
+            if fops := ", ".join(sorted(FOPS.keys() & vars(subclass))):
+                problem = f"strict-writes would bypass the fops that {subclass.__name__} overrides: {fops}"
+                yield "strict-writes", problem, "override them in a separate translator above the mirror"
+
+    def _arbiter_problems(self) -> Iterator[tuple[str | None, str, str]]:
+        """Yield the problems with the arbiter options, `arbiter-count` and `replicate`."""
+        count = len(self.children)
+        foreign = bool(self.pending_names) or not self.known_children
+        if self.arbiter_count and count < 3:
+            yield "arbiter-count", f"an arbiter needs at least 3 children, and there are {count}", "write 0"
+        elif self.arbiter_count and not foreign:
+            yield (
+                "arbiter-count",
+                f"'{self.children[-1].name}' can be an arbiter only in a GlusterFS volume: if the children were"
+                " reordered, empty files would be read",
+                f"set replicate to *:{count - 1} instead",
+            )
+        try:
+            wanted = ReplicaCounts.parse(self.replicate, count)
+        except ValueError as error:
+            yield "replicate", str(error), f"write *.pdf:{count},*:{max(1, count - 1)}, or leave it out"
+            return
+        if wanted.everywhere:
+            return
+        if self.arbiter_count:
+            yield "replicate", "the last child is already an arbiter and holds no data", f"*:{count}"
+        elif foreign:
+            yield (
+                "replicate",
+                "GlusterFS's healer manages this volume and would copy all data to every replica",
+                f"*:{count}",
+            )
+
+    @cached_property
+    def wanted_copies(self) -> ReplicaCounts:
+        return ReplicaCounts.parse(self.replicate, len(self.children))
+
+    def _twins(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the pairs of clients below different children that connect to the same volume of one server."""
+        seen: dict[tuple[str, str], tuple[Translator, Translator]] = {}
+        for child in self.children:
+            for node in children_first(child):
+                if (export := node.served_volume) is not None:
+                    other, client = seen.setdefault(export, (child, node))
+                    if other is not child and client is not node:
+                        server, volume = export
+                        yield client.name, node.name, f"both reach {volume} of {server}"
+
+    def warnings(self) -> Sequence[str]:
+        if len(self.children) == 1:
+            return ["nothing is mirrored, because it has only one replica: add a second volume to its subvolumes"]
+        # All processes on a host see the same local disks, so only remote replicas can be partitioned.
+        found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
+        found += [no_journal_warning(child.name) for child in self.children if loses_journal(child)]
+        for name in self.pending_names or [child.name for child in self.children]:
+            if is_ambiguous_name(name):
+                found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")
+        with suppress(ValueError):  # `problems` reports an invalid option
+            found += filter(None, (pattern_warning(pattern) for pattern, _ in self.wanted_copies.rules))
+            if self.wanted_copies.of(b"") == 1:  # the empty name matches only `*`
+                found.append("option replicate gives most files only one copy, so they are lost if its disk fails")
+        return found
+
+    @property
+    def asked_quorum(self) -> Quorum:
+        """The quorum that the options specify."""
+        if self.strict_writes:  # `auto` would also accept exactly half
+            return quorum_of("fixed", len(self.children) // 2 + 1, len(self.children))
+        return quorum_of(self.quorum_type, self.quorum_count, len(self.children))

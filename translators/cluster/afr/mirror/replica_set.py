@@ -1,0 +1,326 @@
+"""The replica set: the state and component interfaces that all parts of afr share, and read replica selection.
+
+`ReplicaSet` refers to the higher components through protocols, so that it does not have to import them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from enum import IntEnum
+from functools import cached_property
+from typing import Any, Protocol
+
+import attrs
+
+from volgraph.graph import NULL_GFID, Call, Gfid, Loc, ReplyFuture, State, Translator, children_first
+from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Checkable, find_all
+from volgraph.graph.features import features_of
+from volgraph.graph.graph import own_nodes, reached_only_through
+from volgraph.graph.healing import HealReport
+from volgraph.translators.storage.drift import MirrorClients
+
+from .changelog import Counters, Kind
+from .fencing import Fencing
+from .listing import ListingCache
+from .options import AfrSettings
+from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
+
+# --- read replica selection -------------------------------------------------------------------------------------------
+
+
+class HashMode(IntEnum):
+    """The values of GlusterFS's option `read-hash-mode`."""
+
+    FIRST = 0
+    BY_GFID = 1
+    """All clients read the same replica, so a file is cached on only one brick."""
+    BY_GFID_AND_CLIENT = 2
+    FEWEST_READS = 3
+
+
+def used_by_others(children: Sequence[Translator]) -> frozenset[int]:
+    """Return the shared children: those whose files other clients change without going through this afr."""
+    return frozenset(n for n, top in enumerate(children) if any(node.has_other_users for node in children_first(top)))
+
+
+@define(eq=False)
+class ReadChoice:
+    """Chooses among good copies.
+
+    The child `preferred` is read if its copy is good. It is the one named by the option `read-subvolume`, or else a
+    shared child. Otherwise `mode` chooses among the local children in `near`, or among all if none of those has a good
+    copy. An arbiter is never in `near`, since its listings would lack the file sizes.
+    """
+
+    preferred: int | None
+    near: frozenset[int]
+    mode: HashMode
+    children: int
+    shared: frozenset[int] = frozenset()
+    """The children that are shared with other clients (see `used_by_others`)."""
+    in_flight: list[int] = field(init=False)
+    """The number of outstanding reads on each child."""
+    _hashed: bool = field(init=False)
+    _salt: int = field(init=False, default=0)
+
+    def __attrs_post_init__(self) -> None:
+        self.in_flight = [0] * self.children
+        self._hashed = self.mode in (HashMode.BY_GFID, HashMode.BY_GFID_AND_CLIENT)
+
+    def set_client_salt(self, number: int) -> None:
+        """Set the number that distinguishes this client from others, for `BY_GFID_AND_CLIENT`."""
+        if self.mode is HashMode.BY_GFID_AND_CLIENT:
+            self._salt = number
+
+    @classmethod
+    def from_options(cls, afr: AfrSettings) -> ReadChoice:
+        """Build the choice from an afr's options. A child is near if nothing below it is in another process."""
+        names = [child.name for child in afr.children]
+        shared = used_by_others(afr.children)  # the other replicas may lack what was written there
+        preferred = names.index(afr.read_subvolume) if afr.read_subvolume in names else min(shared, default=None)
+        far = {n for n, child in enumerate(afr.children) if any(node.remote for node in children_first(child))}
+        near = frozenset(range(len(names))) - far if afr.choose_local and far else frozenset[int]()
+        if afr.arbiter_count:
+            holding = frozenset(range(len(names) - 1))
+            near = near & holding or holding
+        return cls(preferred, near, HashMode(afr.read_hash_mode), len(names), shared)
+
+    def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID) -> int:
+        """Return the child to read from."""
+        if len(copies) == 1:
+            return next(iter(copies))
+        if self.preferred in copies:
+            return self.preferred  # type: ignore[return-value]
+        candidates = (self.near.intersection(copies) or copies) if self.near else copies
+        if self._hashed:
+            hashed = (gfid[15] ^ gfid[14] ^ self._salt) % self.children
+            if hashed in candidates:
+                return hashed
+        if self.mode is HashMode.FEWEST_READS:
+            return min(sorted(candidates), key=self.in_flight.__getitem__)
+        return min(candidates)
+
+
+# --- component interfaces and shared state ----------------------------------------------------------------------------
+
+
+class EagerLocks(Protocol):
+    """The locks that this client keeps between changes: open transactions, or the holds of `strict-writes`."""
+
+    domain: str
+
+    @property
+    def any_open(self) -> bool: ...
+    async def close_all(self) -> None: ...
+    def close_all_soon(self) -> None: ...
+    def child_state_changed(self, child: int) -> None: ...
+    def disable_eager_locks(self) -> None: ...
+    def contended(self, gfid: Gfid, is_dir: bool) -> None: ...
+
+
+class Transactions(Protocol):
+    """The interface of the eager-lock manager that reads and heals use."""
+
+    @property
+    def any_open(self) -> bool: ...
+    async def close(self, gfid: Gfid) -> None: ...
+    def close_all_soon(self) -> None: ...
+    def holds_good_copies(self, gfid: Gfid) -> bool: ...
+    def is_open(self, gfid: Gfid) -> bool: ...
+    def own_dirty_counts(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]: ...
+    def released(self, gfids: Collection[Gfid]) -> AbstractContextManager[None]: ...
+
+
+class Healer(Protocol):
+    """The interface of the self-heal daemon that reads and writes use."""
+
+    trouble: str
+
+    async def heal(self, gfid: Gfid | None, full: bool) -> HealReport: ...
+    async def marked(self, indices: Sequence[str] = ..., on: Collection[int] | None = ...) -> set[Gfid] | None: ...
+    def wake(self) -> None: ...
+    def wake_later(self) -> None: ...
+
+
+class DecisionRecorder(Protocol):
+    """The log of heal decisions. `heal.decisions` implements it, and defines the steps."""
+
+    def record(
+        self,
+        step: Any,
+        loc: Loc,
+        sinks: Collection[int],
+        sources: Collection[int],
+        rule: str,
+        origin: Loc | None = None,
+    ) -> None: ...
+
+    async def flush(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Repairs(Protocol):
+    """The heals that a fop waits for."""
+
+    async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool: ...
+    async def settle_location(self, parent: Gfid, directory: Gfid) -> bool: ...
+    async def settle_ancestors(self, directory: Gfid) -> None: ...
+    async def settle_in_doubt(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
+    async def heal_now(self, gfid: Gfid, kinds: Collection[Kind] = ...) -> None: ...
+    async def examine(self, gfid: Gfid) -> bool: ...
+    async def compare(self, gfid: Gfid) -> None: ...
+    async def keep_edits(self, gfid: Gfid) -> None: ...
+    async def want_copies(self, gfid: Gfid, number: int) -> None: ...
+    def compare_soon(self, gfid: Gfid) -> None: ...
+
+
+class FilesInUse(Protocol):
+    """The interface of the open-file table that heals use."""
+
+    def in_conflict(self, gfid: Gfid) -> None: ...
+    async def reopen_all(self, gfid: Gfid) -> None: ...
+    def is_written(self, gfid: Gfid) -> bool: ...
+    def stop_writers(self, gfid: Gfid) -> None: ...
+    def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
+
+
+class ResyncState(Protocol):
+    """The interface of the resync tracker that the healer uses."""
+
+    def under_way(self) -> Any: ...
+    async def end(self, children: Sequence[int]) -> None: ...
+    async def clear_outdated(self) -> None: ...
+    async def end_if_resynced(self, under_way: Any, report: HealReport, compared: bool) -> None: ...
+
+
+@attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
+class ReplicaSet(AfrSettings):
+    """The shared state of `Afr`. `Assembly.start` creates the components."""
+
+    replicas: Replicas = attrs.field(init=False, repr=False)
+    outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
+    fencing: Fencing = attrs.field(init=False, repr=False)
+    suspects: SuspectReplicas = attrs.field(init=False, repr=False)
+    clocks: Clocks = attrs.field(init=False, repr=False)
+    choice: ReadChoice = attrs.field(init=False, repr=False)
+    listing_cache: ListingCache = attrs.field(init=False, repr=False)
+    transactions: Transactions = attrs.field(init=False, repr=False)
+    eager_locks: EagerLocks = attrs.field(init=False, repr=False)
+    files: FilesInUse = attrs.field(init=False, repr=False)
+    healer: Healer = attrs.field(init=False, repr=False)
+    repairs: Repairs = attrs.field(init=False, repr=False)
+    """Does not exist with `strict-writes`, whose fops recover objects themselves."""
+    heal_log: DecisionRecorder = attrs.field(init=False, repr=False)
+    resync_markers: ResyncState = attrs.field(init=False, repr=False)
+    changed: Callable[[], None] = attrs.field(init=False, repr=False)
+    """Must be called after each change, to schedule a new generation number."""
+    mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
+    """The callers that are mirrors."""
+    is_inner: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether a mirror above has called this one or left its id on the roots. It may be remote and offline."""
+    finishing: dict[ReplyFuture[None], None] = attrs.field(init=False, factory=dict, repr=False)
+    """Background work, such as changes whose callers were cancelled. Each future settles when its work ends.
+
+    This is a dict for its order, so that a simulation is reproducible.
+    """
+
+    async def heal(self, gfid: Gfid | None = None, full: bool = False) -> HealReport:
+        """Heal one object, or all with pending counters. With `full`, heal all objects regardless of counters."""
+        raise NotImplementedError
+
+    @property
+    def may_heal(self) -> bool:
+        """Whether enough replicas are online to heal safely.
+
+        - With all replicas online, yes.
+        - With a quorum online, yes if any two quorums overlap and no replica is suspect. A quorum saw each change, so
+          some online replica knows of it. But only all other replicas together know what a suspect one lost.
+        - Otherwise no: an offline replica may have a change that no other has seen.
+        """
+        if self.replicas.all_online:
+            return True
+        quorum = self.replicas.quorum
+        return quorum.overlaps and quorum.met(self.replicas.up) and not self.suspects.children
+
+    @cached_property
+    def is_alone(self) -> bool:
+        """Whether all changes to the replicas go through this afr."""
+        return reached_only_through(self)
+
+    @cached_property
+    def may_have_other_clients(self) -> bool:
+        """Whether other clients may change the replicas, in this process or through a server."""
+        return bool(self.servers) or not self.is_alone
+
+    @cached_property
+    def servers(self) -> Sequence[Translator]:
+        """The nodes below that connect to a server, or simulate one."""
+        return [node for node in children_first(self) if node.remote or features_of(node).native_server]
+
+    @property
+    def children_check_expected(self) -> bool:
+        """Whether every child refuses to replace an object other than the one the caller expects."""
+        return all(features_of(child).checked_rename for child in self.children)
+
+    @property
+    def has_only_our_bricks(self) -> bool:
+        """Whether all bricks are in this process or behind connected volgraph servers."""
+        servers = self.servers
+        return not servers or all(features_of(node).native_server for node in servers)
+
+    @property
+    def reaches_only_our_servers(self) -> bool:
+        """Whether at least one server is up and all that are up are volgraph servers."""
+        up = [node for node in self.servers if node.state is State.UP]
+        return bool(up) and all(features_of(node).native_server for node in up)
+
+    @property
+    def healing_domain(self) -> str:
+        """The lock domain in which healers exclude each other. Transactions use the afr's name as their domain."""
+        return f"{self.name}:self-heal"
+
+    @property
+    def afrs_below(self) -> list[ReplicaSet]:
+        """The afrs below this one in the same graph, lowest first.
+
+        Those of a GlusterFS cluster are excluded, because this afr's keys have different names there.
+        """
+        return [node for node in own_nodes(self) if isinstance(node, ReplicaSet) and node is not self]
+
+    @property
+    def afrs_in_graph(self) -> list[ReplicaSet]:
+        """All afrs of the volume in this process, including this one."""
+        top = next((node for node in self._nodes_above() if not node.parents), self)
+        return [node for node in children_first(top) if isinstance(node, ReplicaSet) and hasattr(node, "replicas")]
+
+    @property
+    def below_another(self) -> bool:
+        """True if there is an afr above this one."""
+        return any(isinstance(node, ReplicaSet) for node in self._nodes_above())
+
+    @property
+    def below_a_unify(self) -> bool:
+        """Whether there is a unify above, whose namespace then decides which object a name refers to."""
+        return bool(find_all(self._nodes_above(), Checkable))
+
+    def _nodes_above(self) -> Iterator[Translator]:
+        above = list(self.parents)
+        while above:
+            yield (node := above.pop())
+            above += node.parents
+
+    def note_caller(self, call: Call) -> None:
+        """Learn from a lookup whether its caller is a mirror."""
+        if call.xdata:
+            self.mirrors_above.observe(call, call.xdata)
+            self.is_inner = self.is_inner or call.client in self.mirrors_above
+
+    def read_child(self, good: Collection[int], gfid: Gfid) -> int:
+        """Choose the good copy that supplies a reply, preferably one with the current link count."""
+        state = self.replicas.inodes.known(gfid)
+        if state is not None and state.stale_links:
+            good = set(good) - state.stale_links or good
+        return self.choice.of(good, gfid)

@@ -1,0 +1,512 @@
+"""What afr reports to the operator about its replicas, as `Problem`s with complete remedies.
+
+`diagnose` uses what this client already knows; `investigate` reads the replicas. No remedy may lead the operator to
+abandon the replica that has the files: the harmless one comes first, and a destructive one states its condition.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+
+from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first, fan_out
+from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Diagnosable
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
+from volgraph.graph.status.text import moment
+
+from ..default.heal.replica_count import ReplicaCounts
+from ..default.journal import Support, journal_support
+from ..default.outdated import has_missed_something, last_change, last_use
+from .members import Member, Members, Reject, Rejection
+from .members import State as MemberState
+from .membership import mode
+from .membership.clients import missing_clients, not_used_by_all
+from .membership.monitor import MembershipMonitor
+from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
+from .options import no_journal_warning
+from .replica_set import ReplicaSet
+from .scan import is_at, walk
+
+log = get_logger("afr")
+
+FACTS = {
+    Reject.BLANK: "its directory is not a known replica and may be an unmounted or new disk",
+    Reject.FOREIGN: "its disk does not belong to the same mirror as {peer}",
+    Reject.OTHER_MIRROR: "its disk belongs to another mirror than the one this process has used",
+    Reject.MISPLACED: "it has the disk of {peer}",
+    Reject.CLONE: "it has the same UUID as {peer}: it is the same disk or a clone",
+    Reject.SAME_BRICK: "it reaches the same disk as {peer}",
+    Reject.REMOVED: "its disk was removed from the mirror and may have newer files",
+    Reject.SUPERSEDED: "its disk has since been replaced by another",
+    Reject.AMBIGUOUS: "another disk here was the same replica and it is unknown which is newer",
+    Reject.ROLLED_BACK: "its disk was rolled back and may have been restored from a backup",
+    Reject.UNREADABLE: "its root cannot be read: {error}",
+    Reject.UNWRITABLE: "its UUID cannot be written: {error}",
+    Reject.BUG: "a translator has a bug: {error}",
+    **mode.FACTS,
+}
+"""The message for each reason. That of `INCOMPLETE` comes from the resync marker."""
+
+RESURRECTS = "files that only it has will reappear, even if they were deleted since"
+"""The caveat of accepting a disk that holds an earlier state of the volume."""
+OVERWRITES = "files that only it has will be removed, and those that differ overwritten"
+"""The same caveat with `strict-writes`."""
+RELISTINGS = 2
+"""How many more times two replicas are listed before their entries count as different."""
+
+
+def as_text(problems: Iterable[Problem]) -> dict[str, str]:
+    """Return each problem with its hints on one line, by the name of its node."""
+    return {problem.node: one_line(problem.message, problem.remedies) for problem in problems}
+
+
+def check_again(purpose: str) -> Remedy:
+    return Remedy(purpose, ("volgraph", "status", SPEC))
+
+
+@frozen
+class AfrStatus(Diagnosable):
+    """The `Diagnosable` of an afr that has started."""
+
+    afr: ReplicaSet
+    monitor: MembershipMonitor
+
+    @property
+    def _members(self) -> Members:
+        return self.afr.replicas.members
+
+    @property
+    def _rejections(self) -> dict[int, Rejection]:
+        return {member.index: member.rejection for member in self._members if member.rejection is not None}
+
+    def _name(self, child: int) -> str:
+        return self.afr.replicas.name_of(child)
+
+    def _names(self, children: Iterable[int], conjunction: str = "and") -> str:
+        return f" {conjunction} ".join(map(self._name, sorted(children)))
+
+    # --- without I/O -------------------------------------------------------------------------------------------------
+
+    def diagnose(self) -> Sequence[Problem]:
+        afr = self.afr
+        problems = [*self.rejected(), *self.outdated(), *self._removed(), *self.fenced(), *self.unconfigured()]
+        if afr.healer.trouble:
+            problems.append(Problem("heal-failed", afr.name, f"the healer {afr.healer.trouble}"))
+        if afr.state is not State.UP:
+            problems.append(self.down())
+        problems += self._no_majority()
+        if self.monitor.began_new:
+            verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
+            fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
+            check = Remedy("if you expected existing data, check that the disks are mounted")
+            problems.append(Problem(Code.NEW, afr.name, fact, (check,), Impact.NOTICE))
+        return problems
+
+    def summary(self) -> str:
+        """Return the state and the warnings, separated by commas, for `Afr.health`."""
+        afr, words = self.afr, [f"{each.node} kept out: {each.message}" for each in self.rejected()]
+        words += [each.message for each in (*self.fenced(), *self.unconfigured())]
+        words += [f"the healer {afr.healer.trouble}"] if afr.healer.trouble else []
+        return ", ".join([afr.state.value, *words])
+
+    def down_reason(self) -> str:
+        """Return why the afr is not up together with the reasons of its replicas, for errors and logs."""
+        details = "; ".join(f"{each.node}: {each.message}" for each in (*self.rejected(), *self.outdated()))
+        return self.down().message + (f" ({details})" if details else "")
+
+    def down(self) -> Problem:
+        """Return why the afr is not up. The reasons of its children are separate problems."""
+        afr, monitor, members = self.afr, self.monitor, self._members
+        unprobed = members.where(lambda each: each.superblock is None and each.rejection is None)
+        heard = members.where(lambda each: each.heard)
+        groups = {
+            "offline": unprobed & heard,
+            "not replying yet": unprobed - heard,
+            "quarantined": members.in_state(MemberState.REJECTED),
+            "outdated": members.where(self._unmet_needs),
+            "fenced": members.in_state(MemberState.FENCED),
+        }
+        who = ", ".join(
+            f"{self._names(group)} {'is' if len(group) == 1 else 'are'} {what}"
+            for what, group in groups.items()
+            if group
+        )
+        # A mirror that looks new may be an existing one whose disks are all offline except for new ones.
+        code, fact = (
+            ("uninitialized", "a new mirror needs all replicas") if monitor.is_new else ("no-quorum", "no quorum")
+        )
+        return Problem(code, afr.name, f"{fact}: {who}" if who else fact, impact=Impact.OFFLINE)
+
+    def _no_majority(self) -> Iterator[Problem]:
+        """With `strict-writes`, a replica that is being filled has no vote, so even a mirror that is up may fail."""
+        afr, members = self.afr, self._members
+        marked = members.where(lambda each: each.marked_strict and each.superblock is not None)
+        filled = marked - members.quarantined - members.resyncing
+        if afr.strict_writes and 0 < len(filled) <= len(members) // 2 and not afr.replicas.all_online:
+            fact = f"strict-writes needs a majority of filled replicas, and has only {self._names(filled)}"
+            replace = check_again("only if the others are lost for good, give them empty directories; then")
+            is_any_offline = any(each.superblock is None for each in members)
+            yield Problem(Code.NO_MAJORITY, afr.name, fact, (replace,) if is_any_offline else ())
+
+    def rejected(self) -> Iterator[Problem]:
+        for child, rejection in self._rejections.items():
+            remedies = (*self._reconnect_first(child, rejection), *self._remedies(child, rejection))
+            fact = self._fact(child, rejection)
+            yield Problem(rejection.reason, self._name(child), fact, remedies, Impact.QUARANTINED)
+
+    def _fact(self, child: int, rejection: Rejection) -> str:
+        if rejection.reason is Reject.INCOMPLETE:
+            marker = self._members[child].resync
+            sources = " and ".join(marker.sources if marker else ()) or "another replica"
+            is_outdated = marker is not None and marker.is_outdated
+            return f"it lacks changes that {sources} has" if is_outdated else f"its resync from {sources} is unfinished"
+        peer = "the other replicas" if rejection.peer is None else self._name(rejection.peer)
+        return FACTS[rejection.reason].format(peer=peer, error=rejection.error)
+
+    def _reconnect_first(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        """Suggest bringing back the offline replicas that could resync this one.
+
+        That is urgent, because removing them instead would lose every file that this one lacks.
+        """
+        afr, name = self.afr, self._name(child)
+        down = [number for number, node in enumerate(afr.children) if node.state is State.DOWN]
+        offline = self._names(number for number in down if not self.monitor.is_forgotten(number))
+        if offline and afr.state is not State.UP:
+            first = f"first bring {offline} back online; then"
+            if rejection.reason is Reject.INCOMPLETE:
+                yield Remedy(f"{first}, to complete {name}", ("volgraph", "heal", SPEC), urgent=True)
+            elif rejection.reason is Reject.BLANK:
+                yield Remedy(f"{first}, to see what {name} needs", ("volgraph", "status", SPEC), urgent=True)
+
+    def _remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        members, name = self._members, self._name(child)
+        has_source = bool(members.admitted or members.rejected_as(Reject.INCOMPLETE) - members.resyncing)
+        lost = frozenset[int]() if has_source else self._lost_witnesses()
+        caveat = OVERWRITES if self.afr.strict_writes else RESURRECTS
+        match rejection.reason:
+            case Reject.BLANK if has_source or lost:
+                # Accepting an empty mount point would put a replica on the system disk and strand newer files.
+                if self.afr.state is State.UP:
+                    yield Remedy.run(f"if the disk of {name} is not mounted, mount it; then", "heal")
+                else:
+                    yield Remedy(f"if the disk of {name} is not mounted, mount it")
+                yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
+            case Reject.BLANK:
+                yield Remedy(f"mount the disk of {name}, or bring another replica back online")
+            case Reject.REMOVED:
+                yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
+            case Reject.SUPERSEDED:
+                yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
+                if has_source or lost:
+                    yield Remedy.run(f"only if this disk is to replace the newer one ({caveat})", "accept", name)
+            case Reject.ROLLED_BACK if lost:
+                yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
+            case Reject.ROLLED_BACK:
+                yield Remedy.run(f"to bring {name} up to date ({caveat})", "accept", name)
+            case Reject.INCOMPLETE:
+                yield from self._incomplete_remedies(child)
+            case Reject.UNREADABLE | Reject.UNWRITABLE:
+                yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
+            case Reject.BUG:
+                yield Remedy("fix the translator and restart the process; the disk needs no repair")
+            case reason if reason in mode.FACTS:
+                yield from mode.remedies_for(rejection, name, has_source)
+            case _:
+                yield from self._wrong_disk_remedies(child, rejection)
+
+    def _wrong_disk_remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        name = self._name(child)
+        peer = "" if rejection.peer is None else self._name(rejection.peer)
+        match rejection.reason:
+            case Reject.FOREIGN:
+                yield check_again("check that each replica has the right disk mounted; to count their files")
+            case Reject.OTHER_MIRROR:
+                yield Remedy(f"mount the right disk for {name}; if this one is intended, restart the process")
+            case Reject.MISPLACED:
+                if any(node.remote for node in children_first(self.afr.children[child])):
+                    swap = f"swap the directories of {name} and {peer} on their servers, or their addresses in {SPEC}"
+                else:
+                    swap = f"swap the disks of {name} and {peer}, or their directories in {SPEC}"
+                yield check_again(f"{swap}; then")
+            case Reject.CLONE:
+                yield Remedy(f"if {name} and {peer} reach the same disk, correct {SPEC}")
+                yield Remedy.run(f"only if {name} has a disk of its own", "accept", name)
+            case Reject.SAME_BRICK:
+                yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}; then")
+            case Reject.AMBIGUOUS:
+                yield check_again("remove the older disk; to see which was used last")
+
+    def _incomplete_remedies(self, child: int) -> Iterator[Remedy]:
+        marker = self._members[child].resync
+        sources = marker.sources if marker else ()
+        yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
+        if sources and not self.afr.strict_writes:
+            yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
+
+    def _lost_witnesses(self) -> frozenset[int]:
+        """Return the replicas that had a newer state than the rolled-back ones, if all of them are rejected too."""
+        members, generations = self._members, self.monitor.generations
+        newer = frozenset(each for child in members.rolled_back for each in generations.witnesses(child))
+        return newer if newer <= members.quarantined else frozenset()
+
+    def outdated(self) -> Iterator[Problem]:
+        """Yield the replicas that cannot serve because every replica with their missed changes is absent."""
+        for member in self._members:
+            name = member.name
+            for newer in self._unmet_needs(member):
+                others = " or ".join(newer)
+                remedies = [check_again(f"bring the disk or server of {others} back online; then")]
+                if len(newer) == 1 and not self.afr.strict_writes:
+                    lost = f"only if {others} is lost for good, along with the changes that only it has"
+                    remedies.append(Remedy.run(lost, "forget", others))
+                yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
+
+    def _unmet_needs(self, member: Member) -> list[Sequence[str]]:
+        """Return the groups of replica names from each of which a connected member lacks one."""
+        probed = self._members.identities.keys()
+        if member.index not in probed:
+            return []
+        own = [[*map(self._name, sorted(newer))] for newer in member.needs if newer.isdisjoint(probed)]
+        return [*own, *filter(None, [member.reported_newer])]
+
+    def _removed(self) -> Iterator[Problem]:
+        for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
+            name = self._name(child)
+            remedies = Remedy(f"remove {name} from {SPEC}"), Remedy.run(f"if {name} is found again", "accept", name)
+            yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
+
+    def fenced(self) -> Iterator[Problem]:
+        for child in sorted(self.afr.fencing.fenced):
+            yield Problem("fenced", self.afr.name, f"replica {self._name(child)} is fenced: a reply is overdue")
+
+    def unconfigured(self) -> Iterator[Problem]:
+        for name in map(self._name, sorted(self.afr.replicas.left_out)):
+            update = Remedy(f"if {SPEC} is out of date, get the current one")
+            forget = Remedy.run(f"only if {name} is lost for good", "forget", name)
+            fact = f"replica {name} is not in this spec and may have newer files"
+            yield Problem(Code.LEFT_OUT, name, fact, (update,) if self.afr.strict_writes else (update, forget))
+
+    # --- with I/O ----------------------------------------------------------------------------------------------------
+
+    async def investigate(self) -> Sequence[Problem]:
+        problems = list[Problem]()
+        try:
+            problems += await self._mismatched_disks()
+            if not problems and self.afr.state is State.UP:
+                problems += [*self._resyncing()] or await self._unrecorded_differences()
+        except OSError as error:
+            problems += self._unchecked(error)
+        if self.afr.state is State.UP:
+            problems += [each async for each in self._possibly_newer()]
+            problems += self._offline_in_shared_replicas()
+            problems += [each async for each in self._without_journal()]
+        unused = await not_used_by_all(self.afr)
+        for name in unused:
+            fact = f"a running client is not using replica {name} yet"
+            wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
+            problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
+        if unused:
+            return problems
+        for name in await missing_clients(self.afr):
+            fact = f"a client of the other servers is not connected to replica {name}"
+            resume = Remedy("if this persists, resume or stop the clients that are suspended")
+            problems.append(Problem(Code.NOT_IN_USE, name, fact, (resume,), Impact.NOTICE))
+        return problems
+
+    def _unchecked(self, error: OSError) -> Iterator[Problem]:
+        """Yield that the replicas could not be compared, unless an offline node explains that and is reported."""
+        log_ignored(log, error)
+        if error.errno != errno.ENOTCONN or all(node.state is State.UP for node in children_first(self.afr)):
+            fact = f"cannot compare the replicas of {self.afr.name}: {error.strerror or error}"
+            yield Problem(Code.UNCHECKED, self.afr.name, fact, (check_again("to check again"),))
+
+    async def _mismatched_disks(self) -> list[Problem]:
+        """Describe disks that do not belong together, with the command that keeps all files.
+
+        Only the operator knows which disk is right. There are two typical causes:
+
+        - The mirror was used while its disks were unmounted, so the empty mount points became a new mirror. The disk
+          with more files is right.
+        - An old disk was reinserted, and its successors no longer list it as replaced. It has files in common with
+          them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the
+          higher generations is right.
+        """
+        afr, members = self.afr, self._members
+        reasons = {child: rejection.reason for child, rejection in self._rejections.items()}
+        if {Reject.FOREIGN, Reject.AMBIGUOUS}.isdisjoint(reasons.values()):
+            return []
+        children = sorted(members.identities)
+        counts = {child: await count_files(afr, child) or 0 for child in children}
+        used = {child: (await last_use(afr, child)).time_ns for child in children}
+        fact = " and ".join(f"{self._name(child)} has {files(counts[child])}" for child in children)
+        if Reject.AMBIGUOUS in reasons.values():
+            fact += f"; {self._name(max(children, key=used.__getitem__))} was used last"
+            remedies = [Remedy("remove the older disk")]
+        elif afr.replicas.up:  # these keep serving, and the files of the other disks are merged in
+            foreign = [child for child, reason in reasons.items() if reason is Reject.FOREIGN]
+            remedies = [each for child in foreign for each in self._join(child, afr.replicas.up)]
+        elif len(children) != 2:
+            remedies = [Remedy("mount the missing disks")]
+        else:
+            other, right = sorted(children, key=lambda child: (counts[child], -child))
+            if counts[other] and await _share_gfids(afr, other, right):
+                # A new disk inherits the generations of the one it replaces, so its own are higher.
+                passed = {child: sum(seen.generations) if (seen := members[child].seen) else 0 for child in children}
+                other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
+                fact += f"; {self._name(right)} has the later state"
+            remedies = [*self._join(other, [right])]
+        return [Problem("mismatched-disks", afr.name, fact, (*remedies,))]
+
+    def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
+        name = self._name(child)
+        yield Remedy(f"if the disk of {name} is not mounted, mount it")
+        if self.afr.strict_writes:
+            yield Remedy.run(f"otherwise give {name} an empty directory; then", "accept", name)
+            return
+        yield Remedy.run(
+            f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "accept", name, "--join"
+        )
+
+    def _resyncing(self) -> Iterator[Problem]:
+        """An index heal completes a resync, unless `accept` was killed before it had recorded all blame."""
+        for member in self._members:
+            if (marker := member.resync) is not None and not marker.is_outdated:
+                name = member.name
+                resume = Remedy.run("to continue", *(("heal",) if marker.all_blamed else ("accept", name)))
+                yield Problem("resyncing", self.afr.name, f"the resync of replica {name} is unfinished", (resume,))
+
+    async def _unrecorded_differences(self) -> list[Problem]:
+        """Find what no changelog records and afr therefore does not heal by itself.
+
+        Replicas have different entries if directories that were already in use are mirrored, or if a process was killed
+        while accepting a replica. Nothing is reported if the counters on a root show that a heal is due anyway.
+        """
+        afr, names = self.afr, dict[int, set[bytes]]()
+        for child in sorted(afr.replicas.up):  # sequentially, so that a cancelled caller leaves no calls in flight
+            if (found := await unmarked_names(afr, child)) is None:
+                return []
+            names[child] = found
+        await _drop_mount_points(afr, names)
+        full = next((child for child in names if names[child]), None)
+        if full is None:
+            return []
+        if empty := [self._name(child) for child in names if not names[child]]:
+            fact = f"is empty, and {self._name(full)} is not"
+            fill = {name: Remedy.run(f"to fill {name} from the other replicas", "accept", name) for name in empty}
+            return [Problem("empty", afr.name, f"replica {name} {fact}", (fill[name],)) for name in empty]
+        for child, has in names.items():
+            if has != names[full] and await _still_differ(afr, child, full, has ^ names[full]):
+                fact = f"replicas {self._names((child, full))} have different directory entries"
+                verify = Remedy.run("to compare all files and give each replica what it lacks", "scrub")
+                return [Problem("entries-differ", afr.name, fact, (verify,))]
+        if not await ReplicaCounts(afr).is_settled():
+            apply = Remedy.run("to create the missing copies and then remove the surplus ones", "heal")
+            return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
+        return []
+
+    async def _possibly_newer(self) -> AsyncIterator[Problem]:
+        """Yield the missing replicas that may have changes which the online ones cannot know about.
+
+        If all online replicas are empty, a missing one may have all the files, and nobody would look for them there.
+
+        Without overlapping quorums a replica can also be written on its own. Only the operator knows whether it was,
+        and is shown since when that matters. There is no warning for a replica that this client saw go offline, nor
+        once the others have been written without it: the operator has then decided to continue.
+        """
+        afr, replicas, monitor = self.afr, self.afr.replicas, self.monitor
+        missing = [child for child in range(len(replicas.names)) if child not in replicas.up | replicas.forgotten]
+        missing = [child for child in missing if child in replicas.left_out or not monitor.is_forgotten(child)]
+        are_empty = False
+        with ignoring(log):
+            are_empty = bool(missing) and await were_never_filled(afr, replicas.up)
+        for child in missing:
+            name = self._name(child)
+            first = (Remedy(f"bring {name} back online first"),)
+            if are_empty:
+                here = f"{self._names(replicas.up)} {'is' if len(replicas.up) == 1 else 'are'}"
+                yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
+            elif self._may_have_run_alone(child):
+                since = None
+                with ignoring(log):
+                    if await has_missed_something(afr, child, await afr.healer.marked() or ()):
+                        continue
+                    since = await last_change(afr)
+                after = "" if since is None else f" after {moment(since)}"
+                fact = f"reads may be stale if {name} was written on its own{after}"
+                yield Problem(Code.MAY_BE_NEWER, name, fact, first)
+
+    async def _without_journal(self) -> AsyncIterator[Problem]:
+        """Yield the replicas that do not keep the journal, except in a volume that GlusterFS manages."""
+        afr = self.afr
+        if not afr.known_children or len(afr.children) < 2:
+            return
+        for child in sorted(afr.replicas.up):
+            if await journal_support(afr.children[child], afr.replicas.own_call()) is not Support.FULL:
+                yield Problem("no-journal", afr.name, no_journal_warning(self._name(child)), impact=Impact.NOTICE)
+
+    def _may_have_run_alone(self, child: int) -> bool:
+        replicas = self.afr.replicas
+        if replicas.quorum.overlaps or child in replicas.left_out or self._members[child].departures:
+            return False
+        return replicas.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
+
+    def _offline_in_shared_replicas(self) -> Iterator[Problem]:
+        """Yield the offline parts of a GlusterFS volume that is one replica.
+
+        Only such a part records which changes to its files the other replicas have missed.
+        """
+        afr = self.afr
+        if others := self._names(afr.replicas.up - afr.choice.shared):
+            for child in sorted(afr.choice.shared):
+                for part in _offline_parts(afr.children[child]):
+                    fact = f"the files of {part.name} are read from {others}, without changes that were not healed yet"
+                    yield Problem(Code.MAY_BE_NEWER, part.name, fact)
+
+
+def _offline_parts(node: Translator) -> Iterator[Translator]:
+    """Yield the offline children of the running clusters from `node` down, stopping at afrs, which report their own."""
+    if node.state is State.UP and not isinstance(node, ReplicaSet):
+        for child in node.below:
+            if child.state is not State.UP and len(node.below) > 1:
+                yield child
+            yield from _offline_parts(child)
+
+
+async def _drop_mount_points(afr: ReplicaSet, names: dict[int, set[bytes]]) -> None:
+    """Remove mount points from each replica's names, up to the first real difference. No heal would copy them."""
+    common = set.intersection(*names.values()) if names else set()
+    for child, there in names.items():
+        for name in sorted(there - common):
+            loc = Loc(parent=ROOT_GFID, name=name)
+            (found,) = await fan_out([afr.children[child]], Translator.lookup, afr.replicas.own_call(), loc)
+            if found.errno != errno.EXDEV:
+                break
+            there.remove(name)
+
+
+async def _still_differ(afr: ReplicaSet, one: int, other: int, differing: set[bytes]) -> bool:
+    """Return whether one of these names differs in every listing. Clients may change entries between listings."""
+    for _ in range(RELISTINGS):
+        differing &= await root_names(afr, one) ^ await root_names(afr, other)
+    return bool(differing)
+
+
+async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
+    """Return whether any object on the smaller disk also exists on the larger one, by gfid.
+
+    Mirrors that were created separately share no gfid, except that of the features/shard directory.
+    """
+    from volgraph.translators.features.shard import BLOCK_DIRECTORY
+
+    asked, call = 0, afr.replicas.own_call()
+    async for directory in walk([afr.children[small]], call):
+        directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCK_DIRECTORY]
+        for iatt in directory.objects:
+            asked += 1
+            if await is_at(afr.children[large], call, Loc(iatt.gfid), iatt.gfid):
+                return True
+        if asked >= COUNTED_MAX:
+            break
+    return False
