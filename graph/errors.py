@@ -38,6 +38,9 @@ ERRNO_OF_CLASS: Mapping[type[BaseException], int] = {
 }
 
 
+ABSENT = (errno.ENOENT, errno.ESTALE)
+"""The errors by which a query reports that an object is not there. After any other error, that is unknown."""
+
 DAMAGED = frozenset((errno.EUCLEAN, errno.EBADMSG))
 """The errors by which a file system reports a corrupt object.
 
