@@ -63,7 +63,7 @@ async def test_unlink_frees_space_on_full_disks(s, before, during):
     await s.cut(during)
     fill_disks()
     await s.vol.unlink("/d/big")
-    await s.afr.strict.sweeper.catch_up()
+    await s.afr.protocol.sweeper.catch_up()
     assert shutil.disk_usage("b").free > BIG // 2
     await s.cut("")
     assert (await s.vol.heal()).clean
@@ -78,5 +78,5 @@ async def test_file_whose_recovery_needs_space_can_be_removed(s):
     with pytest.raises(OSError, match="No space"):
         await s.vol.chmod("/d/big", 0o600)
     await s.vol.rmtree("/d")
-    await s.afr.strict.sweeper.catch_up()
+    await s.afr.protocol.sweeper.catch_up()
     assert shutil.disk_usage("c").free > BIG // 2

@@ -252,7 +252,7 @@ async def _check_final_state(cluster: Cluster, history: LockHistory) -> None:
         call, fd = Call(lk_owner=b"last"), Fd(flags=os.O_RDWR)
         try:
             for afr in graph.find(Afr):
-                await afr.crawler.rest()
+                await afr.healer.rest()
                 report = await afr.heal(full=True)
                 if not report.clean:
                     history.unhealed += f"{afr.name}: {report} "

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest import mock
 
-from volgraph.translators.cluster.afr import afr as fops
+from volgraph.translators.cluster.afr.default import fops
 from volgraph.translators.cluster.afr.default.read.inode_read import read
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.locks.forwarded import CallerLocks

@@ -88,7 +88,7 @@ def test_throttled_scrub_does_not_delay_heals(caplog: pytest.LogCaptureFixture) 
     async def act(site: ServedMirror) -> None:
         async with mirror_client(site.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
             afr = keeper.volume.graph.find(Afr)[0]
-            group.start_soon(partial(afr.crawler.heal, None, True, pace=SlowThrottle()))
+            group.start_soon(partial(afr.healer.heal, None, True, pace=SlowThrottle()))
             await anyio.sleep(30)
             site.user.b.refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
             await site.user.volume.write_bytes("/7", b"new")

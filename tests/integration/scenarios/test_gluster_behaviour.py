@@ -261,7 +261,7 @@ async def test_fd_opened_during_outage_writes_to_returned_replica() -> None:
         await bench.top.writev(bench.call, fd, b"one ", 0)
         await bench.top.flush(bench.call, fd)
         set_online(bench, b0=True)
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
         assert bench.images_equal()
         await bench.top.writev(bench.call, fd, b"two", 4)
         await bench.top.flush(bench.call, fd)

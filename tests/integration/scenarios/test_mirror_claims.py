@@ -20,7 +20,7 @@ from volgraph.admin import without_self_heal
 from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.default import outdated
+from volgraph.translators.cluster.afr.default.heal import outdated
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 from volgraph.translators.protocol.client.handshake import QUICK_SECONDS
 

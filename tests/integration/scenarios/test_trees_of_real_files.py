@@ -64,9 +64,9 @@ async def wait_until_idle(afrs: list[Afr]) -> None:
     """
     while True:
         for afr in reversed(afrs):
-            await afr.crawler.rest()
+            await afr.healer.rest()
             await afr.rest()
-        if all(afr.crawler._running is None for afr in afrs):
+        if all(afr.healer._running is None for afr in afrs):
             return
 
 

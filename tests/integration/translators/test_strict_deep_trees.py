@@ -24,7 +24,7 @@ async def test_heal_takes_few_locks_per_level(change, offline):
             for level in range(DEPTH):
                 await s.vol.write_bytes("/d" * level + "/f", b"new")
         if offline == "a":
-            await s.afr.strict.sweeper.catch_up()
+            await s.afr.protocol.sweeper.catch_up()
         await s.cut(offline)
         fops = Counter()
         s.links["b"].watch(lambda moment: fops.update([moment.fop]) or OK)

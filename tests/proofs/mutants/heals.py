@@ -17,14 +17,13 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes,
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default import outdated
+from volgraph.translators.cluster.afr.default import reconfigure
 from volgraph.translators.cluster.afr.default.heal import batch, context, entry
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.default.inspection import look
-from volgraph.translators.cluster.afr.default.outdated import ResyncMarkers
 from volgraph.translators.cluster.afr.mirror import quorum, scan
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, clear
-from volgraph.translators.cluster.afr.mirror.membership import reconfigure
+from volgraph.translators.cluster.afr.mirror.membership.resync import ResyncMarkers
+from volgraph.translators.cluster.afr.mirror.query import look
 from volgraph.translators.storage.memory import Memory, MemoryStore, attr_ops
 
 
@@ -165,7 +164,7 @@ async def only_full_brick_remains() -> None:
 
 
 def keeps_journal_of_replaced_brick() -> AbstractContextManager[object]:
-    return mock.patch.object(outdated, "forget", mock.AsyncMock())
+    return mock.patch.object(reconfigure, "forget", mock.AsyncMock())
 
 
 async def original_brick_returns() -> None:

@@ -19,11 +19,11 @@ from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default.fops import DefaultFops
 from volgraph.translators.cluster.afr.default.heal import data as healing_contents
 from volgraph.translators.cluster.afr.default.heal import entry as entry_heal
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.default.heal.entry_actions import EntryActions
-from volgraph.translators.cluster.afr.default.outdated import LastUse
 from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.default.reconcile import entry as judge
 from volgraph.translators.cluster.afr.default.txn import transaction
@@ -32,6 +32,7 @@ from volgraph.translators.cluster.afr.mirror.heal import compare as comparing
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
 from volgraph.translators.cluster.afr.mirror.membership.generations import Generations
+from volgraph.translators.cluster.afr.mirror.membership.last_use import LastUse
 from volgraph.translators.cluster.afr.mirror.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 from volgraph.translators.cluster.afr.mirror.replicas import Replicas
@@ -216,7 +217,7 @@ async def write_before_heal_of_edited_replica() -> None:
 
 
 def unlink_ignores_conflict() -> AbstractContextManager[object]:
-    return stub_async(Afr, "_protect_versions")
+    return stub_async(DefaultFops, "_protect_versions")
 
 
 async def create_conflict(one: MirrorClient) -> Fd:

@@ -16,13 +16,13 @@ from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import inspection
+from volgraph.translators.cluster.afr.default.fops import DefaultFops
 from volgraph.translators.cluster.afr.default.read import inode_read, lookup
 from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.default.reconcile.entry import DirEntry, Judging, Selection
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror import replicas as suspects
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
-from volgraph.translators.cluster.afr.mirror.locks.open_fds import OpenFiles
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection, Replicas
 
@@ -36,10 +36,10 @@ async def set_mutual_blame(one: MirrorClient, gfid: Gfid, kind: Kind) -> None:
 
 
 def opens_without_quorum() -> AbstractContextManager[object]:
-    def opened(self: OpenFiles, outcomes: Any, good: Any) -> Acknowledged:
+    def opened(self: DefaultFops, outcomes: Any, good: Any) -> Acknowledged:
         return next(outcome for outcome in outcomes if outcome.ok).reply  # type: ignore[no-any-return]
 
-    return mock.patch.object(OpenFiles, "opened", opened)
+    return mock.patch.object(DefaultFops, "_opened", opened)
 
 
 async def open_fails_on_majority() -> None:
@@ -292,11 +292,16 @@ async def read_unlinked_open_file() -> None:
 
 def listing_fails_over_with_same_offset() -> AbstractContextManager[object]:
     async def listed(
-        self: Afr, call: Call, fd: Fd, size: int, offset: int, ask: Callable[[Translator, int], Awaitable[Entries]]
+        self: DefaultFops,
+        call: Call,
+        fd: Fd,
+        size: int,
+        offset: int,
+        ask: Callable[[Translator, int], Awaitable[Entries]],
     ) -> Entries:
-        return await inode_read.read(self, call, fd, lambda child: ask(child, offset))
+        return await inode_read.read(self._afr, call, fd, lambda child: ask(child, offset))
 
-    return mock.patch.object(Afr, "_list", listed)
+    return mock.patch.object(DefaultFops, "_list", listed)
 
 
 def complete_listing_cannot_resume() -> AbstractContextManager[object]:

@@ -16,7 +16,8 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
 from volgraph.translators.cluster.afr.default.heal import resync, sweep
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.mirror.membership.reconfigure import blame_everything
+from volgraph.translators.cluster.afr.default.reconfigure import blame_everything
+from volgraph.translators.cluster.afr.mirror.membership.resync import _trust
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr
 from volgraph.translators.common.missed_changes import PreImage
@@ -135,7 +136,7 @@ async def pair_below_unify_loses_acked_write() -> None:
 def trusts_suspects_without_heal() -> AbstractContextManager[object]:
     async def trusted(afr: Afr, *_: object) -> Acknowledged:
         for child in sorted(afr.suspects.children):
-            await resync._trust(afr, child)
+            await _trust(afr, child)
         return Acknowledged()
 
     return mock.patch.object(afr_module, "trusted_from_above", trusted)

@@ -15,14 +15,12 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr import afr
-from volgraph.translators.cluster.afr.default import journal
+from volgraph.translators.cluster.afr.default import fops, journal, reconfigure
 from volgraph.translators.cluster.afr.default.heal import data, resync
 from volgraph.translators.cluster.afr.default.read import lookup
 from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
-from volgraph.translators.cluster.afr.mirror.membership import reconfigure
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices
 
@@ -110,7 +108,7 @@ TREES = (
     Mutant(
         "L70",
         "an inner mirror returns the drift of one replica",
-        replacing(afr, "with_agreed_drift", lambda xdata, _: xdata),
+        replacing(fops, "with_agreed_drift", lambda xdata, _: xdata),
         by_test("differences-recorded", scenarios.inner_mirror_reports_unchanged_only_if_all_replicas_do, "n01"),
     ),
     Mutant(
@@ -134,7 +132,7 @@ TREES = (
     Mutant(
         "L74",
         "a mirror heals from an inner mirror that has an unknown outcome",
-        replacing(afr, "lookup_settled", lookup.lookup),
+        replacing(fops, "lookup_settled", lookup.lookup),
         by_test(
             "differences-recorded",
             scenarios.inner_mirror_settles_interrupted_write_before_outer_heal,

@@ -132,7 +132,7 @@ async def test_heal_of_large_directory_pauses_only_for_active_writers(
         with bench.offline(1):
             await write_all(bench, NEW, [f"n{number}" for number in range(96)])
         await anyio.wait_all_tasks_blocked()
-        monkeypatch.setattr(type(afr_of(bench).transactions), "any_open", writes)
+        monkeypatch.setattr(type(afr_of(bench).protocol.transactions), "any_open", writes)
         slept, began, sleep = list[float](), anyio.current_time(), Clock.sleep
 
         async def recording_sleep(clock: Clock, seconds: float) -> None:

@@ -66,7 +66,7 @@ async def test_child_bug_in_background_post_op_propagates_from_graph() -> None:
             fd = await bench.create("f")
             await bench.top.writev(bench.call, fd, b"text", 0)
             inject_bug(bench.links[1], "fxattrop")
-            afr_of(bench).transactions.close_soon(fd.gfid)
+            afr_of(bench).protocol.transactions.close_soon(fd.gfid)
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.sleep_forever()
 

@@ -427,7 +427,7 @@ def test_background_heal_logs_merged_directories(
     history = "only 0; mkdir p/r/s; only 1; mkdir p/r/s"
     after(history)
     assert "has healed" not in caplog.text, "a requested heal returns a report instead"
-    monkeypatch.setattr(Afr, "heal", lambda afr, full: afr.crawler.heal(None, full))
+    monkeypatch.setattr(Afr, "heal", lambda afr, full: afr.healer.heal(None, full))
     after(history)
     assert "mirror has healed /p/r (s: merged with the directory created on b1)" in caplog.messages
 

@@ -113,7 +113,7 @@ async def observe(paths, change, steps, servers, reached, offline, eager):
         report = await vol.heal()
         assert report.clean, report
         assert all(brick.image() == bricks[0].image() for brick in bricks)
-        assert not vol.graph.find(Afr)[0].replicas.dirtying
+        assert not vol.graph.find(Afr)[0].protocol.dirtying
         healed = await tree(vol)
         if not any(step.startswith("link") for step in (change, *steps)):
             assert {(await vol.stat(path)).st_nlink for path in healed if healed[path]} == {1}

@@ -260,7 +260,7 @@ async def after_change(history: str, step: str, heals_first: str) -> list[Tree]:
         for each in f"{SETUP}; {history}; online 01".split("; "):
             await mirror.apply(each)
         if heals_first == "root":
-            await afr.repairs.settle(ROOT_GFID, b"")
+            await afr.protocol.repairs.settle(ROOT_GFID, b"")
         elif heals_first == "everything":
             await afr.heal()
         await mirror.apply(step)

@@ -226,7 +226,7 @@ async def test_two_clients_can_complete_the_same_resync() -> None:
 async def test_background_healer_completes_resync() -> None:
     stores = await half_resynced()
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
         assert not is_resyncing(stores[1])
         assert bench.images_equal()
 
@@ -334,7 +334,7 @@ async def test_file_replaced_during_resync_leaves_no_conflict_copy() -> None:
         await afr.accept("b1")
         await save(b"early")
         await save(b"second")
-        await afr.repairs.settle(ROOT_GFID, b"file")
+        await afr.protocol.repairs.settle(ROOT_GFID, b"file")
         await afr.heal((await bench.find("file")).gfid)
         await save(b"the third")
 

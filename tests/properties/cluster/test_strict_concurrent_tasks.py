@@ -131,7 +131,7 @@ async def exercise(seed, replicas, faulty, clients):
         await anyio.sleep(30)
         trees = [{path: each.content for path, each in brick.image().items()} for brick in bricks]
         assert trees == trees[:1] * len(bricks)
-        assert not await mirrors[0].crawler.outstanding()
+        assert not await mirrors[0].healer.outstanding()
         assert not any(mirror.eager_locks.any_open or mirror.finishing for mirror in mirrors)
         assert not any(brick.store.unlinked for brick in bricks)
 

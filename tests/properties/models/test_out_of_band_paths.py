@@ -11,7 +11,7 @@ from tests.support.cases import soak_except
 from tests.support.models.out_of_band import Step, run_steps
 from volgraph.graph import Iatt
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.cluster.afr.default.read import fast_path
+from volgraph.translators.cluster.afr.mirror import resolve
 
 SETUP: list[Step] = [
     ("makedirs", "/d/e/f"),
@@ -98,14 +98,14 @@ def readlink_matching_any_path(path: bytes, **more: int) -> bytes:
     return AnyPath(target) if os.fsencode(path).startswith(b"/proc/self/fd/") else target
 
 
-def sizes_ignored_by_resolve(one: Iatt, other: Iatt, alike=fast_path.alike) -> bool:
+def sizes_ignored_by_resolve(one: Iatt, other: Iatt, alike=resolve.alike) -> bool:
     """Lookups are the reference of the comparison, so they keep the real function."""
-    is_fast_path = sys._getframe(1).f_code is fast_path.resolve_by_cached_state.__code__
+    is_fast_path = sys._getframe(1).f_code is resolve.resolve_by_cached_state.__code__
     return one.gfid == other.gfid if is_fast_path else alike(one, other)
 
 
 FAULTS: dict[str, tuple[object, str, object, str, str]] = {
-    "sizes are not compared": (fast_path, "alike", sizes_ignored_by_resolve, "edited", "stat"),
+    "sizes are not compared": (resolve, "alike", sizes_ignored_by_resolve, "edited", "stat"),
     "a directory recreated counts as the old one": (
         *(Disk, "readlink", staticmethod(readlink_matching_any_path)),
         *("directory recreated", "unlink"),

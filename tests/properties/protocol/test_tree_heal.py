@@ -178,9 +178,9 @@ def test_server_stops_an_interrupted_heal(ends_job: bool, monkeypatch: pytest.Mo
             await tree.vol.heal(rate=4 << 10)
         inner = tree.site.volumes["n0"]
         assert isinstance(inner, Afr)
-        assert inner.crawler.heal_progress is not None
+        assert inner.healer.heal_progress is not None
         await anyio.sleep(0.5 if ends_job else 2 * heal_server.ABANDONED_SECONDS)
-        assert inner.crawler.heal_progress is None
+        assert inner.healer.heal_progress is None
 
     in_a_tree(test)
 

@@ -20,7 +20,7 @@ from volgraph.graph import (
     Translator,
 )
 from volgraph.graph.xdata import SUSPECT_KEY
-from volgraph.translators.cluster.afr.default.heal.resync import TRUSTED
+from volgraph.translators.cluster.afr.mirror.membership.resync import TRUSTED
 
 
 def lose_power(bench: Bench, *children: int) -> None:

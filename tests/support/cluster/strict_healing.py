@@ -41,7 +41,7 @@ class StrictVolume:
         health = await self.vol.health()
         assert (health.verdict, health.tree.pending, health.tree.parked) == ("healthy", 0, 0), str(health)
         await self.afr.rest()
-        assert not await self.afr.crawler.marked()
+        assert not await self.afr.healer.marked()
 
 
 def new_stores(names="abc"):

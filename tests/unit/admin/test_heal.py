@@ -162,7 +162,7 @@ async def test_heal_report_includes_concurrent_background_heals(anyio_backend: s
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"new text")
         b.come_up()
-        while top.crawler.heal_progress is None:
+        while top.healer.heal_progress is None:
             await anyio.lowlevel.checkpoint()
         report = await vol.heal()
         again = await vol.heal()
@@ -186,7 +186,7 @@ async def test_heal_report_includes_background_heal_of_accepted_replica() -> Non
     async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b", store=new)])) as vol:
         await admin_of(vol.graph).accept("b")
         (afr,) = vol.graph.find(Afr)
-        await afr.crawler.rest()
+        await afr.healer.rest()
         assert "/x" in new.image()
         report = await vol.heal(verify=True)
         assert {str(item.path) for item in report.healed} == {"/", "/x"}

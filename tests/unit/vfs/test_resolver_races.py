@@ -20,7 +20,7 @@ from volgraph.graph import ROOT_GFID, Call, Iatt, Loc, ReadyReply
 from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved
 from volgraph.testing.runtime.loop import call_later
 from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
-from volgraph.translators.cluster.afr.default.read.fast_path import resolve_by_cached_state
+from volgraph.translators.cluster.afr.mirror.resolve import resolve_by_cached_state
 from volgraph.translators.storage.posix.fops.times import KEY, Stamp, Times
 
 DEEP = "/1/2/3/4/5/6"

@@ -22,7 +22,7 @@ async def names(volume: Volume) -> object:
 
 
 async def objects(volume: Volume) -> object:
-    return await volume.graph.find(Afr)[0].crawler.candidates(True)
+    return await volume.graph.find(Afr)[0].healer.candidates(True)
 
 
 async def conflicts(volume: Volume) -> object:

@@ -513,7 +513,7 @@ def test_rename_over_replaced_file_fails_while_comparison_is_pending(a: Path, b:
     os.utime(b / "x", (time.time() + 60,) * 2)
     with open_disk_mirror(a, b) as vol:
         (afr,) = vol.graph.find(Afr)
-        vol._portal.call(afr.repairs.settle, ROOT_GFID, b"")
+        vol._portal.call(afr.protocol.repairs.settle, ROOT_GFID, b"")
         with pytest.raises(OSError, match="Input/output error"):
             vol.rename("/other", "/x")
     assert (files(a)["x"], files(b)["x"]) == (b"old", b"new")

@@ -24,7 +24,7 @@ from tests.support.scenarios.disk_mirrors import (
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings
 from volgraph.admin import admin_of
-from volgraph.translators.cluster.afr.default import outdated
+from volgraph.translators.cluster.afr.mirror.membership import last_use
 from volgraph.translators.common.baseline import QUIESCENT_NS
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
@@ -284,7 +284,7 @@ def test_ctime_change_on_most_restored_files_creates_no_conflict_copies(
     a: Path, b: Path, touched: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`chmod -R` has this effect."""
-    monkeypatch.setattr(outdated, "MANY", 4)
+    monkeypatch.setattr(last_use, "TOUCHED_MANY", 4)
     names = [f"f{number}" for number in range(10)]
     write_replicated(a, b, **dict.fromkeys(names, b"old"))
     backup = back_up(b)

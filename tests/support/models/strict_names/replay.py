@@ -64,10 +64,10 @@ class Replay:
                     todo += [child for child in inode.children if child not in todo]
                 return seen
             case "sweep":
-                return bool(await afr.strict.sweeper.sweep())
+                return bool(await afr.protocol.sweeper.sweep())
             case "read" | "heal":
                 if op.kind == "heal":
-                    await afr.strict.recovery.heal(fd.gfid)
+                    await afr.protocol.recovery.heal(fd.gfid)
                 return (await self.read(op.at)).contents
             case "write":
                 await afr.writev(call, fd, op.value.encode().ljust(WIDTH), 0)
@@ -144,7 +144,7 @@ class Errno(str):
 def _replay(entries, choices, calls):
     async def main():
         async with strict_volume(strict_reads=True, read_subvolume=choices.pick("abc")) as volume:
-            volume.afr.strict.sweeper.schedule = lambda: None  # the scenario decides when to sweep
+            volume.afr.protocol.sweeper.schedule = lambda: None  # the scenario decides when to sweep
             await (replay := Replay(volume, choices)).populate(entries)
             for call in calls(replay.specification):
                 await replay.step(call)

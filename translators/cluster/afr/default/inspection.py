@@ -10,18 +10,17 @@ import errno
 from collections.abc import Collection, Mapping
 from typing import NoReturn
 
-from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
-from volgraph.graph.errors import DAMAGED, ReplicasDiffer
-from volgraph.graph.fanout import call_each
-from volgraph.graph.features import PathHint, lookup_path
+from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Outcome, fail
+from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
-from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
+from volgraph.translators.storage.changelog import XATTROP_KEY
 
 from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind
+from ..mirror.query import copies_of, look
 from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
-from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Inspection
+from .state import DefaultMirror
 
 log = get_logger("afr")
 
@@ -31,7 +30,9 @@ log = get_logger("afr")
 # The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
 
 
-async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
+async def may_be_newer(
+    afr: DefaultMirror, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]
+) -> list[int]:
     """Return the damaged copies that may have changes which all `others` lack.
 
     There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
@@ -45,7 +46,7 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
 
 
 async def reject_if_stale(
-    afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
+    afr: DefaultMirror, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
 ) -> None:
     """Raise an error if the readable `copies` may be stale.
 
@@ -64,7 +65,7 @@ async def reject_if_stale(
 
 
 async def _remembered(
-    afr: ReplicaSet, child: int, gfid: Gfid, error: OSError, others: Collection[int]
+    afr: DefaultMirror, child: int, gfid: Gfid, error: OSError, others: Collection[int]
 ) -> Remembered | None:
     """Return what a pool has recorded about a file whose lookup failed. One behind a server has to be asked."""
     if isinstance(error, UnreachableFile):
@@ -77,7 +78,7 @@ async def _remembered(
     return None
 
 
-def _is_newest(afr: ReplicaSet, remembered: Remembered, copies: Mapping[int, Copy]) -> bool:
+def _is_newest(afr: DefaultMirror, remembered: Remembered, copies: Mapping[int, Copy]) -> bool:
     return all(remembered.is_newer_than(afr.replicas.keys.pending[child], copy.iatt) for child, copy in copies.items())
 
 
@@ -90,7 +91,7 @@ def _is_newest(afr: ReplicaSet, remembered: Remembered, copies: Mapping[int, Cop
 # - It is not written. A heal would take the change for an out-of-band edit and resurrect the file.
 
 
-async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
+async def missed_unlink(afr: DefaultMirror, target: Loc | Fd) -> frozenset[int]:
     """Return the replicas that still have a name for this open file, although it is unlinked on the others.
 
     They no longer count as good from now on, even if the others are then not a quorum.
@@ -104,7 +105,7 @@ async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
             found = await afr.fencing.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
         except OSError as error:  # a replica on which the file was not open has deleted it with its last name
             had_every_name = child not in state.missed_link and child not in afr.replicas.resyncing
-            is_removed = is_removed or (had_every_name and error.errno in (errno.ENOENT, errno.ESTALE))
+            is_removed = is_removed or (had_every_name and error.errno in ABSENT)
         else:
             if found.iatt.nlink:
                 return NO_REPLICAS
@@ -117,54 +118,11 @@ async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
 
 # --- finding the good copies ------------------------------------------------------------------------------------------
 
-ABSENT = (errno.ENOENT, errno.ESTALE)
-"""The errors with which a child reports that it has no such object."""
 INSPECTIONS_MAX = 8
 """Maximum number of attempts while concurrent changes keep invalidating the result."""
 
 
-async def look(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, path_hint: PathHint = ()
-) -> dict[int, Outcome[LookedUp]]:
-    """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
-
-    With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object on that child.
-    """
-    counters, children = afr.replicas.keys.asked, afr.replicas.children_up()
-    asking = call.with_xdata({**asked, **counters} if asked else counters)
-    answers = (
-        call_each(children, lookup_path, asking, path_hint)
-        if path_hint
-        else wind(children, Translator.lookup, asking, loc)
-    )
-    if afr.laggard_timeout:
-        good = afr.replicas.known_readable(loc.gfid) or frozenset(afr.replicas.up)
-        outcomes = await afr.fencing.gather(answers, good)
-    else:
-        outcomes = await answers.all()
-    return {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
-
-
-def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """Return the copies that the children found, with their changelog counters."""
-    return {
-        child: Copy(outcome.value.iatt, Changelog.read(keys, outcome.value.xdata))
-        for child, outcome in outcomes.items()
-        if outcome.value is not None
-    }
-
-
-async def nothing_is_pending(afr: ReplicaSet) -> bool:
-    """Return whether no online replica blames another for any object.
-
-    Return False if one cannot report that, such as a volume that is distributed over several bricks.
-    """
-    asking = afr.replicas.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
-    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
-    return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
-
-
-async def lookup_move_counters(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
+async def lookup_move_counters(afr: DefaultMirror, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
     """Look an object up by gfid, with its counters for missed moves."""
     return await look(afr, call, Loc(gfid), afr.replicas.keys.move_request)
 
@@ -190,7 +148,7 @@ def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[i
     return holding if holding or all_replied else found
 
 
-async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
+async def stale_links(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
     """Return the replicas that missed a change of a file's link count. They are asked only if the counts differ."""
     if len({copy.iatt.nlink for copy in copies.values() if not copy.iatt.is_dir}) < 2:
         return NO_REPLICAS
@@ -201,7 +159,7 @@ async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -
     return stale
 
 
-async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
+async def readable_copies(afr: DefaultMirror, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
     """Return the children that an object may be read from.
 
     The cached result is used unless membership has changed or `fresh` is set. Raises ENOTCONN if too few children are
@@ -213,7 +171,7 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
     return (state or await inspect(afr, call, gfid)).readable or raise_no_good_copy(afr, gfid)
 
 
-def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
+def partial_copy_error(afr: DefaultMirror, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     replicas = afr.replicas
     offline = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
@@ -226,7 +184,7 @@ def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
     return error
 
 
-def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
+def reject_if_data_offline(afr: DefaultMirror, gfid: Gfid, file_arbiters: Collection[int]) -> None:
     """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
     replicas = afr.replicas
     offline = [
@@ -237,7 +195,7 @@ def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collectio
         raise fail(errno.ENOTCONN, f"{afr.name}: the data of {gfid.text} is only on {where}, which is offline")
 
 
-def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
+def raise_no_good_copy(afr: DefaultMirror, gfid: Gfid) -> NoReturn:
     """Raise the error for an object that has no good copy."""
     state = afr.replicas.inodes.known(gfid)
     if state is not None and state.incomplete:
@@ -247,7 +205,7 @@ def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
     raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
 
 
-async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
+async def inspect(afr: DefaultMirror, call: Call, gfid: Gfid) -> Inspection:
     """Ask every child which replicas it blames.
 
     Retry if something changed meanwhile, since the replies may not show how that change ended.
@@ -273,7 +231,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
     return inspection
 
 
-def inspection_of(afr: ReplicaSet, gfid: Gfid, epoch: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
+def inspection_of(afr: DefaultMirror, gfid: Gfid, epoch: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
     """Evaluate the copies. `epoch` and `moment` are the values in `Replicas` when the children were asked."""
     alike = not conflict([copy.iatt for copy in copies.values()])
     good = afr.suspects.readable(copies) if alike else frozenset[int]()
@@ -281,10 +239,10 @@ def inspection_of(afr: ReplicaSet, gfid: Gfid, epoch: int, moment: int, copies: 
     for copy in copies.values():
         if any(copy.record.unverified):
             afr.replicas.unverified[gfid] = copy.iatt.size
-    return Inspection(epoch, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
+    return Inspection(epoch, moment, copies, good, afr.protocol.transactions.own_dirty_counts(gfid, moment))
 
 
-def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+def require_quorum(afr: DefaultMirror, outcomes: dict[int, Outcome[LookedUp]]) -> None:
     """Raise an error unless a quorum has reported what it has.
 
     A child with a failing disk may be the only one that blames another replica.
@@ -296,7 +254,7 @@ def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> N
         raise combined_error([outcome for outcome in outcomes.values() if outcome.errno not in ABSENT])
 
 
-async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: bool = False) -> frozenset[int]:
+async def readable_for(afr: DefaultMirror, call: Call, target: Loc | Fd, fresh: bool = False) -> frozenset[int]:
     """Return the children that an object may be read from, including a file that was unlinked while open.
 
     The children cannot find such a file by gfid. So this client's cached state is used, less the copies that have since

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import TypeAlias
@@ -19,7 +18,6 @@ import attrs
 
 from volgraph.graph import (
     NULL_GFID,
-    ROOT_GFID,
     ROOT_LOC,
     Call,
     Gfid,
@@ -27,14 +25,12 @@ from volgraph.graph import (
     Loc,
     Translator,
     Xattrs,
-    fail,
     fan_out,
-    wind,
 )
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, ONE_NAME_KEY, PARTIAL_JOURNAL_KEY, UNCHANGED
+from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
     ALL_REPLICAS,
     LACKED,
@@ -42,44 +38,36 @@ from volgraph.translators.common.missed_changes import (
     UNKNOWN,
     MissedChange,
     PreImage,
-    addressed_to,
-    pack,
-    page_of,
     part_of,
-    replica_tag,
     unpack,
 )
-from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
 from ..mirror.changelog import CONTENTS, COUNTERS, Changelog, Journal, Kind
-from ..mirror.listing import entries_of
+from ..mirror.journal import NO_JOURNAL, Support, journal_page, journal_support, read_journal
 from ..mirror.lock_types import EntryLock
 from ..mirror.locks.held import held
-from ..mirror.options import loses_journal
-from ..mirror.quorum import Copy, accusers, combined_error, later_than_accusers, stamp_rules_out_edit
-from ..mirror.replica_set import ReplicaSet
+from ..mirror.query import copies_of, look
+from ..mirror.quorum import Copy, accusers, later_than_accusers, stamp_rules_out_edit
 from ..mirror.scan import find_on, probe
-from .inspection import ABSENT, copies_of, look
+from .state import DefaultMirror
 
 log = get_logger("afr")
 
 LONG = 1000
 """The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
-NO_JOURNAL = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
-"""The errnos that mean a child keeps no journal."""
 
 AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
 """A journal entry and the replicas it applies to."""
 
 
-async def merged_journal(afr: ReplicaSet, call: Call, gfid: Gfid, optional: Collection[int] = ()) -> Journal:
+async def merged_journal(afr: DefaultMirror, call: Call, gfid: Gfid, optional: Collection[int] = ()) -> Journal:
     """Return an object's journal, merged from all online replicas. The `optional` ones are skipped if they fail."""
     return _merged(await _read_all(afr, call, gfid, read_journal, optional))
 
 
-async def first_journal_page(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
+async def first_journal_page(afr: DefaultMirror, call: Call, gfid: Gfid) -> Journal:
     """Like `merged_journal`, but read only the first page of each journal."""
-    return _merged(await _read_all(afr, call, gfid, partial(_page, after=None)))
+    return _merged(await _read_all(afr, call, gfid, partial(journal_page, after=None)))
 
 
 def _merged(entries: Sequence[AppliedEntry]) -> Journal:
@@ -92,7 +80,7 @@ def _merged(entries: Sequence[AppliedEntry]) -> Journal:
 
 
 async def _read_all(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     call: Call,
     gfid: Gfid,
     read: Callable[[Translator, Call, Gfid], Awaitable[list[MissedChange]]],
@@ -126,7 +114,7 @@ def contents_pre_images(pages: Iterable[Xattrs]) -> dict[str, PreImage]:
 
 
 async def pre_images_at(
-    afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes, optional: Collection[int] = ()
+    afr: DefaultMirror, call: Call, gfid: Gfid, name: bytes, optional: Collection[int] = ()
 ) -> Mapping[int, PreImage]:
     """Return the journaled pre-images of one directory entry, by replica. `optional` is as for `merged_journal`."""
     before = MissedChange(
@@ -134,12 +122,14 @@ async def pre_images_at(
     )
 
     async def read(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
-        return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
+        return [entry for entry in await journal_page(node, call, gfid, before, name) if entry.name == name]
 
     return _merged(await _read_all(afr, call, gfid, read, optional)).get(name, {})
 
 
-async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False) -> bool:
+async def is_stamped(
+    afr: DefaultMirror, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False
+) -> bool:
     """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
     facts = iatt, pre_image, child in afr.replicas.resyncing, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
@@ -147,7 +137,7 @@ async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImag
     return stamp_rules_out_edit(await _drift(afr, child, iatt.gfid), *facts)
 
 
-async def _drift(afr: ReplicaSet, child: int, gfid: Gfid) -> object:
+async def _drift(afr: DefaultMirror, child: int, gfid: Gfid) -> object:
     """Return a replica's reply to `DRIFT_KEY`, or None if it lacks the file or its stamp."""
     try:
         reply = await afr.children[child].stat(afr.replicas.own_call().with_xdata({DRIFT_KEY: 1}), Loc(gfid))
@@ -158,7 +148,7 @@ async def _drift(afr: ReplicaSet, child: int, gfid: Gfid) -> object:
     return (reply.xdata or {}).get(DRIFT_KEY)
 
 
-async def _has_restored_accusers(afr: ReplicaSet, child: int, copies: Mapping[int, Copy]) -> bool:
+async def _has_restored_accusers(afr: DefaultMirror, child: int, copies: Mapping[int, Copy]) -> bool:
     """Return whether unjournaled blame of a complete copy may have been restored from a backup, along with the file.
 
     The stamps show that: the volume wrote this copy last, but none of those that blame it.
@@ -177,7 +167,7 @@ async def _has_restored_accusers(afr: ReplicaSet, child: int, copies: Mapping[in
 
 
 async def _is_unedited(
-    afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False
+    afr: DefaultMirror, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False
 ) -> bool:
     """Return whether a replica holds the journaled object without an out-of-band edit.
 
@@ -189,7 +179,9 @@ async def _is_unedited(
     )
 
 
-async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], pre_image: PreImage | None) -> bool:
+async def matches_journal(
+    afr: DefaultMirror, child: int, copies: Mapping[int, Copy], pre_image: PreImage | None
+) -> bool:
     """Return whether a replica's file still holds what the volume left there, so that a heal may overwrite it.
 
     `pre_image` is the journal entry for its contents. A heal may have created the file after that entry was written.
@@ -206,7 +198,7 @@ async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy
     )
 
 
-async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage) -> bool:
+async def holds_pre_image(afr: DefaultMirror, child: int, iatt: Iatt, pre_image: PreImage) -> bool:
     """Return whether a replica still holds the journaled pre-image of a directory entry.
 
     The volume may have changed the file's contents on that replica since. In that case the file's own journal entry
@@ -223,20 +215,20 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: Pr
     return iatt.is_file and is_journaled and await _unchanged_since_heal(afr, child, iatt.gfid)
 
 
-async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
+async def was_removed(afr: DefaultMirror, child: int, iatt: Iatt) -> bool:
     """Return whether a file that no other replica has still matches its journaled state at removal."""
     final_state = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     return final_state is not None and final_state != UNKNOWN and await afr.clocks.is_still(child, iatt, final_state)
 
 
-async def _unchanged_since_heal(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
+async def _unchanged_since_heal(afr: DefaultMirror, child: int, gfid: Gfid) -> bool:
     asking = afr.replicas.own_call().with_xdata({afr.replicas.keys.incomplete: COUNTERS.size})
     found = await afr.children[child].lookup(asking, Loc(gfid))
     return Changelog.read(afr.replicas.keys, found.xdata).unchanged_since_heal(found.iatt)
 
 
 async def missed_nothing_at(
-    afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes, children: Collection[int]
+    afr: DefaultMirror, call: Call, gfid: Gfid, name: bytes, children: Collection[int]
 ) -> frozenset[int]:
     """Return those of `children` that have journal entries in this directory but missed nothing at `name`.
 
@@ -245,99 +237,13 @@ async def missed_nothing_at(
     missed, named = await pre_images_at(afr, call, gfid, name), set[int]()
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
     if unchanged:
-        for _, blamed in await _read_all(afr, call, gfid, partial(_page, after=None)):
+        for _, blamed in await _read_all(afr, call, gfid, partial(journal_page, after=None)):
             named.update(blamed)
     return (unchanged & named) - afr.replicas.resyncing
 
 
-class Support(Enum):
-    """How much of the journal a child keeps."""
-
-    NONE = auto()
-    PARTIAL = auto()
-    FULL = auto()
-
-
-async def journal_support(node: Translator, call: Call) -> Support:
-    """Ask a node for a journal page. For a cluster, and after other errors than a refusal, this is best effort."""
-    try:
-        reply = await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
-    except OSError as error:
-        return Support.NONE if error.errno in NO_JOURNAL else Support.FULL
-    return Support.PARTIAL if PARTIAL_JOURNAL_KEY in (reply.xdata or ()) or loses_journal(node) else Support.FULL
-
-
-async def keeps_journal(node: Translator, call: Call) -> bool:
-    """Return whether the node keeps any change journal, as volgraph bricks do."""
-    return await journal_support(node, call) is not Support.NONE
-
-
-async def read_journal(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
-    """Return all journal entries that one child stores for an object."""
-    entries: list[MissedChange] = []
-    while page := await _page(node, call, gfid, entries[-1] if entries else None):
-        if entries and page[-1].name <= entries[-1].name:
-            break  # a faulty peer repeated a page
-        entries += page
-    return entries
-
-
-async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
-    """Return the directory in which a GlusterFS brick indexes the missed entries of `gfid`, or raise ENOENT."""
-    lists = Gfid((await node.getxattr(call, ROOT_LOC, ENTRY_CHANGES_KEY)).values[ENTRY_CHANGES_KEY])
-    place = Loc(parent=lists, name=gfid.text.encode())
-    try:
-        return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
-    except OSError as error:
-        if error.errno == errno.EPERM:  # a server of volgraph's first release, which has no such index
-            raise fail(errno.ENOENT, gfid.text) from error
-        raise
-
-
-async def delete_entry_index(node: Translator, call: Call, gfid: Gfid) -> None:
-    """Delete a GlusterFS brick's index of the missed entries of `gfid`, once all replicas have all entries.
-
-    If the index remained, the next heal would treat those entries as missed.
-    """
-    try:
-        names = await _list(node, call, gfid)
-        for entry in await entries_of(node, call, names.gfid):
-            await node.unlink(call, Loc(parent=names.gfid, name=entry.name))
-        await node.rmdir(call, names)
-    except OSError as error:
-        if error.errno not in (*NO_JOURNAL, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
-            raise
-
-
-async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list[MissedChange]:
-    """Return the missed entries in a GlusterFS brick's index; with `name`, only that entry if it is listed."""
-    try:
-        names = (await _list(node, call, gfid)).gfid
-        if name:
-            await node.lookup(call, Loc(parent=names, name=name))
-        found = [name] if name else sorted(entry.name for entry in await entries_of(node, call, names))
-        return [MissedChange(each, ALL_REPLICAS, UNKNOWN) for each in found]
-    except OSError as error:
-        if error.errno in NO_JOURNAL:
-            return []
-        raise
-
-
-async def _page(
-    node: Translator, call: Call, gfid: Gfid, after: MissedChange | None, name: bytes = b""
-) -> list[MissedChange]:
-    asked = {MISSED_KEY: page_of(gfid, after), **({ONE_NAME_KEY: name} if name else {})}
-    try:
-        reply = await node.getxattr(call.with_xdata(asked), ROOT_LOC, MISSED_KEY)
-    except OSError as error:
-        if error.errno in NO_JOURNAL:
-            return await _listed(node, call, gfid, name) if name or after is None else []
-        raise
-    return list(unpack(reply.values.get(MISSED_KEY)))
-
-
 async def _applied(
-    afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[MissedChange]
+    afr: DefaultMirror, call: Call, gfid: Gfid, witness: int, entries: Sequence[MissedChange]
 ) -> list[AppliedEntry]:
     """Pair each of a witness's journal entries with the replicas it applies to.
 
@@ -357,7 +263,7 @@ async def _applied(
     return [*((entry, about.get(entry.copy, ())) for entry in entries), *doubted]
 
 
-async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
+async def _blames_for_entries(afr: DefaultMirror, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
     """Return whether `child` blames the witness for the directory's entries, or is online but cannot be read."""
     if child not in afr.replicas.up:
         return False
@@ -369,7 +275,7 @@ async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: in
     return copy is not None and bool(copy.record.pending[witness][Kind.ENTRY])
 
 
-async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:
+async def _blamed(afr: DefaultMirror, call: Call, gfid: Gfid, witness: int) -> list[int]:
     """Return the replicas that a witness blames for an object, or all others if it lacks the object."""
     copy, everyone = await probe(afr, witness, Loc(gfid), call), range(len(afr.children))
     if copy is None:
@@ -377,7 +283,7 @@ async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list
     return [child for child in everyone if any(copy.record.pending[child])]
 
 
-async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
+async def forget(afr: DefaultMirror, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
     """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]
     for child in copies:
@@ -392,7 +298,7 @@ async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int],
 
 
 async def blame_contents(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     call: Call,
     gfid: Gfid,
     child: int,
@@ -410,42 +316,6 @@ async def blame_contents(
         await afr.replicas.keys.blame([child], kinds, {CONTENTS: NOTHING}).store(afr.children[witness], call, Loc(gfid))
 
 
-async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
-    """Return one page of the journal that a mirror above keeps here.
-
-    Each replica may have missed a part, so the page is the union of all. If they have different entries for one name,
-    the reader gets all of them: nothing tells which was written first.
-    """
-    answers = wind(afr.replicas.children_up(), Translator.getxattr, call, ROOT_LOC, MISSED_KEY)
-    outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up))
-    replies = [outcome.value for outcome in outcomes if outcome.value is not None]
-    if not replies:
-        raise combined_error(outcomes)
-    pages = [page for reply in replies if (page := list(unpack(reply.values.get(MISSED_KEY))))]
-    end = min((page[-1].name for page in pages), default=b"")
-    found = dict.fromkeys(entry for page in pages for entry in page if entry.name <= end)
-    return Xattrs(
-        {MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.pre_image.is_ours)))}
-    )
-
-
-async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[MissedChange]:
-    """Return the entries that mirrors above have journaled on a replica for an object, ready to be sent to another.
-
-    The entries of the removed directories that they name are included, since no heal visits those.
-    """
-    node, own = afr.children[child], {ALL_REPLICAS, *map(replica_tag, afr.replicas.keys.pending)}
-    found, todo, seen = list[MissedChange](), [gfid], {gfid}
-    while todo:
-        owner = todo.pop()
-        entries = [entry for entry in await read_journal(node, call, owner) if entry.copy not in own]
-        found += entries if owner == gfid else [addressed_to(owner, entry) for entry in entries]
-        directories = {entry.pre_image.gfid for entry in entries if entry.pre_image.is_directory} - seen
-        seen |= directories
-        todo += sorted(directories)
-    return found
-
-
 # --- entries that only some replicas have -----------------------------------------------------------------------------
 # They are journaled, so that the next heal creates them on the other replicas.
 
@@ -453,7 +323,7 @@ LACKING = frozenset((errno.ENOENT, *DAMAGED))
 """The errors of a replica that needs to receive the entry. If it is damaged there, the heal reports that."""
 
 
-async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> None:
+async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[int, bytes]) -> None:
     """Blame the replicas that lack these entries, so that the next heal checks the directory.
 
     `found` maps some children to one name that they have and others lack.
@@ -463,7 +333,7 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
     a different replica would win in each directory of a move.
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
-    with ignoring(log), afr.transactions.released((gfid,)):
+    with ignoring(log), afr.protocol.transactions.released((gfid,)):
         async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
             copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(gfid)))
             for holder, name in found.items():
@@ -491,7 +361,7 @@ DIRECTORIES_MAX = 20
 NAMES_MAX = 200
 
 
-async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Counter[str]:
+async def names_to_remove(afr: DefaultMirror, directories: Sequence[Gfid]) -> Counter[str]:
     """Count, by replica, the remaining entries whose objects the volume has removed. There may be more."""
     found = Counter[str]()
     for directory in directories[:DIRECTORIES_MAX]:
@@ -508,7 +378,7 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
     return +found
 
 
-async def _is_gone(afr: ReplicaSet, child: int, place: Loc) -> bool:
+async def _is_gone(afr: DefaultMirror, child: int, place: Loc) -> bool:
     try:
         return await find_on(afr.children[child], afr.replicas.own_call(), place) is None
     except OSError as error:

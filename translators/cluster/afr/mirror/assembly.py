@@ -1,10 +1,9 @@
-"""Construction of afr's components, dispatch of child events to them, and the operator commands."""
+"""Construction of the mirror's components, dispatch of child events to them, and the operator commands."""
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Mapping
-from functools import partial
 from typing import TypeVar, cast
 
 import attrs
@@ -29,31 +28,22 @@ from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.walk import WalkCounter
 
-from ..default.heal.daemon import HealDaemon
-from ..default.heal.repairs import CallerRepairs
-from ..default.heal.run import ignore
-from ..default.outdated import ResyncMarkers, watch
-from ..default.read.inode_read import settle_inode
-from ..default.txn.dir_write import EntryWriter
-from ..default.txn.eager_lock import OpenTransactions
-from ..default.txn.inode_write import DataWriter
-from ..strict import StrictMirror
-from ..strict.healer import StrictHealer
-from ..strict.holds import DIRTY_KEY
-from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
+from .changelog import Field, Keys
 from .fencing import Fencing
 from .heal.decisions import HealLog
-from .heal.service import HealService
+from .heal.service import HealService, ignore
 from .heal.throttle import Throttle
-from .listing import ListingCache
 from .locks.forwarded import CallerLocks
 from .locks.open_fds import OpenFiles
 from .locks.posix import ApplicationLocks
 from .members import State as MemberState
-from .membership.clients import DegradedLocks, StaleMarkers, require_known_to_none
+from .membership.clients import DegradedLocks, StaleMarkers
+from .membership.mode import require_matching_mode
 from .membership.monitor import MembershipMonitor
-from .membership.reconfigure import accept, older_than, require_removable, take_out
+from .membership.reconfigure import older_than, resync_sources
+from .membership.resync import ResyncMarkers
 from .policy import Policy
+from .protocol import ReplicationProtocol
 from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, SuspectReplicas
 from .scan import JoinedIndices
@@ -64,26 +54,26 @@ log = get_logger("afr")
 P = TypeVar("P")
 
 
-@attrs.define(eq=False, repr=False)
+@attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
 class Assembly(ReplicaSet):
     """The lifecycle, event handling and commands of `Afr`."""
 
-    transactions: OpenTransactions = attrs.field(init=False, repr=False)
     files: OpenFiles = attrs.field(init=False, repr=False)
     caller_locks: CallerLocks = attrs.field(init=False, repr=False)
     application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
-    content_changes: DataWriter = attrs.field(init=False, repr=False)
-    name_changes: EntryWriter = attrs.field(init=False, repr=False)
     monitor: MembershipMonitor = attrs.field(init=False, repr=False)
     resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
-    crawler: HealService = attrs.field(init=False, repr=False)
+    healer: HealService = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
     walks: WalkCounter = attrs.field(init=False, factory=WalkCounter, repr=False)
     offline_log: OfflineLog = attrs.field(init=False, repr=False)
     stale_markers: StaleMarkers = attrs.field(init=False, repr=False)
     degraded_locks: DegradedLocks = attrs.field(init=False, repr=False)
-    strict: StrictMirror = attrs.field(init=False, repr=False)
-    """Exists only with `strict-writes`."""
+
+    @property
+    def protocol(self) -> ReplicationProtocol:
+        """The replication protocol, which `Afr` chooses."""
+        raise NotImplementedError
 
     async def start(self) -> None:
         """Create the components.
@@ -102,42 +92,33 @@ class Assembly(ReplicaSet):
         )
         self.suspects = SuspectReplicas(replicas)
         self.clocks = Clocks(replicas, self.suspects, clock)
-        self.listing_cache = ListingCache(replicas, clock)
         self.choice = ReadChoice.from_options(self)
         self.choice.set_client_salt(salt[0])
-        self.transactions = OpenTransactions(self)
-        self.eager_locks = self.strict.holds if self.strict_writes else self.transactions
         self.files = OpenFiles(self)
-        self.caller_locks = CallerLocks(self, None if self.strict_writes else partial(settle_inode, self))
+        self.caller_locks = CallerLocks(self, self.protocol.lock_granted)
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
-        self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
-        self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
         self.changed = self.monitor.generations.changed
         self.resync_markers = ResyncMarkers(self)
         self.heal_log = HealLog(self)
-        if self.strict_writes:
-            self.healer = self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
-        else:
-            self.healer = self.crawler = daemon = HealDaemon(self)
-            self.repairs = CallerRepairs(self, daemon.runner, daemon.faults)
         self.indices = JoinedIndices(self)
+        self.protocol.start()
+        self.healer, self.eager_locks = self.protocol.healer, self.protocol.eager_locks
+        self.is_started = True
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")
 
     def _keys(self) -> Keys:
         pending = tuple(map(Field.PENDING.key, self.pending_names or [child.name for child in self.children]))
-        if self.strict_writes:
-            return Keys.of(self.name, pending, DIRTY_KEY)
-        dirty = self.dirty_key or (Field.DIRTY.key(self.name) if self.afrs_below else DEFAULT_DIRTY_KEY)
-        return Keys.of(self.name, pending, dirty, frozenset((len(self.children) - 1,) if self.arbiter_count else ()))
+        arbiters = frozenset((len(self.children) - 1,) if self.arbiter_count else ())
+        return Keys.of(self.name, pending, self.protocol.dirty_key, arbiters)
 
     async def stop(self) -> None:
-        self.transactions.stop()
+        self.protocol.stop()
         self.heal_log.close()
 
     def implementation(self, protocol: type[P]) -> P | None:
-        if cast(type, protocol) is Diagnosable and hasattr(self, "indices"):  # `start` has created the components
+        if cast(type, protocol) is Diagnosable and self.is_started:
             return cast(P, self._status)
         return super().implementation(protocol)
 
@@ -169,7 +150,7 @@ class Assembly(ReplicaSet):
             self.replicas.epoch += 1
             self.eager_locks.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
-            self.crawler.wake()
+            self.healer.wake()
             self._notify_parents(better=True)
             self.monitor.changed(child)
 
@@ -203,22 +184,18 @@ class Assembly(ReplicaSet):
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
             self.replicas.epoch += 1
             self.eager_locks.child_state_changed(child)
-            for change in self.replicas.in_flight:
-                change.live.discard(child)
         members.refresh()
         if arrived:
-            self.crawler.wake()
+            self.healer.wake()
             self.monitor.generations.came_up()
-            if self.outdated.being_healed():
-                self.tasks.start_daemon(watch(self))
         for child in sorted(departed):
             members[child].departures += 1
             members[child].departed_ns = self.seams.clock.time_ns()
             self.files.child_down(child)
             self.application_locks.child_down(child)
         self.application_locks.wake()
+        self.protocol.members_changed(bool(arrived))
         if self.monitor.checking:
-            self.resync_markers.mark_where_needed()
             for child in sorted(members.rolled_back & members.quarantined):
                 self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
         self.degraded_locks.update()
@@ -251,12 +228,12 @@ class Assembly(ReplicaSet):
 
     @property
     def _status(self) -> AfrStatus:
-        return AfrStatus(self, self.monitor)
+        return AfrStatus(self, self.monitor, self.protocol)
 
     @property
     def kept_out(self) -> Mapping[str, str]:
         """The rejected replicas, by name, each with the reason and the remedies as text."""
-        return as_text(self._status.rejected()) if hasattr(self, "monitor") else {}
+        return as_text(self._status.rejected()) if self.is_started else {}
 
     @property
     def left_out(self) -> Mapping[str, str]:
@@ -279,6 +256,12 @@ class Assembly(ReplicaSet):
             if newer and not (numbers[name] in up and newer & up):
                 self.outdated.missed([numbers[name]], newer)
                 self.update_members(better=False)
+
+    @property
+    def listed(self) -> set[int]:
+        """The replicas in the member list, including those that are missing from the spec."""
+        configured = {child for child in range(len(self.children)) if not self.monitor.is_unlisted(child)}
+        return configured | self.replicas.left_out
 
     @property
     def settled(self) -> bool:
@@ -308,12 +291,8 @@ class Assembly(ReplicaSet):
         the lock would stay.
         """
         self.application_locks.released(fd)
-        transaction = self.transactions.held_through(fd)
-        if transaction is None:
-            self._release_after(fd, [*self.finishing])
-        else:
-            self.transactions.close_soon(fd.gfid)
-            self._release_after(fd, [*self.finishing, transaction.over])
+        pending = self.protocol.release(fd)
+        self._release_after(fd, [*self.finishing, *pending])
 
     def _release_after(self, fd: Fd, pending: list[ReplyFuture[None]]) -> None:
         while pending:
@@ -339,12 +318,15 @@ class Assembly(ReplicaSet):
         if len(self.replicas.up) > 1 and child_name in self.kept_out:
             with ignoring(log):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
-        self.crawler.after_accept = []
+        self.healer.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
         for other in [other for number in numbers for other in self.monitor.generations.discard_former(number)]:
             self.monitor.probe(other)
             await self.monitor.quiet()
-        await accept(self, self.monitor, self.resync_markers, child_name, join)
+        if not numbers:
+            raise fail(errno.EINVAL, f"{self.name} has no child '{child_name}'")
+        require_matching_mode(self)
+        await self.protocol.accept(numbers[0], resync_sources(self, numbers[0], self.protocol.can_forget), join)
         self.outdated.abandon(numbers[0])
 
     async def older_than(self, child_name: str) -> list[str]:
@@ -358,18 +340,11 @@ class Assembly(ReplicaSet):
     async def take_out(self, copy: str) -> None:
         """Permanently remove a replica that is offline or not in the spec.
 
-        Afterwards this graph must be closed and reopened without the replica. Raise EINVAL, EBUSY or ENOTCONN as
-        `reconfigure.take_out` does.
+        Afterwards this graph must be closed and reopened without the replica. Raise EINVAL if there is no such
+        replica, EBUSY if it is online, ENOTCONN if another is offline, and EPERM if this mirror cannot lose one.
         """
         await self.monitor.quiet()
-        number = require_removable(self, copy)
-        if number in self.replicas.left_out:
-            await require_known_to_none(self, self.replicas.members.identities, number)
-        self.outdated.abandon(number)
-        self.stale_markers.withdrawn = True
-        self.update_members(better=True)  # abandon its unique changes so the others can serve
-        await self.rest()
-        await take_out(self, self.monitor, self.resync_markers, lambda: self.crawler.candidates(False), copy)
+        await self.protocol.forget(copy)
 
     async def heal(
         self,
@@ -387,7 +362,7 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         await self.rest()
-        report = await self.crawler.heal_on_request(gfid, full, policy, name, told, pace)
+        report = await self.healer.heal_on_request(gfid, full, policy, name, told, pace)
         await self.heal_log.flush()
         return report
 
@@ -397,7 +372,7 @@ class Assembly(ReplicaSet):
         `on` selects the replicas whose changelogs are read; the default is all that are online.
         """
         await self.rest()
-        return await self.crawler.pending(on)
+        return await self.healer.pending(on)
 
     async def rest(self) -> None:
         """Release all eager locks and their dirty flags, and wait until that is done."""

@@ -41,7 +41,6 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.seams import Clock
 
-from ..default.txn.runner import Phase, Wait
 from .lock_types import Lock
 from .quorum import Quorum
 from .replicas import Replicas
@@ -155,19 +154,6 @@ class Fencing:
         deadline = self._clock.monotonic() + seconds
         while self.fences and self._clock.monotonic() < deadline:
             await self._clock.sleep(min(seconds, max(self.timeout, POLL_SECONDS)))
-
-    def wait_policy(self, good: Callable[[], Collection[int]]) -> Wait | None:
-        """Return how a transaction waits for the replies of each phase, or None to wait for all.
-
-        `good` returns the replicas that have good copies.
-        """
-        if not self.timeout:
-            return None
-
-        def wait(answers: Answers[Any], phase: Phase) -> Awaitable[list[Outcome[Any]]]:
-            return self.gather(answers, good(), phase.before, phase.withdraw)
-
-        return wait
 
     async def fan_out(self, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop to every online replica. A straggler's outcome is ENOTCONN."""

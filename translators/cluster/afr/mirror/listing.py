@@ -1,20 +1,15 @@
-"""Directory listings of one child, a cache of recent ones, and the name prefixes that healers reserve."""
+"""Directory listings of one child, and the name prefixes that healers reserve."""
 
 from __future__ import annotations
 
 import errno
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 
 from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fan_out
-from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of as entries_of
-from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import cut
-
-from .replicas import Replicas
 
 PARKED_PREFIX = b".volgraph-healing-"
 """Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""
@@ -50,7 +45,7 @@ async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
     try:
         return [iatt for _, iatt in await list_directory(child, call, gfid)]
     except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
+        if error.errno in (*ABSENT, errno.ENOTDIR):
             return []
         raise
 
@@ -123,44 +118,3 @@ async def offer_gfid(
             offering = offering_gfid(call, gfid, [each.value.iatt for each in updated if each.value is not None])
             (updated[index],) = await fan_out([outcome.child], Translator.lookup, offering, loc)
     return updated
-
-
-# --- listing cache ----------------------------------------------------------------------------------------------------
-# A cache of the names that a replica has for an object in one directory.
-#
-# Finding them takes a listing, and after an outage every entry that the replica missed may need one. So recent listings
-# are kept while the directory's ctime on that replica is unchanged.
-
-DIRECTORIES_MAX = 8
-SECONDS_MAX = 10.0
-"""The lifetime of a cached listing. A disk's ctime is coarse and may hide a change."""
-
-
-@define(eq=False)
-class Listed:
-    state: tuple[int, int]
-    """The membership epoch and the ctime of the directory."""
-    until: float
-    names: Mapping[Gfid, Sequence[bytes]]
-
-
-@define(eq=False)
-class ListingCache:
-    _replicas: Replicas
-    _clock: Clock
-    _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)
-
-    async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
-        """Return the child's names for `gfid` in a directory, given the attributes it has just reported for that."""
-        key, state = (child, directory.gfid), (self._replicas.epoch, directory.ctime_ns)
-        listed = self._listed.get(key)
-        if listed is None or listed.state != state or listed.until < self._clock.monotonic():
-            names = defaultdict[Gfid, list[bytes]](list)
-            node = self._replicas.children[child]
-            for name, iatt in await list_directory(node, self._replicas.own_call(), directory.gfid):
-                names[iatt.gfid].append(name)
-            self._listed.pop(key, None)
-            listed = self._listed[key] = Listed(state, self._clock.monotonic() + SECONDS_MAX, names)
-            if len(self._listed) > DIRECTORIES_MAX:
-                del self._listed[next(iter(self._listed))]
-        return listed.names.get(gfid, ())

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, Xdata, fail, is_outcome_unknown, outcome_unknown
 from volgraph.graph._attrs import define, frozen
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, PreImage
 
@@ -295,7 +296,7 @@ def with_agreed_drift(xdata: Xdata | None, outcomes: Iterable[Outcome[Any]]) -> 
     """Remove the drift from one replica's xdata unless every online replica that has the file returned the same."""
     if not xdata or DRIFT_KEY not in xdata:
         return xdata
-    holders = [each.value for each in outcomes if each.errno not in (errno.ENOENT, errno.ESTALE, errno.ENOTCONN)]
+    holders = [each.value for each in outcomes if each.errno not in (*ABSENT, errno.ENOTCONN)]
     if all(reply is not None and (reply.xdata or {}).get(DRIFT_KEY) == xdata[DRIFT_KEY] for reply in holders):
         return xdata
     return {name: value for name, value in xdata.items() if name != DRIFT_KEY}
@@ -513,3 +514,9 @@ def best_file(copies: Mapping[int, Copy], candidates: Collection[int]) -> int:
     """
     seen = witnessed(copies, Kind.DATA)
     return max(candidates, key=lambda child: (copies[child].iatt.size, seen[child], -child))
+
+
+def lacking(copies: Mapping[int, Copy]) -> set[int]:
+    """Return the children that are blamed by any copy, or that have only a partial copy."""
+    blamed = {child for copy in copies.values() for child, counters in enumerate(copy.record.pending) if any(counters)}
+    return blamed | {child for child, copy in copies.items() if any(copy.record.incomplete)}

@@ -5,15 +5,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
 from typing import Any, Protocol
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Call, Gfid, Loc, ReplyFuture, State, Translator, children_first
+from volgraph.graph import (
+    NOW_NS,
+    NULL_GFID,
+    Call,
+    Gfid,
+    Loc,
+    NewAttributes,
+    ReplyFuture,
+    State,
+    Translator,
+    children_first,
+)
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
@@ -21,9 +31,7 @@ from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.graph.healing import HealReport
 from volgraph.translators.storage.drift import MirrorClients
 
-from .changelog import Counters, Kind
 from .fencing import Fencing
-from .listing import ListingCache
 from .options import AfrSettings
 from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
 
@@ -120,19 +128,6 @@ class EagerLocks(Protocol):
     def contended(self, gfid: Gfid, is_dir: bool) -> None: ...
 
 
-class Transactions(Protocol):
-    """The interface of the eager-lock manager that reads and heals use."""
-
-    @property
-    def any_open(self) -> bool: ...
-    async def close(self, gfid: Gfid) -> None: ...
-    def close_all_soon(self) -> None: ...
-    def holds_good_copies(self, gfid: Gfid) -> bool: ...
-    def is_open(self, gfid: Gfid) -> bool: ...
-    def own_dirty_counts(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]: ...
-    def released(self, gfids: Collection[Gfid]) -> AbstractContextManager[None]: ...
-
-
 class Healer(Protocol):
     """The interface of the self-heal daemon that reads and writes use."""
 
@@ -162,59 +157,21 @@ class DecisionRecorder(Protocol):
     def close(self) -> None: ...
 
 
-class Repairs(Protocol):
-    """The heals that a fop waits for."""
-
-    async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool: ...
-    async def settle_location(self, parent: Gfid, directory: Gfid) -> bool: ...
-    async def settle_ancestors(self, directory: Gfid) -> None: ...
-    async def settle_in_doubt(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
-    async def heal_now(self, gfid: Gfid, kinds: Collection[Kind] = ...) -> None: ...
-    async def examine(self, gfid: Gfid) -> bool: ...
-    async def compare(self, gfid: Gfid) -> None: ...
-    async def keep_edits(self, gfid: Gfid) -> None: ...
-    async def want_copies(self, gfid: Gfid, number: int) -> None: ...
-    def compare_soon(self, gfid: Gfid) -> None: ...
-
-
-class FilesInUse(Protocol):
-    """The interface of the open-file table that heals use."""
-
-    def in_conflict(self, gfid: Gfid) -> None: ...
-    async def reopen_all(self, gfid: Gfid) -> None: ...
-    def is_written(self, gfid: Gfid) -> bool: ...
-    def stop_writers(self, gfid: Gfid) -> None: ...
-    def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
-
-
-class ResyncState(Protocol):
-    """The interface of the resync tracker that the healer uses."""
-
-    def under_way(self) -> Any: ...
-    async def end(self, children: Sequence[int]) -> None: ...
-    async def clear_outdated(self) -> None: ...
-    async def end_if_resynced(self, under_way: Any, report: HealReport, compared: bool) -> None: ...
-
-
 @attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
 class ReplicaSet(AfrSettings):
     """The shared state of `Afr`. `Assembly.start` creates the components."""
 
+    is_started: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether the components exist."""
     replicas: Replicas = attrs.field(init=False, repr=False)
     outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
     fencing: Fencing = attrs.field(init=False, repr=False)
     suspects: SuspectReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)
-    listing_cache: ListingCache = attrs.field(init=False, repr=False)
-    transactions: Transactions = attrs.field(init=False, repr=False)
     eager_locks: EagerLocks = attrs.field(init=False, repr=False)
-    files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
-    repairs: Repairs = attrs.field(init=False, repr=False)
-    """Does not exist with `strict-writes`, whose fops recover objects themselves."""
     heal_log: DecisionRecorder = attrs.field(init=False, repr=False)
-    resync_markers: ResyncState = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""
     mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)
@@ -230,20 +187,6 @@ class ReplicaSet(AfrSettings):
     async def heal(self, gfid: Gfid | None = None, full: bool = False) -> HealReport:
         """Heal one object, or all with pending counters. With `full`, heal all objects regardless of counters."""
         raise NotImplementedError
-
-    @property
-    def may_heal(self) -> bool:
-        """Whether enough replicas are online to heal safely.
-
-        - With all replicas online, yes.
-        - With a quorum online, yes if any two quorums overlap and no replica is suspect. A quorum saw each change, so
-          some online replica knows of it. But only all other replicas together know what a suspect one lost.
-        - Otherwise no: an offline replica may have a change that no other has seen.
-        """
-        if self.replicas.all_online:
-            return True
-        quorum = self.replicas.quorum
-        return quorum.overlaps and quorum.met(self.replicas.up) and not self.suspects.children
 
     @cached_property
     def is_alone(self) -> bool:
@@ -294,7 +237,7 @@ class ReplicaSet(AfrSettings):
     def afrs_in_graph(self) -> list[ReplicaSet]:
         """All afrs of the volume in this process, including this one."""
         top = next((node for node in self._nodes_above() if not node.parents), self)
-        return [node for node in children_first(top) if isinstance(node, ReplicaSet) and hasattr(node, "replicas")]
+        return [node for node in children_first(top) if isinstance(node, ReplicaSet) and node.is_started]
 
     @property
     def below_another(self) -> bool:
@@ -324,3 +267,18 @@ class ReplicaSet(AfrSettings):
         if state is not None and state.stale_links:
             good = set(good) - state.stale_links or good
         return self.choice.of(good, gfid)
+
+
+OPEN_MAX = 1024
+"""The maximum number of eager locks. Beyond that, the one opened or renewed longest ago is released."""
+RENEWALS_MAX = 60
+"""How many times a busy transaction is extended by `post-op-delay-secs`.
+
+Some children do not report lock contention, so this limit keeps other clients from starving.
+"""
+
+
+def with_current_time(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
+    """Replace `NOW_NS` with the current time, so that replicas do not each use their own clock."""
+    now = {name: afr.seams.clock.time_ns() for name in ("atime_ns", "mtime_ns") if getattr(new, name) == NOW_NS}
+    return attrs.evolve(new, **now) if now else new

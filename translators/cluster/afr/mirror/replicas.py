@@ -14,7 +14,7 @@ import errno
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import product
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias, TypeVar
 
 import attrs
 
@@ -201,13 +201,6 @@ class Inspection:
         return any(copy.record.pending[child][Kind.ENTRY] for copy in self.copies.values() for child in self.readable)
 
 
-class InFlightChange(Protocol):
-    """The part of a running transaction's `Participants` that a membership change updates."""
-
-    live: set[int]
-    """The replicas that are still participating."""
-
-
 @define(eq=False)
 class Replicas:
     """The replicas of an afr, identified by child index, and the cached state of their objects."""
@@ -239,19 +232,8 @@ class Replicas:
     locked_at: int = field(init=False, default=0)
     """The `moment` when an application last got a lock. Its next read of each file first settles unknown outcomes."""
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
-    in_flight: set[InFlightChange] = field(init=False, factory=set)
-    """Changes that have their own transaction, until its last step completes."""
-    dirtying: dict[Gfid, set[InFlightChange]] = field(init=False, factory=dict)
-    """This client's transactions that have sent their pre-op but not their post-op, by directory."""
     forgotten: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
-    skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
-    """The mount points inside bricks that have been logged, as directory, name and child."""
-    awaiting_split: set[Gfid] = field(init=False, factory=set)
-    """Large files that have several names because they were renamed out of band on some replicas.
-
-    They cannot be written until a heal has created a separate file for each name.
-    """
     uncompared: set[Gfid] = field(init=False, factory=set)
     """Files that were replaced out of band on one replica, or placed on several.
 

@@ -7,12 +7,14 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from typing import NoReturn
 
 import anyio
 
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
+    Acknowledged,
     Call,
     Entries,
     Entry,
@@ -27,7 +29,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
@@ -42,9 +44,9 @@ from volgraph.translators.storage.changelog import (
     marked,
 )
 
-from ..default.inspection import ABSENT, look
 from .changelog import ZEROS, Changelog, Update
 from .listing import entries_of, list_entries
+from .query import look
 from .quorum import Copy, naming_full_replica
 from .replica_set import ReplicaSet
 
@@ -247,7 +249,7 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
             where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
             gfids |= _gfids_of(await entries_of(node, call, where))
         except OSError as error:
-            if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOENT, errno.ESTALE):
+            if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT):
                 return None
             raise
     return gfids
@@ -303,7 +305,7 @@ class JoinedIndices:
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
 
-    async def open(self, fd: Fd, gfid: Gfid) -> None:
+    async def open(self, fd: Fd, gfid: Gfid) -> Acknowledged:
         """Take a snapshot of the index directory `gfid`.
 
         Raises ENODATA if a replica has no index or is a GlusterFS brick, which indexes only its own volume's keys.
@@ -316,8 +318,12 @@ class JoinedIndices:
         if marked is None:
             raise fail(errno.ENODATA, INDEX_AT[gfid])
         fd.slots[self] = sorted(marked)
+        return Acknowledged()
 
-    def page(self, fd: Fd, size: int, offset: int) -> Entries:
+    async def refuse_removal(self) -> NoReturn:
+        raise fail(errno.EPERM, f"{self._afr.name}: only its own healer removes entries from its index")
+
+    async def page(self, fd: Fd, size: int, offset: int) -> Entries:
         """List a part of the snapshot. Raises EBADF if `fd` was not opened here."""
         marked: list[Gfid] | None = fd.slots.get(self)
         if marked is None:

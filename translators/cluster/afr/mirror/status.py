@@ -16,16 +16,17 @@ from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.text import moment
 
-from ..default.heal.replica_count import ReplicaCounts
-from ..default.journal import Support, journal_support
-from ..default.outdated import has_missed_something, last_change, last_use
+from .heal.history import has_configured_copies
+from .journal import Support, journal_support
 from .members import Member, Members, Reject, Rejection
 from .members import State as MemberState
 from .membership import mode
 from .membership.clients import missing_clients, not_used_by_all
+from .membership.last_use import has_missed_something, last_change, last_use
 from .membership.monitor import MembershipMonitor
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
 from .options import no_journal_warning
+from .protocol import ReplicationProtocol
 from .replica_set import ReplicaSet
 from .scan import is_at, walk
 
@@ -52,7 +53,7 @@ FACTS = {
 RESURRECTS = "files that only it has will reappear, even if they were deleted since"
 """The caveat of accepting a disk that holds an earlier state of the volume."""
 OVERWRITES = "files that only it has will be removed, and those that differ overwritten"
-"""The same caveat with `strict-writes`."""
+"""The same caveat if the protocol merges no disks."""
 RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
 
@@ -72,6 +73,7 @@ class AfrStatus(Diagnosable):
 
     afr: ReplicaSet
     monitor: MembershipMonitor
+    protocol: ReplicationProtocol
 
     @property
     def _members(self) -> Members:
@@ -96,7 +98,7 @@ class AfrStatus(Diagnosable):
             problems.append(Problem("heal-failed", afr.name, f"the healer {afr.healer.trouble}"))
         if afr.state is not State.UP:
             problems.append(self.down())
-        problems += self._no_majority()
+        problems += self.protocol.diagnose()
         if self.monitor.began_new:
             verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
             fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
@@ -139,17 +141,6 @@ class AfrStatus(Diagnosable):
         )
         return Problem(code, afr.name, f"{fact}: {who}" if who else fact, impact=Impact.OFFLINE)
 
-    def _no_majority(self) -> Iterator[Problem]:
-        """With `strict-writes`, a replica that is being filled has no vote, so even a mirror that is up may fail."""
-        afr, members = self.afr, self._members
-        marked = members.where(lambda each: each.marked_strict and each.superblock is not None)
-        filled = marked - members.quarantined - members.resyncing
-        if afr.strict_writes and 0 < len(filled) <= len(members) // 2 and not afr.replicas.all_online:
-            fact = f"strict-writes needs a majority of filled replicas, and has only {self._names(filled)}"
-            replace = check_again("only if the others are lost for good, give them empty directories; then")
-            is_any_offline = any(each.superblock is None for each in members)
-            yield Problem(Code.NO_MAJORITY, afr.name, fact, (replace,) if is_any_offline else ())
-
     def rejected(self) -> Iterator[Problem]:
         for child, rejection in self._rejections.items():
             remedies = (*self._reconnect_first(child, rejection), *self._remedies(child, rejection))
@@ -184,7 +175,7 @@ class AfrStatus(Diagnosable):
         members, name = self._members, self._name(child)
         has_source = bool(members.admitted or members.rejected_as(Reject.INCOMPLETE) - members.resyncing)
         lost = frozenset[int]() if has_source else self._lost_witnesses()
-        caveat = OVERWRITES if self.afr.strict_writes else RESURRECTS
+        caveat = RESURRECTS if self.protocol.merges_disks else OVERWRITES
         match rejection.reason:
             case Reject.BLANK if has_source or lost:
                 # Accepting an empty mount point would put a replica on the system disk and strand newer files.
@@ -242,7 +233,7 @@ class AfrStatus(Diagnosable):
         marker = self._members[child].resync
         sources = marker.sources if marker else ()
         yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
-        if sources and not self.afr.strict_writes:
+        if sources and self.protocol.can_forget:
             yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
 
     def _lost_witnesses(self) -> frozenset[int]:
@@ -258,7 +249,7 @@ class AfrStatus(Diagnosable):
             for newer in self._unmet_needs(member):
                 others = " or ".join(newer)
                 remedies = [check_again(f"bring the disk or server of {others} back online; then")]
-                if len(newer) == 1 and not self.afr.strict_writes:
+                if len(newer) == 1 and self.protocol.can_forget:
                     lost = f"only if {others} is lost for good, along with the changes that only it has"
                     remedies.append(Remedy.run(lost, "forget", others))
                 yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
@@ -286,7 +277,7 @@ class AfrStatus(Diagnosable):
             update = Remedy(f"if {SPEC} is out of date, get the current one")
             forget = Remedy.run(f"only if {name} is lost for good", "forget", name)
             fact = f"replica {name} is not in this spec and may have newer files"
-            yield Problem(Code.LEFT_OUT, name, fact, (update,) if self.afr.strict_writes else (update, forget))
+            yield Problem(Code.LEFT_OUT, name, fact, (update, forget) if self.protocol.can_forget else (update,))
 
     # --- with I/O ----------------------------------------------------------------------------------------------------
 
@@ -362,7 +353,7 @@ class AfrStatus(Diagnosable):
     def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
         name = self._name(child)
         yield Remedy(f"if the disk of {name} is not mounted, mount it")
-        if self.afr.strict_writes:
+        if not self.protocol.merges_disks:
             yield Remedy.run(f"otherwise give {name} an empty directory; then", "accept", name)
             return
         yield Remedy.run(
@@ -401,7 +392,7 @@ class AfrStatus(Diagnosable):
                 fact = f"replicas {self._names((child, full))} have different directory entries"
                 verify = Remedy.run("to compare all files and give each replica what it lacks", "scrub")
                 return [Problem("entries-differ", afr.name, fact, (verify,))]
-        if not await ReplicaCounts(afr).is_settled():
+        if not await has_configured_copies(afr):
             apply = Remedy.run("to create the missing copies and then remove the surplus ones", "heal")
             return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
         return []

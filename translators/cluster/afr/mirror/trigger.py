@@ -55,7 +55,7 @@ class HealTrigger:
     """When a heal was triggered for each pending object. Healed objects are dropped: any counters on them are new."""
 
     def __attrs_post_init__(self) -> None:
-        self.afr.crawler.listeners.append(self._on_heal)
+        self.afr.healer.listeners.append(self._on_heal)
 
     def _on_heal(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
         looked_at = self._left if gfid is None else {gfid}
@@ -78,13 +78,13 @@ class HealTrigger:
         while True:
             await clock.sleep(pause)
             now = clock.monotonic()
-            if self.afr.state is not State.UP or not self.afr.crawler.may_heal:
+            if self.afr.state is not State.UP or not self.afr.healer.may_heal:
                 continue  # the healer wakes as soon as more children are up
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
             before = marked
             with ignoring(log):
-                marked = await self.afr.crawler.outstanding()
+                marked = await self.afr.healer.outstanding()
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
             # An object may be dirty because it is being changed right now. Count only those seen in two polls.
@@ -93,7 +93,7 @@ class HealTrigger:
             if stale or waited >= HEAL_RETRY_SECONDS or (waited >= FULL_RETRY_SECONDS and await self._gained_space()):
                 self._woken |= dict.fromkeys(stale, now)
                 tried_at = now
-                self.afr.crawler.wake()
+                self.afr.healer.wake()
             await self._recheck_entry_conflicts()
             pause = POLL_SECONDS + SECONDS_PER_PENDING * len(marked)
 

@@ -17,23 +17,3 @@ Modules, in reading order:
     conversion     switching a volume to and from the mode
     admin          the operator's commands
 """
-
-from __future__ import annotations
-
-from ..mirror.replica_set import ReplicaSet
-from .names import Names
-from .reads import Reader
-from .recovery import Recovery
-from .sweep import Sweeper
-from .transaction import Holds
-
-
-class StrictMirror:
-    """The components that take the place of `txn`, `read` and `reconcile`."""
-
-    def __init__(self, afr: ReplicaSet) -> None:
-        self.holds = Holds(afr)
-        self.recovery = Recovery(afr, self.holds)
-        self.sweeper = Sweeper(afr, self.holds, self.recovery)
-        self.reader = Reader(afr, self.holds, self.recovery, self.sweeper)
-        self.names = Names(afr, self.holds, self.recovery, self.sweeper)

@@ -16,8 +16,8 @@ from volgraph.graph.healing import Resolution
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.sparse import copy_sparse
 
-from ..default.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.compare import compare_bytes
+from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
 from ..mirror.replica_set import ReplicaSet

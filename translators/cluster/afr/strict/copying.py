@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import entries_of, read_in_full
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
@@ -19,11 +20,10 @@ from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
-from ..default.inspection import ABSENT
-from ..default.journal import journal_from_above
 from ..mirror.changelog import ZEROS, Update
 from ..mirror.heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..mirror.heal.decisions import Step
+from ..mirror.journal import journal_from_above
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_in
 from .rules import Action, Record

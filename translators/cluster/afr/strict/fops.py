@@ -1,19 +1,17 @@
-"""The fops of a mirror with `strict-writes`. They replace those of `Afr`."""
+"""The fops of the strict protocol."""
 
 from __future__ import annotations
 
 import errno
-import inspect
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from stat import S_ISVTX
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import attrs
 
 from volgraph.graph import (
-    FOPS,
     NULL_GFID,
     ROOT_LOC,
     Acknowledged,
@@ -31,61 +29,43 @@ from volgraph.graph import (
     NewAttributes,
     Removed,
     Renamed,
+    Space,
     Translator,
     Written,
     XattropKind,
     Xattrs,
     fail,
 )
-from volgraph.graph.errors import is_outcome_unknown
+from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.graph.translator import FopTable
-from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY
 
-from ..default.inspection import ABSENT
-from ..default.txn.inode_write import with_current_time
 from ..mirror.assembly import Assembly
-from ..mirror.changelog import hide_own, refuse_hidden, refuse_own
+from ..mirror.changelog import refuse_own
 from ..mirror.locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
+from ..mirror.protocol import ProtocolFops, TargetFop
+from ..mirror.query import least_space
 from ..mirror.quorum import combined_error, with_agreed_drift
-from ..mirror.scan import INDEX_AT, INDICES
+from ..mirror.replica_set import with_current_time
 from .holds import Hold
-from .reads import LOOKUPS_MAX
-from .transaction import Transaction
+from .names import Names
+from .reads import LOOKUPS_MAX, Reader
+from .recovery import Recovery
+from .sweep import Sweeper
+from .transaction import Holds, Transaction
 
 log = get_logger("afr")
 
 R = TypeVar("R")
+P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
 
 
-class StrictFops:
-    """`default` has the fops of `Afr`, for the locks and virtual objects, which are the same in both modes."""
-
-    def __init__(self, afr: Assembly, default: FopTable) -> None:
-        self._afr, self._default = afr, default
-        strict = afr.strict
-        self._holds, self._recovery, self._sweeper = strict.holds, strict.recovery, strict.sweeper
-        self._reader, self._names = strict.reader, strict.names
-
-    def table(self) -> FopTable:
-        """Return the fops. Those in one group differ only by the name that is sent to the replicas."""
-        groups: Mapping[Callable[..., Awaitable[Any]], str] = {
-            self._stat: "stat fstat",
-            self._read: "access readlink seek rchecksum",
-            self._list: "readdir readdirp",
-            self._getxattr: "getxattr fgetxattr",
-            self._setxattr: "setxattr fsetxattr",
-            self._removexattr: "removexattr fremovexattr",
-            self._xattrop: "xattrop fxattrop",
-            self._setattr: "setattr fsetattr",
-            self._change_data: "truncate ftruncate fallocate discard zerofill",
-            self._sync: "fsync fsyncdir",
-            self._remove: "unlink rmdir",
-            self._lock: "lk inodelk finodelk entrylk fentrylk",
-        }
-        grouped = {fop: _positional(fop, method) for method, fops in groups.items() for fop in fops.split()}
-        return grouped | {fop: getattr(self, fop) for fop in FOPS if hasattr(self, fop)}
+class StrictFops(ProtocolFops):
+    def __init__(self, afr: Assembly, holds: Holds, recovery: Recovery, sweeper: Sweeper) -> None:
+        self._afr, self._holds, self._recovery, self._sweeper = afr, holds, recovery, sweeper
+        self._reader = Reader(afr, holds, recovery, sweeper)
+        self._names = Names(afr, holds, recovery, sweeper)
 
     async def _object(self, call: Call, target: T) -> T:
         """Resolve a location that has only a name, and check that an fd has kept its locks."""
@@ -112,48 +92,47 @@ class StrictFops:
         self._afr.note_caller(call)
         return self._reader.lookup(call, loc)
 
-    async def _read(self, fop: str, call: Call, target: T, *args: Any) -> Any:
+    async def read(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
         there, children = await self._object(call, target), self._afr.children
-        return await self._reader.read(there, lambda each: getattr(children[each], fop)(call, there, *args))
+        return await self._reader.read(there, lambda each: getattr(children[each], fop.__name__)(call, there, *args))
 
-    async def _stat(self, fop: str, call: Call, target: T) -> Attributes:
+    async def stat(self, call: Call, target: T) -> Attributes:
+        fop: Any = Translator.fstat if isinstance(target, Fd) else Translator.stat
         if call.asked(SETTLE_KEY) is not None:
             self._afr.replicas.expire(target.gfid)
-        reply: Attributes = await self._read(fop, call, target)
+        reply: Attributes = await self.read(fop, call, target)
         is_anonymous = isinstance(target, Fd) and self._afr not in target.slots
         if is_anonymous and not reply.iatt.nlink and await self._sweeper.catch_up():
-            reply = await self._read(fop, call, target)  # shard keeps the blocks of a removed file while this succeeds
+            reply = await self.read(fop, call, target)  # shard keeps the blocks of a removed file while this succeeds
         reply.iatt = await self._reader.with_links(reply.iatt)
         if reply.xdata and DRIFT_KEY in reply.xdata:
-            outcomes = await self._afr.fencing.fan_out(getattr(Translator, fop), call, target)
+            outcomes = await self._afr.fencing.fan_out(fop, call, target)
             reply.xdata = with_agreed_drift(reply.xdata, outcomes)
         return reply
 
-    def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
+    def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Awaitable[Data]:
         self._afr.files.opened_for(fd, os.O_RDONLY)
         if self._afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
             call = attrs.evolve(call, attributes=True)
-        return self._read("readv", call, fd, size, offset, flags)
+        return self.read(Translator.readv, call, fd, size, offset, flags)
 
-    async def _list(self, fop: str, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-        if fd.gfid in INDEX_AT:
-            return self._afr.indices.page(fd, size, offset)
+    def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
+        return self._list(call, fd, size, offset, attributes=False)
+
+    def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
+        return self._list(call, fd, size, offset, attributes=True)
+
+    async def _list(self, call: Call, fd: Fd, size: int, offset: int, attributes: bool) -> Entries:
         try:
-            return await self._reader.list(call, await self._object(call, fd), size, offset, fop == "readdirp")
+            return await self._reader.list(call, await self._object(call, fd), size, offset, attributes)
         except OSError as error:
             if error.errno != errno.ESTALE or call.internal or self._afr not in fd.slots:
                 raise
             return Entries([], end=True)  # it was removed while it was open
 
-    async def _getxattr(self, fop: str, call: Call, target: T, name: str | None) -> Any:
-        if fop == "getxattr" and (name == MISSED_KEY or (name in INDICES and call.internal)):
-            return await self._default[fop](call, target, name)
-        refuse_hidden(self._afr.replicas.keys, name)
-        return hide_own(self._afr.replicas.keys, await self._read(fop, call, target, name))
-
-    async def statfs(self, call: Call, loc: Loc) -> Any:
+    async def statfs(self, call: Call, loc: Loc) -> Space:
         await self._sweeper.catch_up()
-        return await self._default["statfs"](call, ROOT_LOC)
+        return await least_space(self._afr, call, ROOT_LOC)
 
     # --- opening and closing ------------------------------------------------------------------------------------------
 
@@ -166,9 +145,7 @@ class StrictFops:
             await self._change("ftruncate", call, fd, 0)
         return opened
 
-    async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Any:
-        if loc.gfid in INDEX_AT:
-            return await self._default["opendir"](call, loc, fd)
+    async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
         return await self._afr.files.opening(fd, os.O_DIRECTORY, self._open_on_all(Translator.opendir, call, loc, fd))
 
     async def _open_on_all(self, fop: Any, call: Call, loc: Loc, *args: Any) -> tuple[Acknowledged, Missing]:
@@ -225,7 +202,7 @@ class StrictFops:
 
         return await self._recovery.run({there.gfid: None}, operation)
 
-    async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
+    async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         appends = (flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags) & os.O_APPEND
         await self._afr.files.reopen_or_fail(fd)
 
@@ -241,55 +218,52 @@ class StrictFops:
         claims = {fd.gfid: None if appends else range(offset, offset + len(data))}
         return await self._with_space(partial(self._recovery.run, claims, operation))
 
-    async def _change_data(self, fop: str, call: Call, target: T, *args: int) -> Any:
+    async def change_data(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
         if isinstance(target, Fd):
             self._afr.files.opened_for(target, os.O_WRONLY)
-        if fop in ("fallocate", "zerofill"):
+        if fop.__name__ in ("fallocate", "zerofill"):
             await self._sweeper.catch_up()
-        return await self._change(fop, call, target, *args)
+        reply: R = await self._change(fop.__name__, call, target, *args)
+        return reply
 
-    async def _sync(self, fop: str, call: Call, fd: Fd, datasync: int = 0) -> Any:
+    def fsync(self, call: Call, fd: Fd, datasync: int) -> Awaitable[Changed]:
+        return self._sync("fsync", call, fd, datasync)
+
+    def fsyncdir(self, call: Call, fd: Fd, datasync: int) -> Awaitable[Acknowledged]:
+        return self._sync("fsyncdir", call, fd, datasync)
+
+    async def _sync(self, fop: str, call: Call, fd: Fd, datasync: int) -> Any:
         """A holder that misses a sync must leave the term, or it could be the source after a power loss."""
         reply = await self._change(fop, call, fd, datasync)
         await self._holds.close(fd.gfid)
         return reply
 
-    async def _setattr(self, fop: str, call: Call, target: T, new: NewAttributes) -> Changed:
-        there = await self._object(call, target)
+    async def setattr(self, call: Call, target: T, new: NewAttributes) -> Changed:
+        fop, there = "fsetattr" if isinstance(target, Fd) else "setattr", await self._object(call, target)
         reply: Changed = await self._change(fop, call, there, with_current_time(self._afr, new))
         if (new.mode or 0) & S_ISVTX:  # `Names` reads this bit from the hold
             self._holds.expire(there.gfid)
         reply.post = reply.post and await self._reader.with_links(reply.post)
         return reply
 
-    def _setxattr(self, fop: str, call: Call, target: T, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Any]:
-        if fop == "setxattr" and SUSPECT_KEY in values:
-            return self._default[fop](call, target, values, flags)
-        refuse_own(self._afr.replicas.keys, values, errno.EPERM)
-        return self._change(fop, call, target, values, flags)
+    def change_xattrs(
+        self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
+    ) -> Awaitable[R]:
+        return self._change(fop.__name__, call, target, *args)
 
-    def _removexattr(self, fop: str, call: Call, target: T, name: str) -> Awaitable[Any]:
-        if fop == "removexattr" and name == MISSED_KEY:
-            return self._default[fop](call, target, name)
-        refuse_own(self._afr.replicas.keys, (name,), errno.EPERM)
-        return self._change(fop, call, target, name)
+    def xattrop(self, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        return self._change("fxattrop" if isinstance(target, Fd) else "xattrop", call, target, kind, values)
 
-    def _xattrop(
-        self, fop: str, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
-    ) -> Awaitable[Xattrs]:
-        refuse_own(self._afr.replicas.keys, values, errno.EINVAL)
-        return self._change(fop, call, target, kind, values)
-
-    async def _lock(self, fop: str, call: Call, *args: Any) -> Any:
+    async def lock(self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any) -> R:
         """A brick locks only what it has, so an object that too few online replicas have is recovered first."""
         try:
-            return await self._default[fop](call, *args)
+            return await request(call, *args)
         except OSError as error:
             if error.errno not in ABSENT:
                 raise
-        target = await self._object(call, args[0] if fop == "lk" else args[1])
-        await self._recovery.run({target.gfid: None}, partial(self._hold_for, target=target))
-        return await self._default[fop](call, *args)
+        there = await self._object(call, target)
+        await self._recovery.run({there.gfid: None}, partial(self._hold_for, target=there))
+        return await request(call, *args)
 
     # --- directory entries --------------------------------------------------------------------------------------------
 
@@ -342,7 +316,7 @@ class StrictFops:
             raise fail(errno.EISDIR, loc.name)
         fd.gfid = found.iatt.gfid
         _, missing = await self._open(call, Loc(fd.gfid), flags, fd)
-        iatt = (await self._stat("fstat", call, fd)).iatt if flags & os.O_TRUNC else found.iatt
+        iatt = (await self.stat(call, fd)).iatt if flags & os.O_TRUNC else found.iatt
         return Made(iatt, found.postparent, found.postparent), missing
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
@@ -363,19 +337,8 @@ class StrictFops:
                 return (await self._reader.lookup(call.with_xdata(None), Loc(iatt.gfid))).iatt
         return iatt
 
-    def _remove(self, fop: str, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        if loc.parent in INDEX_AT:
-            raise fail(errno.EPERM, f"{self._afr.name}: only its own healer removes entries from its index")
-        return self._names.remove(fop, call, loc, 0 if fop == "rmdir" else xflags)  # no tree is removed without holds
+    def unlink(self, call: Call, loc: Loc, xflags: int) -> Awaitable[Removed]:
+        return self._names.remove("unlink", call, loc, xflags)
 
-
-def _positional(fop: str, method: Callable[..., Awaitable[R]]) -> Callable[..., Awaitable[R]]:
-    """Return a fop that calls `method` with its own name and its arguments, even if those are given by keyword."""
-
-    def call(*args: Any, **kwargs: Any) -> Awaitable[R]:
-        if kwargs:
-            args = inspect.signature(getattr(Translator, fop)).bind(None, *args, **kwargs).args[1:]
-        return method(fop, *args)
-
-    call.__name__ = fop
-    return call
+    def rmdir(self, call: Call, loc: Loc, xflags: int) -> Awaitable[Removed]:
+        return self._names.remove("rmdir", call, loc, 0)  # no tree is removed without holds

@@ -8,27 +8,25 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, XattropKind, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.healing import HealCode, HealItem, HealReport, Resolution
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.walk import count_entries
 from volgraph.translators.common.parking import Request
 
-from ..default.heal.conflict_copies import prune_conflict_copies
-from ..default.heal.resync import trust_rebuilt
-from ..default.heal.run import OnHealed, ignore
-from ..default.inspection import ABSENT
+from ..mirror.assembly import Assembly
 from ..mirror.changelog import Kind, packed
+from ..mirror.heal.conflict_copies import prune_conflict_copies
 from ..mirror.heal.history import ScrubCursor, heal_ended, history_of, note_undecided
-from ..mirror.heal.service import HealService
+from ..mirror.heal.service import HealService, OnHealed, ignore
 from ..mirror.heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..mirror.membership.resync import trust_rebuilt
 from ..mirror.policy import Policy
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import QUICK_BYTES_MAX
@@ -36,11 +34,9 @@ from ..mirror.report import replica_errors
 from ..mirror.scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
-from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, levels
+from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
 from .survey import Need, Survey, names, survey
-
-if TYPE_CHECKING:
-    from . import StrictMirror
+from .sweep import Sweeper
 
 PASSES_MAX = 8
 """One recovery may enable another, so a heal repeats its search. Busy clients could keep it going forever."""
@@ -52,9 +48,9 @@ POLL_SECONDS = 2.0
 
 @define(eq=False)
 class StrictHealer(HealService):
-    mirror: StrictMirror = field(kw_only=True)
-    probe: Callable[[int], None] = field(kw_only=True)
-    """Rereads the superblock of a replica."""
+    afr: Assembly
+    recovery: Recovery = field(kw_only=True)
+    sweeper: Sweeper = field(kw_only=True)
     _progresses: list[HealProgress] = field(init=False, factory=list)
     _is_polling: bool = field(init=False, default=False)
 
@@ -76,7 +72,7 @@ class StrictHealer(HealService):
         while self._rebuilding():
             await self.afr.seams.clock.sleep(POLL_SECONDS)
             for replica in self._rebuilding():
-                self.probe(replica)
+                self.afr.monitor.probe(replica)
         self._is_polling = False
 
     # --- finding work ------------------------------------------------------------------------------------------------
@@ -104,7 +100,7 @@ class StrictHealer(HealService):
         return found
 
     async def outstanding(self) -> set[Gfid]:
-        return {*await super().outstanding(), *await self.mirror.sweeper.parked()}
+        return {*await super().outstanding(), *await self.sweeper.parked()}
 
     async def unhealed(self, gfids: Iterable[Gfid], undecided: Collection[Gfid] = ()) -> list[Survey]:
         """Survey objects, and return those that need a heal now or when a replica returns."""
@@ -224,7 +220,7 @@ class StrictHealer(HealService):
             before, destroyed = (run.repairs, afr.replicas.epoch), 0
             await run.heal_all({*await self.candidates(False), *run.left, *run.suspects}, are_indexed=True)
             try:
-                destroyed = await self.mirror.sweeper.sweep()
+                destroyed = await self.sweeper.sweep()
             except OSError:
                 if not run.left and before[1] == afr.replicas.epoch:  # otherwise the cause is known
                     raise
@@ -390,7 +386,7 @@ class HealRun:
         return healed.created
 
     async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
-        recovery = self.healer.mirror.recovery
+        recovery = self.healer.recovery
         try:
             return await recovery.heal(gfid, verify, removed=self._removed)
         except (OnlyPartialCopies, CopiesDiffer) as error:

@@ -32,13 +32,12 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import outcome_unknown
+from volgraph.graph.errors import ABSENT, outcome_unknown
 from volgraph.graph.features import Step, features_of, send_compound
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
 
-from ..default.inspection import ABSENT
 from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
 from ..mirror.replica_set import ReplicaSet
 from . import rules

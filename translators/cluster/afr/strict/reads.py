@@ -28,19 +28,19 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import SETTLE_KEY
 
-from ..default.inspection import ABSENT, nothing_is_pending
-from ..default.read.fast_path import alike
 from ..mirror.changelog import without_own
 from ..mirror.locks.open_fds import ANONYMOUS
+from ..mirror.query import nothing_is_pending
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import version_of
+from ..mirror.resolve import alike
 from . import rules
 from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
 from .recovery import Recovery, is_named

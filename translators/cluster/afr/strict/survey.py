@@ -9,10 +9,10 @@ import attrs
 
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import frozen
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import Conflict, HealItem
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
-from ..default.inspection import ABSENT
 from ..mirror.changelog import unpacked
 from ..mirror.replica_set import ReplicaSet
 from . import rules

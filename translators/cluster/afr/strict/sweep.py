@@ -8,13 +8,13 @@ from functools import partial
 from typing import TypeAlias
 
 from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Loc, ReplyFuture
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 
-from ..default.inspection import ABSENT
-from ..mirror.replica_set import ReplicaSet
+from ..mirror.assembly import Assembly
 from ..mirror.scan import UNDER_CHANGE, find_on
 from . import rules
 from .copying import find, own_entries, park, set_aside
@@ -34,7 +34,7 @@ DEGRADED_DELAY_SECONDS = 10.0
 
 
 class Sweeper:
-    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery) -> None:
+    def __init__(self, afr: Assembly, holds: Holds, recovery: Recovery) -> None:
         self._afr, self._holds, self._recovery = afr, holds, recovery
         self._is_due = self._has_timer = False
         self._running: ReplyFuture[None] | None = None

@@ -16,9 +16,8 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
 
-from ..default.txn.eager_lock import OPEN_MAX, RENEWALS_MAX
 from ..mirror.quorum import combined_error
-from ..mirror.replica_set import ReplicaSet
+from ..mirror.replica_set import OPEN_MAX, RENEWALS_MAX, ReplicaSet
 from . import rules
 from .holds import DOMAIN, Hold, Outcomes, QuorumLost, Seen, ask_each, changing, finishing, inspecting, seen_in
 

@@ -272,7 +272,7 @@ async def test_strict_read_heals_only_its_file_despite_running_heal():
         await one.cut("a")
         await create(one, {"/wanted": b"new", "/other": b"new"})
         await one.cut("c")
-        async with one.top.crawler._my_turn():
+        async with one.top.healer._my_turn():
             with anyio.fail_after(5):
                 assert await one.vol.read_bytes("/wanted") == b"new"
         assert (shared.versions("/wanted"), shared.versions("/other")) == ({b"new"}, {b"old", b"new"})

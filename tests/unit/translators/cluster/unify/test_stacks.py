@@ -165,7 +165,7 @@ async def test_background_heal_starts_when_brick_below_unify_reconnects() -> Non
         children["right-0"].go_down()
         await change(bench)
         children["right-0"].come_up()
-        await top.crawler.rest()
+        await top.healer.rest()
         await unifies[1]._refresh_members()  # it replays its backlog concurrently with the heal
         assert without_placement(disks_of("left", children)) == without_placement(disks_of("right", children))
 

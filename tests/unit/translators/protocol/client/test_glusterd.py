@@ -386,7 +386,7 @@ def test_outer_mirror_reports_changes_by_other_cluster_clients(backend: str) -> 
                 await other.unlink("/removed")
                 await anyio.sleep(60)
                 assert await mirror.read_bytes("/edited") == b"new"
-                mirror.graph.top.crawler.wake()
+                mirror.graph.top.healer.wake()
                 await anyio.sleep(60)
                 assert not await other.exists("/removed"), "it would be restored without any report"
 

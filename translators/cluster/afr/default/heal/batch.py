@@ -68,16 +68,18 @@ from volgraph.translators.cluster.afr.mirror.changelog import (
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import xattrs_to_share
 from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
+from volgraph.translators.cluster.afr.mirror.journal import NO_JOURNAL
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import wait_for_unlocks
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, later_than_accusers
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacking, later_than_accusers
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
-from ..journal import NO_JOURNAL, contents_pre_images, matches_journal
-from .context import HealContext, HealedFile, lacking
+from ..journal import contents_pre_images, matches_journal
+from ..state import DefaultMirror
+from .context import HealContext, HealedFile
 from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
 from .renames import find_missing_name, sinks_with_archive
 from .run import Run
@@ -292,7 +294,7 @@ SendStep = Callable[[SmallFile, Answers[Any]], object]
 """Sends the requests of one step for one file."""
 
 
-def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
+def can_batch_heal(afr: DefaultMirror, run: Run) -> bool:
     """Return whether small files may be healed in batches.
 
     They may not if a replica at any level is offline, suspect or shared with other clients, or during a scrub or the
@@ -306,7 +308,7 @@ def _is_healthy(afr: ReplicaSet) -> bool:
     return not doubtful and afr.replicas.all_online
 
 
-async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
+async def heal_batch(afr: DefaultMirror, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
     """Heal one batch of files, taken from `waiting`.
 
     Return those that were healed, and those that must be healed individually.
@@ -320,7 +322,7 @@ async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tu
             for gfid in some:
                 del waiting[gfid]
             taken += some
-            with afr.transactions.released(some):
+            with afr.protocol.transactions.released(some):
                 await batch.copy(some)
             await checkpoint()
         healed = await batch.clear_pending()
@@ -334,7 +336,7 @@ async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tu
 class Batch:
     """Files that are healed together."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     run: Run
     files: list[SmallFile] = field(init=False, factory=list)
     """The files that are locked."""
@@ -661,7 +663,7 @@ class MissingFile:
     lacked_by: frozenset[int]
 
 
-def can_create_with_data(afr: ReplicaSet, run: Run) -> bool:
+def can_create_with_data(afr: DefaultMirror, run: Run) -> bool:
     """Return whether small files may be created together with their contents.
 
     They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
@@ -689,7 +691,7 @@ class MissingFiles(Batch):
             some := list(islice(left, LOCKED_MAX))
         ):
             self._missing = {each.gfid: each for each in some}
-            with self.afr.transactions.released(self._missing.keys()):
+            with self.afr.protocol.transactions.released(self._missing.keys()):
                 made |= await self._make(some)
             if len(self.files) >= BATCH_MAX:
                 await self.end()
@@ -793,7 +795,7 @@ class CopiedFile(HealedFile):
 class DirectCopy:
     """Copies the missing files of one directory, whose entries must be locked."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     run: Run
     files: list[CopiedFile] = field(init=False, factory=list)
     """The files that have their names but are not synced yet."""

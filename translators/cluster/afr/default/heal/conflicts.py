@@ -20,7 +20,6 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.walk import entries_below
-from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     CopyAttributes,
@@ -31,28 +30,27 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
 from volgraph.translators.cluster.afr.mirror.heal.history import history_of
+from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, copies_of, copies_with_counters, look
 from volgraph.translators.cluster.afr.mirror.quorum import direction, file_arbiters
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, difference
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
-from ..inspection import copies_of, look
 from ..reconcile.queries import has_competing_versions
-from .pending import LOOKED_AT_MAX, copies_with_counters, count
+from ..state import DefaultMirror
+from .pending import count
 
 log = get_logger("afr")
 
 DESCENDANTS_MAX = 10_000
 
 
-async def backlog_of(afr: Assembly) -> Backlog:
-    """Count the pending heals and conflicts.
+async def backlog_of(afr: DefaultMirror, marked: set[Gfid], lacking: Mapping[Gfid, frozenset[int]]) -> Backlog:
+    """Count the pending heals and conflicts, given the healer's `candidates` and `lacking`.
 
     An entry conflict counts once, and not as changes that each replica missed, because no heal applies those until the
     operator decides. Attribute and symlink conflicts have no pending counters, and come from the record that a
     comparison left.
     """
-    marked = await afr.crawler.candidates(False)
-    lacking = afr.crawler.lacking
     noted = set((await history_of(afr)).undecided) - marked
     undecided = len([gfid for gfid in noted if await attribute_conflict(afr, gfid)])
     backlog = await count(afr, marked, lacking)
@@ -63,7 +61,7 @@ async def backlog_of(afr: Assembly) -> Backlog:
     return attrs.evolve(backlog, pending=backlog.pending + undecided, conflicts=backlog.conflicts + undecided)
 
 
-async def with_versions(afr: Assembly, report: HealReport, asked: Collection[Gfid] = ()) -> HealReport:
+async def with_versions(afr: DefaultMirror, report: HealReport, asked: Collection[Gfid] = ()) -> HealReport:
     """Return an afr's report with the path of each object and the versions of each conflict.
 
     Extended attributes are also compared for the objects in `asked`.
@@ -83,7 +81,7 @@ async def with_versions(afr: Assembly, report: HealReport, asked: Collection[Gfi
     return explained
 
 
-async def _versions(afr: Assembly, gfid: Gfid) -> Conflict:
+async def _versions(afr: DefaultMirror, gfid: Gfid) -> Conflict:
     """Describe the versions of an object whose replicas blame each other or are incomplete."""
     outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1})
     copies = copies_of(afr.replicas.keys, outcomes)
@@ -98,7 +96,7 @@ async def _versions(afr: Assembly, gfid: Gfid) -> Conflict:
     return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions, metadata=True)
 
 
-async def entry_conflicts(afr: Assembly, marked: Collection[Gfid]) -> list[set[Gfid]]:
+async def entry_conflicts(afr: DefaultMirror, marked: Collection[Gfid]) -> list[set[Gfid]]:
     """Return the entry conflicts among the `marked` directories.
 
     Each is a set of gfids: the directory, the competing objects and their descendants. None of them can be healed until
@@ -115,7 +113,7 @@ async def entry_conflicts(afr: Assembly, marked: Collection[Gfid]) -> list[set[G
     return found
 
 
-async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
+async def attribute_conflict(afr: DefaultMirror, gfid: Gfid) -> Conflict | None:
     """Return an object's conflict over symlink target, owner, mode or extended attributes.
 
     Return None if the replicas agree, or if a heal can determine the right one.
@@ -130,7 +128,7 @@ async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
     return Conflict.between(why, copies, metadata=True) if why else None
 
 
-def _attributes(afr: Assembly, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, CopyAttributes]:
+def _attributes(afr: DefaultMirror, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, CopyAttributes]:
     """Return the attributes from each successful lookup, by child name."""
     return {
         afr.children[child].name: CopyAttributes(outcome.value.iatt, outcome.value.xdata or {})
@@ -139,7 +137,7 @@ def _attributes(afr: Assembly, outcomes: Mapping[int, Outcome[LookedUp]]) -> dic
     }
 
 
-def _attribute_difference(afr: Assembly, found: Mapping[str, CopyAttributes]) -> str:
+def _attribute_difference(afr: DefaultMirror, found: Mapping[str, CopyAttributes]) -> str:
     """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
     for (one, first), (two, second) in pairwise(found.items()):
         why = difference(one, first.iatt, two, second.iatt)
@@ -148,7 +146,7 @@ def _attribute_difference(afr: Assembly, found: Mapping[str, CopyAttributes]) ->
     return ""
 
 
-async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
+async def _target_difference(afr: DefaultMirror, copies: Mapping[str, Iatt]) -> str:
     """Describe how the replicas differ in symlink target or device number, or return "".
 
     A replica that is still being filled is ignored for symlinks: it may have come with old ones, which a heal replaces.
@@ -165,7 +163,7 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
     return ""
 
 
-async def _some_below(afr: Assembly, top: Iatt) -> set[Gfid]:
+async def _some_below(afr: DefaultMirror, top: Iatt) -> set[Gfid]:
     """Return an object and its descendants on any replica. A large tree is truncated, as the user is waiting."""
     found = {top.gfid}
     async for directory in walk(afr.replicas.children_up, afr.replicas.own_call(), top.gfid, skips=skip_any_error):
@@ -179,7 +177,7 @@ async def _some_below(afr: Assembly, top: Iatt) -> set[Gfid]:
 class ConflictScan:
     """A scan of every directory of an afr on every replica. A replica that cannot list a directory is skipped there."""
 
-    afr: Assembly
+    afr: DefaultMirror
     marked: Collection[Gfid]
     """The objects with pending counters, which the afr has already reported."""
     undecided: Collection[Gfid] = ()

@@ -34,7 +34,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange
 from volgraph.graph.logs import get_logger, ignoring
@@ -58,26 +58,29 @@ from volgraph.translators.cluster.afr.mirror.changelog import (
     settling,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.service import NotHealed
+from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.policy import Policy, Undecided
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     Direction,
     conflict,
     direction,
     file_arbiters,
+    lacking,
     naming_full_replica,
     witnessed,
 )
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.report import DAMAGED_ON, on_replicas
 from volgraph.translators.cluster.afr.mirror.scan import find_on
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import PreImage
 
-from ..inspection import ABSENT, copies_of, look
-from ..journal import LONG, delete_entry_index, forget, merged_journal
+from ..journal import LONG, forget, merged_journal
+from ..state import DefaultMirror
 from .run import Run
 
 log = get_logger("afr")
@@ -86,7 +89,7 @@ R = TypeVar("R")
 P = ParamSpec("P")
 
 
-class HealDeferred(Exception):
+class HealDeferred(NotHealed):
     """The object cannot be healed in this pass. The message says what has to happen first."""
 
 
@@ -110,7 +113,7 @@ class Damaged(OSError):
         self.reason, self.copies = reason, copies
 
 
-class SplitBrain(Exception):
+class SplitBrain(NotHealed):
     """No copy is known to be good. The heal changes nothing, and the operator decides."""
 
     def __init__(self, *conflicts: Conflict) -> None:
@@ -142,7 +145,7 @@ class HealedFile:
 class HealContext:
     """The state of the heal of one object."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     gfid: Gfid
     call: Call
     run: Run = field(factory=Run)
@@ -323,7 +326,7 @@ class HealContext:
         if self._locked_on is not None and self._locked_on != self.afr.replicas.up - self.damaged:
             changed = self._locked_on ^ (self.afr.replicas.up - self.damaged)
             raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
-        if self.nonmembers and not self.afr.may_heal:
+        if self.nonmembers and not self.afr.healer.may_heal:
             is_quarantined = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.nonmembers)
             raise HealDeferred(
                 f"{self.names(self.nonmembers)} must {'be admitted' if is_quarantined else 'be online'} first"
@@ -779,7 +782,7 @@ class HealContext:
         self.select_kind(kind)
         async with AsyncExitStack() as locks:
             if kind is not Kind.METADATA:
-                locks.enter_context(self.afr.transactions.released((self.gfid,)))
+                locks.enter_context(self.afr.protocol.transactions.released((self.gfid,)))
             await self._take(lock, self.afr.healing_domain, waits or self.run.request.is_awaited, locks)
             release = await locks.enter_async_context(AsyncExitStack())
             self._client_lock = lock, release
@@ -807,13 +810,7 @@ class HealContext:
             raise HealDeferred(str(error)) from error
 
 
-def name_in_report(afr: ReplicaSet, number: int) -> str:
+def name_in_report(afr: DefaultMirror, number: int) -> str:
     replicas = afr.replicas
     is_left_out = number >= len(replicas.children) and number in replicas.left_out
     return replicas.name_of(number) + (" (not in this spec)" if is_left_out else "")
-
-
-def lacking(copies: Mapping[int, Copy]) -> set[int]:
-    """Return the children that are blamed by any copy, or that have only a partial copy."""
-    blamed = {child for copy in copies.values() for child, counters in enumerate(copy.record.pending) if any(counters)}
-    return blamed | {child for child, copy in copies.items() if any(copy.record.incomplete)}

@@ -6,7 +6,7 @@ Candidates come from the heal indices of the bricks, or from a walk of the whole
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 import attrs
@@ -22,18 +22,20 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
+from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import prune_conflict_copies
 from volgraph.translators.cluster.afr.mirror.heal.history import heal_ended
-from volgraph.translators.cluster.afr.mirror.heal.service import HealService
+from volgraph.translators.cluster.afr.mirror.heal.service import HealService, OnHealed
 from volgraph.translators.cluster.afr.mirror.heal.throttle import HealProgress, Throttle
 from volgraph.translators.cluster.afr.mirror.policy import Policy
-from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters
+from volgraph.translators.cluster.afr.mirror.query import copies_with_counters
+from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters, lacking
 from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, walk
 
-from .conflict_copies import prune_conflict_copies
-from .context import lacking
-from .pending import copies_with_counters, is_conflict
+from ..state import DefaultMirror
+from .outdated import OutdatedMarkers
+from .pending import is_conflict
 from .replica_count import apply_replica_counts, drop_unwanted_copies
-from .run import EditLimit, OnHealed, Run, RunRequest, configured_policy
+from .run import EditLimit, Run, RunRequest, configured_policy
 from .runner import HealRunner
 from .scrub import bytes_to_read
 from .sweep import Sweep
@@ -48,17 +50,36 @@ FENCE_SECONDS = 2.0
 class HealDaemon(HealService):
     """The healer of an afr whose changelog decides between replicas."""
 
+    afr: DefaultMirror
     runner: HealRunner = field(init=False)
+    markers: OutdatedMarkers = field(init=False)
+    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
+    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
+
+    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
+    changelog counter.
+    """
     too_many_edits: Collection[Gfid] = field(init=False, default=())
     """The files edited out of band, if the last volume-wide heal found too many."""
 
     def __attrs_post_init__(self) -> None:
         HealService.__attrs_post_init__(self)
         self.runner = HealRunner(self.afr, self.faults)
+        self.markers = OutdatedMarkers(self.afr)
 
     @property
     def may_heal(self) -> bool:
-        return self.afr.may_heal
+        """Whether enough replicas are online to heal safely.
+
+        - With all replicas online, yes.
+        - With a quorum online, yes if any two quorums overlap and no replica is suspect. A quorum saw each change, so
+          some online replica knows of it. But only all other replicas together know what a suspect one lost.
+        - Otherwise no: an offline replica may have a change that no other has seen.
+        """
+        if self.afr.replicas.all_online:
+            return True
+        quorum = self.afr.replicas.quorum
+        return quorum.overlaps and quorum.met(self.afr.replicas.up) and not self.afr.suspects.children
 
     # --- starting sweeps ---------------------------------------------------------------------------------------------
 
@@ -123,7 +144,7 @@ class HealDaemon(HealService):
         return Sweep(self.afr, self, self.runner, run)
 
     async def _heal_everything(self, request: RunRequest) -> HealReport:
-        being_filled, behind = self.afr.resync_markers.under_way(), self.afr.outdated.being_healed()
+        being_filled, behind = self.markers.under_way(), self.afr.outdated.being_healed()
         sweep, full = self._new_sweep(request), request.is_scrub
         results = sweep.run.results
         self.heal_progress = results.heal_progress = HealProgress(self.afr.seams.clock, request.pace)
@@ -132,14 +153,14 @@ class HealDaemon(HealService):
         finally:
             self.heal_progress = None
         self.afr.outdated.healed(behind, report)
-        await self.afr.resync_markers.end_if_resynced(being_filled, report, compared=full)
+        await self.markers.end_if_resynced(being_filled, report, compared=full)
         self._set_trouble(f"failed: {results.fault}" if results.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
             await heal_ended(self.afr, full and self.afr.replicas.all_online, undecided)
             await prune_conflict_copies(self.afr)
-        self.afr.replicas.awaiting_split.clear()
+        self.afr.protocol.awaiting_split.clear()
         return report
 
     # --- taking turns ------------------------------------------------------------------------------------------------

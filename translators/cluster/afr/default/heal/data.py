@@ -43,26 +43,28 @@ from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     BLOCK_BYTES,
-    HOLES_UNSUPPORTED,
     compare_bytes,
-    copies_equal_to,
-    copy_journal_from_above,
     device,
     group_by_contents,
-    is_disk,
-    is_torn,
-    keep_keys_from_above,
-    next_extent,
     targets,
     xattrs_to_share,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, Direction, best_file
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, on_replicas
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, ours
 
 from ..journal import is_stamped, matches_journal
+from ..state import DefaultMirror
+from .compare import (
+    HOLES_UNSUPPORTED,
+    copies_equal_to,
+    copy_journal_from_above,
+    is_disk,
+    is_torn,
+    keep_keys_from_above,
+    next_extent,
+)
 from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred
 from .renames import protect_archived_file, require_same_name
@@ -95,8 +97,6 @@ log = get_logger("afr")
 
 LONG_BYTES = 16 << 20
 """The threshold for a large file. A slow USB stick takes a few seconds to write this much."""
-STAYS_SECONDS = 30.0
-"""A process that has had the volume open for this long will probably keep running."""
 EXIT_DELAY_SECONDS = 10.0
 """The longest that a heal may delay the exit of a process."""
 LOGGED_DELAY_SECONDS = 1.0
@@ -112,7 +112,7 @@ def require_time(healing: HealContext, judged: Direction) -> None:
         raise HealDeferred("the file is large, and this process may exit before its heal ends")
 
 
-async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
+async def run_shielded(afr: DefaultMirror, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
     """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `EXIT_DELAY_SECONDS`."""
     if not has_event_loop():
         return await heal

@@ -18,7 +18,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
@@ -28,7 +28,9 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
 from volgraph.translators.cluster.afr.mirror.heal.compare import compare_bytes
+from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import record_conflict_copies
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import (
     COPYING,
     GLUSTERFS_OWN,
@@ -39,16 +41,16 @@ from volgraph.translators.cluster.afr.mirror.listing import (
     offering_gfid,
 )
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
-from volgraph.translators.cluster.afr.mirror.quorum import accusers, conflict, contents_of, with_entry_pre_op
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.quorum import accusers, conflict, contents_of, lacking, with_entry_pre_op
 from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import look_definite, path_of_directory
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
-from ..inspection import ABSENT, copies_of, look, may_be_newer
-from ..journal import blame_contents, forget, keeps_journal, merged_journal
+from ..inspection import may_be_newer
+from ..journal import blame_contents, forget, merged_journal
 from ..read.lookup import is_abandoned
 from ..reconcile.entry import (
     Absent,
@@ -70,9 +72,10 @@ from ..reconcile.entry import (
     plan_entry,
 )
 from ..reconcile.queries import Prober, directory_state
+from ..state import DefaultMirror
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
-from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, record_conflict_copies, save_entry_as_conflict
-from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, lacking, name_in_report
+from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, save_entry_as_conflict
+from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, name_in_report
 from .entry_actions import EntryActions, Verdict
 from .exposure import WouldExpose, awaiting_attributes, restrict_path
 from .renames import (
@@ -620,8 +623,8 @@ class DirectoryHeal:
                 if is_used or not is_foreign:
                     self.problems.append(message)
                     self.met_errors = True
-                elif (key := (self.healing.gfid, name, child)) not in afr.replicas.skipped_mounts:
-                    afr.replicas.skipped_mounts.add(key)
+                elif (key := (self.healing.gfid, name, child)) not in afr.protocol.skipped_mounts:
+                    afr.protocol.skipped_mounts.add(key)
                     directory = await path_of_directory(afr, self.healing.gfid) or b"a directory"
                     log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
 
@@ -1076,7 +1079,7 @@ class DirectoryHeal:
             or await healing.run.renames.locator.find_bounded(healing.child(child), healing.call, gfid) is None
         ):
             afr.files.stop_writers(gfid)
-            await afr.transactions.close(gfid)
+            await afr.protocol.transactions.close(gfid)
 
     async def _require_latest_bytes(self, name: bytes, child: int, plan: Keep) -> None:
         """Raise HealBlocked if the only copy with the latest writes was moved out of its brick.
@@ -1092,7 +1095,7 @@ class DirectoryHeal:
             and await healing.run.renames.locator.find_bounded(healing.child(child), healing.call, gfid) is None
         ):
             self.plans[name] = Absent()  # keep this pass from filling the name
-            healing.afr.replicas.awaiting_split.add(gfid)
+            healing.afr.protocol.awaiting_split.add(gfid)
             self.found(gfid)
             raise HealBlocked(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
@@ -1160,14 +1163,14 @@ PASSES = 3
 
 
 async def settle_in_doubt(
-    afr: ReplicaSet, run: Run, gfids: Collection[Gfid], found: Callable[[Gfid], None], waits: bool
+    afr: DefaultMirror, run: Run, gfids: Collection[Gfid], found: Callable[[Gfid], None], waits: bool
 ) -> None:
     """Settle the `gfids` that are directories with an in-doubt operation. What cannot be settled now stays pending."""
     waiting = sorted(gfids)
     for _ in range(PASSES):
         this_pass, waiting = waiting, []
         for gfid in this_pass:
-            healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=not afr.may_heal)
+            healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=not afr.healer.may_heal)
             with suppress(HealDeferred, SplitBrain), ignoring(log):
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):

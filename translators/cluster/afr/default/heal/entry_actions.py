@@ -22,12 +22,13 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, packed
 from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
+from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index, keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of, naming_full_replica
 from volgraph.translators.cluster.afr.mirror.scan import find_on, walk
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
-from ..journal import delete_entry_index, forget, keeps_journal, merged_journal, pre_images_at, was_removed
+from ..journal import forget, merged_journal, pre_images_at, was_removed
 from .batch import is_small_file
 from .conflict_copies import rename_to_free_name, set_attributes
 from .context import HealBlocked, HealContext

@@ -8,12 +8,12 @@ from contextlib import suppress
 from volgraph.graph import Gfid, copies_below
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, clear, only
-from volgraph.translators.cluster.afr.mirror.quorum import contents_of
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.quorum import contents_of, lacking
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
 from volgraph.translators.cluster.afr.mirror.scan import TreeSearch
 
-from .context import Damaged, HealContext, HealDeferred, lacking
+from ..state import DefaultMirror
+from .context import Damaged, HealContext, HealDeferred
 from .data import heal_data, heal_metadata
 from .entry import heal_entries, note_damage
 from .exposure import WouldExpose
@@ -174,7 +174,7 @@ async def clear_counters(healing: HealContext, kind: Kind) -> None:
 log = get_logger("afr")
 
 
-async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
+async def forget_moved_out_files(afr: DefaultMirror, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
     """Clear the counters of those `gfids` that have left their bricks, and return them.
 
     If one is moved back later, it is treated like any file that only one replica has.

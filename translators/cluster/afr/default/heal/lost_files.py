@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.walk import TreeWalker, skip_unreadable
@@ -26,13 +27,13 @@ from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, packed
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
-from ..inspection import ABSENT, copies_of, look
 from ..journal import pre_images_at
+from ..state import DefaultMirror
 
 log = get_logger("afr")
 
@@ -48,7 +49,7 @@ class LostEntry:
 # --- finding lost files -----------------------------------------------------------------------------------------------
 
 
-async def reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
+async def reports_loss(afr: DefaultMirror, child: Translator, loc: Loc) -> bool:
     """Only a pool that understands `LOST_KEY` confirms a loss. Any other node would unlink unconditionally."""
     try:
         return LOST_KEY in (await child.getxattr(afr.replicas.own_call(), loc, LOST_KEY)).values
@@ -57,7 +58,7 @@ async def reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
         return False
 
 
-async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[LostEntry]]:
+async def _lost_files(afr: DefaultMirror, child: Translator) -> dict[Gfid, list[LostEntry]]:
     """Return the lost files of a replica, each with all its entries."""
     call, found = afr.replicas.own_call(), dict[Gfid, list[LostEntry]]()
     if not await reports_loss(afr, child, ROOT_LOC):
@@ -80,7 +81,7 @@ async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[Los
     return found
 
 
-async def _lost_gfid(afr: ReplicaSet, child: Translator, loc: Loc) -> Gfid | None:
+async def _lost_gfid(afr: DefaultMirror, child: Translator, loc: Loc) -> Gfid | None:
     try:
         gfid = (await child.lookup(Call(), loc)).iatt.gfid  # an application's lookup is served by the pool's namespace
     except OSError as error:
@@ -89,7 +90,7 @@ async def _lost_gfid(afr: ReplicaSet, child: Translator, loc: Loc) -> Gfid | Non
     return gfid if await reports_loss(afr, child, Loc(gfid)) else None
 
 
-async def _complete_copies(afr: ReplicaSet, child: Translator, loc: Loc) -> dict[int, Copy]:
+async def _complete_copies(afr: DefaultMirror, child: Translator, loc: Loc) -> dict[int, Copy]:
     """Return the copies with contents on the replicas besides `child`. Raise if an online one may have another."""
     outcomes = await look(afr, afr.replicas.own_call(), loc)
     outcomes.pop(afr.replicas.index[child], None)
@@ -101,7 +102,7 @@ async def _complete_copies(afr: ReplicaSet, child: Translator, loc: Loc) -> dict
     return {other: copy for other, copy in copies.items() if other not in arbiters and not any(copy.record.incomplete)}
 
 
-def _require_online(afr: ReplicaSet, offline: set[int], at_stake: str) -> None:
+def _require_online(afr: DefaultMirror, offline: set[int], at_stake: str) -> None:
     if offline:
         name = afr.replicas.name_of(min(offline))
         raise refusal(
@@ -112,7 +113,7 @@ def _require_online(afr: ReplicaSet, offline: set[int], at_stake: str) -> None:
         )
 
 
-async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: Loc) -> dict[int, Iatt]:
+async def copies_elsewhere(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: Loc) -> dict[int, Iatt]:
     """See `Replicating.other_replicas`."""
     call, others = afr.replicas.own_call(), [each for each in afr.replicas.children_up() if each is not child]
     outcomes = await fan_out(others, Translator.lookup, call, entry)
@@ -126,7 +127,7 @@ async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, entry
 # --- recovery ---------------------------------------------------------------------------------------------------------
 
 
-async def recover_lost_files(afr: ReplicaSet, members: set[int]) -> bool:
+async def recover_lost_files(afr: DefaultMirror, members: set[int]) -> bool:
     """Recreate the lost files that another replica has, and drop obsolete entries. Return whether there were any."""
     changed = False
     for child in afr.replicas.children_up():
@@ -141,11 +142,11 @@ async def recover_lost_files(afr: ReplicaSet, members: set[int]) -> bool:
 
 
 async def _recover(
-    afr: ReplicaSet, members: set[int], child: Translator, gfid: Gfid, entries: Sequence[LostEntry]
+    afr: DefaultMirror, members: set[int], child: Translator, gfid: Gfid, entries: Sequence[LostEntry]
 ) -> bool:
     """Recover one file, and return whether anything has changed. This must not be cancelled."""
     call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
-    with afr.transactions.released((directory,)):
+    with afr.protocol.transactions.released((directory,)):
         async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.name, wait=True):
             if not await reports_loss(afr, child, Loc(gfid)):  # another healer was faster
                 return False
@@ -165,12 +166,14 @@ async def _recover(
             return bool(holders) or len(current) < len(entries)
 
 
-async def _drop(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: LostEntry, why: str) -> None:
+async def _drop(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: LostEntry, why: str) -> None:
     log.info("%s: dropping the lost file %s from %s: %s", afr.name, os.fsdecode(entry.path), child.name, why)
     await child.unlink(afr.replicas.own_call().with_xdata({LOST_KEY: bytes(gfid)}), entry.loc)
 
 
-async def _recreate(afr: ReplicaSet, child: Translator, entries: Sequence[LostEntry], holders: dict[int, Copy]) -> None:
+async def _recreate(
+    afr: DefaultMirror, child: Translator, entries: Sequence[LostEntry], holders: dict[int, Copy]
+) -> None:
     """Create an empty copy under the existing entries.
 
     The blame for metadata comes first, so that any later heal finds the copy. That for data comes last: if the creation
@@ -205,7 +208,7 @@ async def _recreate(afr: ReplicaSet, child: Translator, entries: Sequence[LostEn
 
 
 async def _warn_of_rollback(
-    afr: ReplicaSet, child: Translator, gfid: Gfid, path: bytes, holders: dict[int, Copy]
+    afr: DefaultMirror, child: Translator, gfid: Gfid, path: bytes, holders: dict[int, Copy]
 ) -> None:
     """Log a warning if all other replicas missed the last changes of a lost file."""
     known, keys = await fetch_remembered(child, afr.replicas.own_call(), gfid), afr.replicas.keys
@@ -220,7 +223,9 @@ def _log_rollback(child: Translator, path: bytes) -> None:
 # --- discarding -------------------------------------------------------------------------------------------------------
 
 
-async def prepare_discard(afr: ReplicaSet, members: set[int], child: Translator, gfid: Gfid, entry: LostEntry) -> None:
+async def prepare_discard(
+    afr: DefaultMirror, members: set[int], child: Translator, gfid: Gfid, entry: LostEntry
+) -> None:
     """See `Replicating.prepare_discard`. All `members` of the mirror must be online."""
     replicas, call = afr.replicas, afr.replicas.own_call()
     holders = await _complete_copies(afr, child, Loc(gfid))
@@ -238,7 +243,7 @@ async def prepare_discard(afr: ReplicaSet, members: set[int], child: Translator,
             _log_rollback(child, entry.path)
 
 
-async def lost_behind_servers(afr: ReplicaSet, members: set[int], below: bytes, discard: bool) -> list[Finding]:
+async def lost_behind_servers(afr: DefaultMirror, members: set[int], below: bytes, discard: bool) -> list[Finding]:
     """See `Replicating.lost_behind_servers`."""
     found = list[Finding]()
     for child in filter(may_have_served_pool, afr.replicas.children_up()):

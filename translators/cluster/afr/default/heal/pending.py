@@ -7,28 +7,34 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Translator, children_first
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, children_first
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.healing import Backlog
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
-from volgraph.graph.walk import count_entries
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
+from volgraph.translators.cluster.afr.mirror.heal.service import BLOCK_BYTES
 from volgraph.translators.cluster.afr.mirror.listing import entries_of
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, direction, file_arbiters
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, copies_of, copies_with_counters, look
+from volgraph.translators.cluster.afr.mirror.quorum import (
+    Copy,
+    conflict,
+    contents_of,
+    direction,
+    file_arbiters,
+    lacking,
+)
 from volgraph.translators.cluster.afr.mirror.scan import path_of_directory, walk
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
-from ..inspection import ABSENT, copies_of, look
 from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
 from ..read.lookup import has_abandoned_change
-from .context import lacking
+from ..state import DefaultMirror
 
 log = get_logger("afr")
 
@@ -43,7 +49,7 @@ DAMAGE_CHECKS_MAX = 100
 """If a replica has missed more objects than this, they are not checked individually."""
 
 
-async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
+async def lacks_only_damaged(afr: DefaultMirror, child: int) -> bool:
     """Return whether everything that a replica is blamed for is damaged on it.
 
     No reader can then mistake those objects for current versions, and the rest of the replica is up to date.
@@ -77,7 +83,9 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
     return absent <= out_of_reach | await _below_damaged(afr, call, child, damaged, absent)
 
 
-async def _below_damaged(afr: ReplicaSet, call: Call, child: int, damaged: set[Gfid], absent: set[Gfid]) -> set[Gfid]:
+async def _below_damaged(
+    afr: DefaultMirror, call: Call, child: int, damaged: set[Gfid], absent: set[Gfid]
+) -> set[Gfid]:
     """Return what other replicas have in the child's `damaged` directories, and in `absent` ones below those."""
     others, found = [other for other in afr.replicas.children_up() if afr.replicas.index[other] != child], set[Gfid]()
     for gfid in sorted(damaged):
@@ -87,7 +95,7 @@ async def _below_damaged(afr: ReplicaSet, call: Call, child: int, damaged: set[G
     return found
 
 
-async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
+async def _can_list(afr: DefaultMirror, directory: Gfid, child: int) -> bool:
     try:
         await entries_of(afr.children[child], afr.replicas.own_call(), directory)
     except OSError as error:
@@ -96,7 +104,7 @@ async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
     return True
 
 
-async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]:
+async def _damaged_in(afr: DefaultMirror, directory: Gfid, child: int) -> set[Gfid]:
     """Return the directory and the other replicas' objects at the journaled names that are damaged on `child`.
 
     Return an empty set if the child has missed other names too.
@@ -119,7 +127,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
     return found if found.issuperset(others) else set()
 
 
-async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
+async def damaged_names(afr: DefaultMirror, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
     """Return the damaged paths of each replica, as far as they are journaled and cheap to find."""
     call, found = afr.replicas.own_call(), dict[str, tuple[str, ...]]()
     for directory in directories[:DIRECTORIES_MAX]:
@@ -139,45 +147,16 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
 
 # --- backlog statistics -----------------------------------------------------------------------------------------------
 
-CONCURRENT_LOOKUPS = 128
 LOCKED_MAX = 32
 """Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""
-BLOCK_BYTES = 512
-"""The unit of `st_blocks`."""
-LOOKED_AT_MAX = 2000
-"""The sample size from which larger totals are estimated. Gfids are random, so any subset is representative."""
 
 
-def is_local(afr: ReplicaSet) -> bool:
+def is_local(afr: DefaultMirror) -> bool:
     """Return whether no replica is remote. On a server, a dirty flag may belong to another, live client."""
     return not any(node.remote for node in children_first(afr))
 
 
-async def copies_with_counters(
-    afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
-) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
-    """Yield each of the `gfids` that has changelog counters, with its copies. Lookups are batched.
-
-    `on` selects the children to ask; the default is those online.
-    """
-    waiting = iter(gfids)
-    while some := list(islice(waiting, CONCURRENT_LOOKUPS)):
-        count_entries(len(some))
-        await checkpoint()
-        asked = afr.replicas.up if on is None else on
-        children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
-        asking = afr.replicas.own_call().with_xdata(dict(afr.replicas.keys.asked))
-        for gfid in some:
-            answers.wind(children, Translator.lookup, asking, Loc(gfid))
-        outcomes = await afr.fencing.gather(answers, asked)
-        for number, gfid in enumerate(some):
-            of_one = outcomes[number * len(children) : (number + 1) * len(children)]
-            copies = copies_of(afr.replicas.keys, {afr.replicas.index[outcome.child]: outcome for outcome in of_one})
-            if any(copy.record.marked for copy in copies.values()):
-                yield gfid, copies
-
-
-def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
+def is_conflict(afr: DefaultMirror, copies: Mapping[int, Copy]) -> bool:
     """Return whether every copy is blamed for data or for metadata.
 
     Differing entries are merged, so entry counters never make a split-brain. A file of which only a part is available
@@ -190,7 +169,7 @@ def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
     return any(direction(copies, kind, afr.replicas.quorum.majority).split for kind in kinds)
 
 
-async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
+async def _has_name_in_conflict(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
     """Return whether the copies of a directory have different objects at a name that the volume has not changed.
 
     No heal resolves that by itself.
@@ -207,7 +186,7 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     return False
 
 
-async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Backlog:
+async def count(afr: DefaultMirror, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Backlog:
     """Compute the backlog from the `candidates`, the objects that may have changelog counters.
 
     `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
@@ -219,7 +198,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     async for gfid, copies in copies_with_counters(afr, sample):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
-        if not blamed and afr.transactions.is_open(gfid):
+        if not blamed and afr.protocol.transactions.is_open(gfid):
             continue  # a caller is changing it now
         marked += 1
         if is_conflict(afr, copies) or await _has_name_in_conflict(afr, gfid, copies, blamed):
@@ -257,11 +236,11 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     )
 
 
-async def _count_still_dirty(afr: ReplicaSet, gfids: Sequence[Gfid]) -> int:
+async def _count_still_dirty(afr: DefaultMirror, gfids: Sequence[Gfid]) -> int:
     """Check dirty objects again: a change that was in progress the first time and has since ended leaves no flag."""
     dirty = 0
     async for gfid, copies in copies_with_counters(afr, gfids):
-        dirty += not lacking(copies) and not afr.transactions.is_open(gfid)
+        dirty += not lacking(copies) and not afr.protocol.transactions.is_open(gfid)
     return dirty
 
 

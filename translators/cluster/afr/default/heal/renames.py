@@ -24,17 +24,20 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Journal, Kind, Update, clear
+from volgraph.translators.cluster.afr.mirror.journal import read_journal
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.query import copies_of
 from volgraph.translators.cluster.afr.mirror.scan import DEFINITE, MISSED, index_of, is_at, look_definite, path_on, walk
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
-from ..inspection import ABSENT, copies_of, lookup_move_counters, moved_copies
-from ..journal import LONG, blame_contents, forget, merged_journal, missed_nothing_at, pre_images_at, read_journal
+from ..inspection import lookup_move_counters, moved_copies
+from ..journal import LONG, blame_contents, forget, merged_journal, missed_nothing_at, pre_images_at
+from ..state import DefaultMirror
 from .context import HealBlocked, HealContext
 from .run import Result, Run
 
@@ -155,7 +158,7 @@ def _is_local(child: Translator) -> bool:
 # that none ends up inside itself. Nothing is removed, and whatever is in the way is saved as a conflict copy.
 
 
-async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
+async def forget_relocated(afr: DefaultMirror, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.renames.misplaced.items()):
         with ignoring(log):  # the location is checked again before it is used
@@ -163,12 +166,12 @@ async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
                 del run.renames.misplaced[child, gfid]
 
 
-async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
+async def all_ancestors(afr: DefaultMirror, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
     """Return all ancestor directories of the given (child, gfid) pairs."""
     return {ancestor for child, gfid in objects for ancestor in await ancestors_on(afr, run, child, gfid)}
 
 
-async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
+async def ancestors_on(afr: DefaultMirror, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
     call, ancestors = afr.replicas.own_call(), list[Gfid]()
     with ignoring(log):  # the child lacks it, or the next heal retries
@@ -178,7 +181,7 @@ async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> lis
     return ancestors
 
 
-async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
+async def is_below(afr: DefaultMirror, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
     """Return whether any replica has the object at or below one of these (directory, name) pairs, or may have."""
     for child in sorted(afr.replicas.up):
         here = gfid
@@ -195,7 +198,7 @@ async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tupl
     return False
 
 
-async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> bool:
+async def choose_leaders(afr: DefaultMirror, run: Run, gfids: Collection[Gfid]) -> bool:
     """Choose the replica that decides the location of each object.
 
     Return False if there was none left to choose, which means that the earlier choices did not help.
@@ -214,7 +217,7 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
     return bool(copies)
 
 
-async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
+async def _has_name(afr: DefaultMirror, run: Run, child: int, gfid: Gfid) -> bool:
     if (child, gfid) in run.renames.misplaced:
         return True
     with ignoring(log, *DEFINITE):
@@ -223,12 +226,12 @@ async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
     return False
 
 
-async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
+async def _copies_of(afr: DefaultMirror, gfid: Gfid) -> dict[int, Iatt]:
     outcomes = await look_definite(afr, afr.replicas.own_call(), Loc(gfid))
     return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
 
 
-def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> list[int]:
+def _ranked(afr: DefaultMirror, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> list[int]:
     """Rank all children: first the one that the policy names, then complete ones, then by latest ctime of `objects`.
 
     Parked objects do not count, because the heal's own rename was their latest change.
@@ -259,7 +262,7 @@ def has_move_counters(healing: HealContext) -> bool:
 
 
 async def clear_move_counters(
-    afr: ReplicaSet, call: Call, gfids: Collection[Gfid], heal_the_rest: Callable[[], Awaitable[bool]]
+    afr: DefaultMirror, call: Call, gfids: Collection[Gfid], heal_the_rest: Callable[[], Awaitable[bool]]
 ) -> None:
     """Clear the move counters of these objects, provided that `heal_the_rest` leaves nothing unhealed.
 
@@ -279,7 +282,7 @@ async def clear_move_counters(
             raise
 
 
-async def _move_counters_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Changelog]:
+async def _move_counters_of(afr: DefaultMirror, call: Call, gfid: Gfid) -> dict[int, Changelog]:
     """Return the move counters of an object on each child that has any."""
     outcomes = await lookup_move_counters(afr, call, gfid)
     for outcome in outcomes.values():
@@ -290,7 +293,7 @@ async def _move_counters_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int
     }
 
 
-async def _subtract(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
+async def _subtract(afr: DefaultMirror, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
     update = clear(dict(zip(afr.replicas.keys.moved, record.pending, strict=True)))
     try:
         await update.store(afr.children[child], call, Loc(gfid))

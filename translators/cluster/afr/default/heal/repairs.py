@@ -19,23 +19,22 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
-from volgraph.translators.cluster.afr.mirror.heal.service import Faults
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.heal.service import Faults, ignore
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
 from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, GfidLocator, path_of_directory
 
-from ..inspection import ABSENT
 from ..read.lookup import lookup
+from ..state import DefaultMirror
 from .context import HealContext, HealDeferred, MembershipChanged, SplitBrain
 from .data import keep_edits
 from .entry import heal_one_entry, settle_in_doubt
 from .inode import heal_object
 from .renames import ancestors_on, forget_relocated
 from .replica_count import want_copies
-from .run import Run, RunRequest, configured_policy, ignore
+from .run import Run, RunRequest, configured_policy
 from .runner import HealRunner
 from .scheduler import HealQueue
 from .sources import detect_restored_counters, examine_contents, mark_verified
@@ -52,7 +51,7 @@ PLACING_ROUNDS = 3
 class CallerRepairs:
     """Implements `Repairs`."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     runner: HealRunner
     faults: Faults
     _being_compared: set[Gfid] = field(init=False, factory=set)

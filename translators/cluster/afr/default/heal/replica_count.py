@@ -25,15 +25,16 @@ from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, Update
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.history import configured_rules, has_configured_copies
+from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN
+from volgraph.translators.cluster.afr.mirror.query import copies_of
 from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters, unblamed
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
-from ..inspection import copies_of
+from ..state import DefaultMirror
 from .context import HealContext, HealDeferred
-from .run import OnHealed
 from .sources import contents_seem_alike
 
 log = get_logger("afr")
@@ -126,23 +127,12 @@ class FileReplicas:
 class ReplicaCounts:
     """Tracks whether all files have the configured replica count."""
 
-    def __init__(self, afr: ReplicaSet) -> None:
+    def __init__(self, afr: DefaultMirror) -> None:
         self._afr = afr
-
-    @property
-    def _configured_rules(self) -> tuple[str, ...]:
-        return self._afr.wanted_copies.stamp(self._afr.replicas.keys.pending)
-
-    async def is_settled(self) -> bool:
-        """Return whether the last heal left every file with the replica count that is configured now."""
-        for root in self._afr.replicas.online_roots():
-            if (await root.load("replica_rules")).replica_rules != self._configured_rules:
-                return False
-        return True
 
     async def settled(self) -> None:
         """Record that every file has the configured replica count."""
-        await self._store(self._configured_rules)
+        await self._store(configured_rules(self._afr))
 
     async def unsettled(self) -> None:
         """Invalidate that record before the first file changes. It would be wrong if the option were reverted."""
@@ -179,7 +169,7 @@ class ReplicaCounts:
                     yield iatt.gfid, FileReplicas(arbiters, self._afr.wanted_copies.of(entry.name), iatt.nlink)
 
 
-async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+async def want_copies(afr: DefaultMirror, gfid: Gfid, number: int) -> bool:
     """Turn the arbiters among the first `number` replicas of a file into sinks for its data.
 
     Return whether there were any. Raises HealDeferred if too few children are online.
@@ -196,7 +186,7 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     return True
 
 
-async def drop_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+async def drop_unfinished(afr: DefaultMirror, gfid: Gfid, number: int) -> bool:
     """Drop the unfinished copies of a file beyond the first `number` replicas. Return whether there were any.
 
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
@@ -213,7 +203,7 @@ async def drop_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     return True
 
 
-async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[int]:
+async def remove_surplus(afr: DefaultMirror, gfid: Gfid, number: int) -> frozenset[int]:
     """Turn the replicas of a file beyond the first `number` into arbiters, and return those that held data.
 
     Raises HealDeferred if a child is offline, or if a copy that is to stay is not known to be good.
@@ -242,14 +232,14 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
 # --- all files of the volume ------------------------------------------------------------------------------------------
 
 
-async def drop_unwanted_copies(afr: ReplicaSet, failed: Sequence[HealItem], compares: bool) -> bool:
+async def drop_unwanted_copies(afr: DefaultMirror, failed: Sequence[HealItem], compares: bool) -> bool:
     """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
 
     Called after a heal has failed for those files. Return whether any copy was dropped.
     """
     counts, any_dropped = ReplicaCounts(afr), False
     with ignoring(log):  # the report already shows the error
-        if afr.wanted_copies.everywhere or (await counts.is_settled() and not compares):
+        if afr.wanted_copies.everywhere or (await has_configured_copies(afr) and not compares):
             return False
         wrong = await counts.wrong()
         for item in failed:
@@ -260,14 +250,18 @@ async def drop_unwanted_copies(afr: ReplicaSet, failed: Sequence[HealItem], comp
 
 
 async def apply_replica_counts(
-    afr: ReplicaSet, report: HealReport, compares: bool, on_healed: OnHealed, heal: Callable[[], Awaitable[HealReport]]
+    afr: DefaultMirror,
+    report: HealReport,
+    compares: bool,
+    on_healed: OnHealed,
+    heal: Callable[[], Awaitable[HealReport]],
 ) -> None:
     """After a clean heal, give each file its configured replica count and add the results to `report`.
 
     Unless `compares` is set, this is done only if the configuration has changed. `heal` fills the new copies.
     """
     counts = ReplicaCounts(afr)
-    if await counts.is_settled() and (afr.wanted_copies.everywhere or not compares):
+    if await has_configured_copies(afr) and (afr.wanted_copies.everywhere or not compares):
         return
     wrong = await counts.wrong()
     missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.file_arbiters)]
@@ -288,7 +282,7 @@ async def apply_replica_counts(
 
 
 async def _remove_all_surplus(
-    afr: ReplicaSet, report: HealReport, surplus: Mapping[Gfid, int], on_healed: OnHealed
+    afr: DefaultMirror, report: HealReport, surplus: Mapping[Gfid, int], on_healed: OnHealed
 ) -> None:
     """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
     offline = [child.name for number, child in enumerate(afr.children) if number not in afr.replicas.up]

@@ -20,9 +20,7 @@ from typing import Any
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
-    Acknowledged,
     Answers,
-    Call,
     Gfid,
     Iatt,
     Loc,
@@ -33,6 +31,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
@@ -40,28 +39,26 @@ from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, a
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     compare_bytes,
     device,
-    keep_keys_from_above,
     own_xattrs,
     targets,
     without_dirty_flags,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import list_directory
+from volgraph.translators.cluster.afr.mirror.membership.resync import trust_rebuilt
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, direction
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import UNRECONCILED
 from volgraph.translators.cluster.afr.mirror.scan import visit_objects
 
-from ..inspection import ABSENT, copies_of, look
+from ..state import DefaultMirror, has_default_protocol
+from .compare import keep_keys_from_above
 from .context import HealContext
 
 log = get_logger("afr")
 
-TRUSTED = b"0"
-"""The value of `SUSPECT_KEY` that clears the suspect state when it is set on a brick's root."""
 
-
-async def before_full_heal(afr: ReplicaSet) -> None:
+async def before_full_heal(afr: DefaultMirror) -> None:
     """Prepare the full heal of suspect children, if all children are online.
 
     If some are suspect, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
@@ -80,7 +77,7 @@ async def before_full_heal(afr: ReplicaSet) -> None:
         suspects.rebuilding |= suspects.children
 
 
-async def after_full_heal(afr: ReplicaSet) -> None:
+async def after_full_heal(afr: DefaultMirror) -> None:
     """Tell the suspect children that they are trusted again, if all children are online.
 
     Call this once nothing remains to heal.
@@ -93,56 +90,10 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     await trust_rebuilt(afr)
 
 
-async def trust_rebuilt(afr: ReplicaSet) -> None:
-    """Clear the suspect state of the children that a heal has rebuilt.
-
-    If the suspect children form a quorum by themselves, only an afr above can know what they have lost, so this is left
-    to that afr.
-    """
-    suspects, replicas = afr.suspects, afr.replicas
-    if suspects.decisive and afr.below_another:
-        return
-    if suspects.decisive and suspects.rebuilt and afr.is_inner:
-        await suspects.report_to_mirror_above(replicas.up)
-    for child in sorted(suspects.rebuilt):
-        try:
-            await _trust(afr, child)
-        except OSError as error:
-            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
-
-
-async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
-    """Handle the notice from an afr above that it has healed this one and trusts it again.
-
-    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any brick is told.
-    Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
-    """
-    if not call.internal:
-        raise fail(errno.EPERM, SUSPECT_KEY)
-    if dict(values) != {SUSPECT_KEY: TRUSTED}:
-        raise fail(errno.EINVAL, SUSPECT_KEY)
-    suspects = afr.suspects
-    if not suspects.children <= suspects.rebuilt:
-        await afr.heal(full=True)
-    if not suspects.children <= suspects.rebuilt:
-        raise fail(errno.EIO, f"{afr.name}: the heal after the unclean shutdown is not complete")
-    for child in sorted(suspects.children):
-        await _trust(afr, child)
-    for outcome in await afr.fencing.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
-        if outcome.error is not None and outcome.errno != errno.ENODATA:
-            raise outcome.error
-    return Acknowledged()
-
-
-async def _trust(afr: ReplicaSet, child: int) -> None:
-    await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
-    afr.suspects.learn(child, False)
-
-
 # --- all replicas are suspect -----------------------------------------------------------------------------------------
 
 
-async def flag_differing_objects(afr: ReplicaSet) -> None:
+async def flag_differing_objects(afr: DefaultMirror) -> None:
     """Flag every object whose good copies differ as dirty, since its last change is in doubt.
 
     Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
@@ -152,7 +103,7 @@ async def flag_differing_objects(afr: ReplicaSet) -> None:
     await visit_objects(afr.children, afr.replicas.own_call(), lambda iatt: _flag_if_different(afr, iatt.gfid))
 
 
-async def _heal_below(afr: ReplicaSet) -> None:
+async def _heal_below(afr: DefaultMirror) -> None:
     """Heal the inner afrs first. Until then, such an afr may show a different replica from one call to the next."""
     for node in afr.afrs_below:
         if not (await node.heal(full=True)).clean:
@@ -162,7 +113,7 @@ async def _heal_below(afr: ReplicaSet) -> None:
             raise fail(errno.EBUSY, f"{child.name} is not healed yet")
 
 
-async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
+async def _flag_if_different(afr: DefaultMirror, gfid: Gfid) -> None:
     """Compare the good copies of one object, and flag it as dirty if they differ.
 
     A missing copy is noticed when its parent is compared.
@@ -181,7 +132,7 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
 
 
 async def _differing_kinds(
-    afr: ReplicaSet, gfid: Gfid, found: Mapping[int, LookedUp], copies: Mapping[int, Copy]
+    afr: DefaultMirror, gfid: Gfid, found: Mapping[int, LookedUp], copies: Mapping[int, Copy]
 ) -> set[Kind]:
     """Return the kinds of change in which the unblamed copies differ."""
 
@@ -210,7 +161,7 @@ async def _differing_kinds(
     return different
 
 
-def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
+def _nodes(afr: DefaultMirror, children: Iterable[int]) -> list[Translator]:
     return [afr.children[child] for child in sorted(children)]
 
 
@@ -225,13 +176,13 @@ def _differ(things: Sequence[object]) -> bool:
     return any(thing != things[0] for thing in things)
 
 
-def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
+def _attributes(afr: DefaultMirror, copy: LookedUp) -> object:
     """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
     iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.replicas.keys, copy.xdata or {}))
     return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
 
 
-async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt], is_encoded: bool) -> bool:
+async def _bytes_differ(afr: DefaultMirror, iatts: Mapping[int, Iatt], is_encoded: bool) -> bool:
     try:
         return len(iatts) > 1 and not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
     except OSError as error:
@@ -241,7 +192,7 @@ async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt], is_encoded: 
 
 
 async def _mark_outcome_unknown(
-    afr: ReplicaSet, holders: Sequence[Translator], gfid: Gfid, kinds: Collection[Kind]
+    afr: DefaultMirror, holders: Sequence[Translator], gfid: Gfid, kinds: Collection[Kind]
 ) -> None:
     for kind in kinds:
         answers = Answers[Any]()
@@ -279,7 +230,7 @@ HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
 class NestedSplitBrain:
     """The children that have a split-brain below them."""
 
-    nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
+    nodes: dict[Kind, dict[int, list[DefaultMirror]]] = field(factory=lambda: defaultdict(dict))
     """The inner afrs that are in split-brain, by kind of change and by child."""
     records: list[Changelog] = field(factory=list)
     """The outer afr's changelog counters, as stored on each replica below these children."""
@@ -308,10 +259,10 @@ async def heal_nested_split_brain(healing: HealContext) -> None:
         await healing.inspect()
 
 
-def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
+def _afrs_by_child(afr: DefaultMirror) -> list[tuple[int, DefaultMirror]]:
     """Return each afr below that can have a split-brain, lowest first, paired with the index of its child."""
     nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
-    return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet) and not node.strict_writes]
+    return [(child, node) for child, node in nodes if has_default_protocol(node)]
 
 
 async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBrain, frozenset[int]]:
@@ -341,7 +292,7 @@ async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBr
     return torn, good
 
 
-def _is_split(afr: ReplicaSet, copies: Mapping[int, Copy], kind: Kind) -> bool:
+def _is_split(afr: DefaultMirror, copies: Mapping[int, Copy], kind: Kind) -> bool:
     return direction(afr.suspects.as_if_blamed(copies, kind), kind, afr.replicas.quorum.majority).split
 
 
@@ -354,7 +305,7 @@ def _unblamed_children(healing: HealContext, torn: NestedSplitBrain, kinds: Sequ
     return frozenset(child for child in good if not any(record.blames(child, kinds) for record in torn.records))
 
 
-async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
+async def _take_one_copy(node: DefaultMirror, gfid: Gfid, kind: Kind) -> None:
     """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not suspect."""
     healing = HealContext(node, gfid, node.replicas.own_call())
     async with healing.locked(kind):

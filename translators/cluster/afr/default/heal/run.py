@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -14,16 +14,12 @@ from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed, ignore
 from volgraph.translators.cluster.afr.mirror.heal.throttle import HealProgress, Throttle
 from volgraph.translators.cluster.afr.mirror.policy import Policy
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.scan import GfidLocator
 
-OnHealed: TypeAlias = Callable[[HealItem], object]
-
-
-def ignore(item: object) -> None:
-    """Default callback, for callers that do not want to be notified of each object."""
+from ..state import DefaultMirror
 
 
 def never() -> bool:
@@ -31,7 +27,7 @@ def never() -> bool:
     return False
 
 
-def configured_policy(afr: ReplicaSet) -> Policy:
+def configured_policy(afr: DefaultMirror) -> Policy:
     return Policy.parse(afr.favorite_child_policy, [child.name for child in afr.children])
 
 

@@ -20,10 +20,10 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealCode, HealItem, NameChange
 from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.afr.mirror.heal.service import Faults
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import drop_from_indices, path_of_directory
 
+from ..state import DefaultMirror
 from .batch import BATCH_SECONDS, heal_batch
 from .context import (
     NAMES_IN_MESSAGE,
@@ -50,7 +50,7 @@ log = get_logger("afr")
 class HealRunner:
     """Heals objects, and turns each outcome into a report item."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     faults: Faults
     _came_back_before: dict[Gfid, tuple[NameChange, ...]] = field(init=False, factory=dict)
     """By directory, entries of an old disk that a lookup has restored, kept for the daemon to report."""

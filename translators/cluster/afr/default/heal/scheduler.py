@@ -24,11 +24,11 @@ from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.afr.mirror.heal.throttle import OBJECT_BYTES
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.quorum import lacking
 
-from ..inspection import copies_of, look
+from ..state import DefaultMirror
 from .batch import BYTES_MAX, LOCKED_MAX, can_batch_heal, is_small_file
-from .context import lacking
 from .run import Run
 
 log = get_logger("afr")
@@ -53,7 +53,7 @@ class HealQueue:
     Directories come first, because a replica may lack them and everything in them. Small files follow, in batches.
     """
 
-    _afr: ReplicaSet
+    _afr: DefaultMirror
     _run: Run
     waiting: dict[Gfid, None]
     """Objects that are not classified yet."""

@@ -17,9 +17,9 @@ from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.throttle import ScrubThrottle
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN, entries_of
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import is_conflict_copy
 
+from ..state import DefaultMirror
 from .context import HealContext
 from .renames import has_move_counters
 from .resync import heal_nested_split_brain
@@ -38,7 +38,7 @@ LISTING_FACTOR = 16
 """The approximate ratio of a listing's size in memory to the size of its directory."""
 
 
-def can_overlap_comparisons(afr: ReplicaSet, run: Run) -> bool:
+def can_overlap_comparisons(afr: DefaultMirror, run: Run) -> bool:
     """Return whether a scrub has round trips to save, is not throttled, and can expect the replicas to agree."""
     is_throttled = run.pace.rate < math.inf or isinstance(run.pace, ScrubThrottle)
     is_degraded = not afr.replicas.all_online or afr.suspects.children or afr.suspects.rebuilding
@@ -50,7 +50,7 @@ def bytes_to_read(iatt: Iatt) -> int:
     return iatt.size * (LISTING_FACTOR if iatt.is_dir else 1)
 
 
-async def compare_group(afr: ReplicaSet, run: Run, gfids: Sequence[Gfid]) -> dict[Gfid, bool]:
+async def compare_group(afr: DefaultMirror, run: Run, gfids: Sequence[Gfid]) -> dict[Gfid, bool]:
     """Return whether each object is confirmed to be in sync. Those for which no time was left are omitted."""
     group = [HealContext(afr, gfid, afr.replicas.own_call(), run) for gfid in gfids]
     has_no_counters, in_sync = dict[Gfid, bool](), dict[Gfid, bool]()

@@ -25,7 +25,6 @@ from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, clear, flag
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     BLOCK_BYTES,
-    READ_ERRNOS,
     CopyAttributes,
     checksums,
     compare_bytes,
@@ -33,18 +32,16 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
     differ_only_in_afr_keys,
     difference_of_xattrs,
     has_all,
-    has_only_damage,
-    is_torn,
     new_checksum,
     newer_and_shorter,
     repeated_blocks,
     sums_of_piece,
     targets,
-    unreadable_copies,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
-from volgraph.translators.cluster.afr.mirror.quorum import accusers, later_than_accusers, witnessed
+from volgraph.translators.cluster.afr.mirror.quorum import accusers, lacking, later_than_accusers, witnessed
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, SAME_TIME_NS
 from volgraph.translators.cluster.afr.mirror.report import difference
 from volgraph.translators.cluster.afr.mirror.scan import DEFINITE
@@ -56,9 +53,10 @@ from volgraph.translators.common.missed_changes import (
     ours,
 )
 
-from ..journal import blame_contents, keeps_journal, merged_journal
+from ..journal import blame_contents, merged_journal
+from .compare import READ_ERRNOS, has_only_damage, is_torn, unreadable_copies
 from .conflict_copies import replace_symlink
-from .context import HealContext, HealDeferred, lacking
+from .context import HealContext, HealDeferred
 
 log = get_logger("afr")
 

@@ -23,10 +23,10 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import MISSED
 
+from ..state import DefaultMirror
 from .inode import forget_moved_out_files
 from .renames import all_ancestors, choose_leaders, clear_move_counters, is_below
 from .resync import after_full_heal, before_full_heal
@@ -66,7 +66,7 @@ class SweepHost(Protocol):
 class Sweep:
     """Carries out one `Run`."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     daemon: SweepHost
     runner: HealRunner
     run: Run

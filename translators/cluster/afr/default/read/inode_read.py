@@ -14,21 +14,21 @@ from typing import TypeVar
 import attrs
 
 from volgraph.graph import Call, Data, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
-from volgraph.graph.errors import DAMAGED, ReplicasDiffer
+from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum, certain
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection, version_of
 
-from ..inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
+from ..inspection import INSPECTIONS_MAX, inspect, readable_copies, readable_for
+from ..state import DefaultMirror
 
 # --- changes of unknown outcome ---------------------------------------------------------------------------------------
 # A client locks what it changes, so a dirty flag that is seen under the lock was abandoned.
 
 
-async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
+async def settle_inode(afr: DefaultMirror, gfid: Gfid) -> None:
     """Heal an object if a change of its data or metadata has an unknown outcome, so that the caller can build on it."""
     call, quorum, moment = afr.replicas.own_call(), afr.replicas.quorum, afr.replicas.moment
     try:
@@ -41,11 +41,11 @@ async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
             raise
         return  # an open file without a name cannot be healed
     if kinds := inspection.unsettled(quorum):
-        await afr.repairs.heal_now(gfid, kinds)
+        await afr.protocol.repairs.heal_now(gfid, kinds)
     afr.replicas.inodes[gfid].settled_at = moment
 
 
-async def _inspect_for_read(afr: ReplicaSet, call: Call, target: Loc | Fd) -> frozenset[int]:
+async def _inspect_for_read(afr: DefaultMirror, call: Call, target: Loc | Fd) -> frozenset[int]:
     """Return the good copies. An open file is settled first if an application has taken a lock, which may guard it."""
     is_open_file = isinstance(target, Fd) and not target.is_dir and not call.internal
     state = afr.replicas.inodes.known(target.gfid)
@@ -55,7 +55,7 @@ async def _inspect_for_read(afr: ReplicaSet, call: Call, target: Loc | Fd) -> fr
 
 
 @asynccontextmanager
-async def _read_locked(afr: ReplicaSet, call: Call, gfid: Gfid, last: Inspection) -> AsyncIterator[Inspection]:
+async def _read_locked(afr: DefaultMirror, call: Call, gfid: Gfid, last: Inspection) -> AsyncIterator[Inspection]:
     """Hold a read lock on a whole file or directory, and yield an inspection made under it.
 
     The copies of the `last` inspection are locked. If one is gone by then, the remaining quorum is used.
@@ -63,7 +63,7 @@ async def _read_locked(afr: ReplicaSet, call: Call, gfid: Gfid, last: Inspection
     is_dir = any(copy.iatt.is_dir for copy in last.copies.values())
     lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
     async with AsyncExitStack() as stack:
-        stack.enter_context(afr.transactions.released((gfid,)))
+        stack.enter_context(afr.protocol.transactions.released((gfid,)))
         for retries_left in reversed(range(len(afr.children))):
             owner = Call(lk_owner=afr.replicas.new_lock_owner())
             try:
@@ -95,7 +95,7 @@ HEALS_MAX = 3
 """How many times a strict read heals its object. A client that reaches other replicas may undo each heal."""
 
 
-async def strict_copies_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
+async def strict_copies_for(afr: DefaultMirror, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
     """Return the copies that may be read, with their attributes.
 
     For a file that was unlinked while open, the attributes are None.
@@ -122,12 +122,12 @@ def matches_quorum(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
     )
 
 
-async def quorum_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
+async def quorum_copies(afr: DefaultMirror, call: Call, gfid: Gfid) -> frozenset[int]:
     """Return the copies that a quorum agrees on."""
     return frozenset(await quorum_attributes(afr, call, gfid))
 
 
-async def quorum_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Iatt]:
+async def quorum_attributes(afr: DefaultMirror, call: Call, gfid: Gfid) -> dict[int, Iatt]:
     """Return the copies that a quorum agrees on, with their attributes.
 
     Raises EIO if there is no such quorum and a heal cannot establish one now.
@@ -140,12 +140,12 @@ async def quorum_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int
         if good := _agreed(afr, call, inspection):
             return {child: inspection.copies[child].iatt for child in good}
         if heals_left:
-            await afr.repairs.heal_now(gfid)
+            await afr.protocol.repairs.heal_now(gfid)
     raise _no_quorum(afr, gfid)
 
 
 @asynccontextmanager
-async def quorum_copies_locked(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
+async def quorum_copies_locked(afr: DefaultMirror, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
     """Lock a file against changes, and yield the copies that a quorum agrees on. Raises EIO if there are none."""
     async with _read_locked(afr, call, gfid, await inspect(afr, call, gfid)) as inspection:
         good = _agreed(afr, call, inspection)
@@ -154,7 +154,7 @@ async def quorum_copies_locked(afr: ReplicaSet, call: Call, gfid: Gfid) -> Async
         yield good
 
 
-def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[int]:
+def _agreed(afr: DefaultMirror, call: Call, inspection: Inspection) -> frozenset[int]:
     """Return the inspected copies that a quorum agrees on, if any.
 
     For internal calls one good copy is enough. If the other replicas are suspect, only an afr above can restore them,
@@ -164,11 +164,11 @@ def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[in
     return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
 
 
-def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> ReplicasDiffer:
+def _no_quorum(afr: DefaultMirror, gfid: Gfid) -> ReplicasDiffer:
     return ReplicasDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
 
 
-def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
+def may_be_undone(afr: DefaultMirror, inspection: Inspection) -> bool:
     """Return whether the copies may show an unconfirmed change that a later reader would not see.
 
     For a directory this concerns only its attributes, since its entries are read separately.
@@ -199,12 +199,12 @@ REQUEST_ERRNOS = frozenset(
 """Errors that cause no failover, because every good copy would return the same."""
 
 
-async def good_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
+async def good_copies(afr: DefaultMirror, call: Call, gfid: Gfid) -> frozenset[int]:
     """Return the authoritative copies of an object. With `strict-reads`, only those that a quorum agrees on."""
     return await (quorum_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
 
 
-async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
+async def read(afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
     """Call `ask` on one good copy of `target`, and on the next if that fails."""
     if afr.strict_reads:
         return await _read_strictly(afr, call, target, ask)
@@ -220,7 +220,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
         if error.errno in REQUEST_ERRNOS:
             raise
         if error.errno in DAMAGED and isinstance(target, Fd) and not target.is_dir:
-            afr.repairs.compare_soon(target.gfid)
+            afr.protocol.repairs.compare_soon(target.gfid)
         last = error
     finally:
         in_flight[first] -= 1
@@ -228,7 +228,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     return await _read_with_failover(afr, sorted(others), ask, last)
 
 
-async def read_shared_file(afr: ReplicaSet, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Data:
+async def read_shared_file(afr: DefaultMirror, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Data:
     """Read a file that other clients may change. The data may be stale, but never comes from a partial copy.
 
     A copy that has missed one write still gets the following ones, and a heal overwrites it in place. Either changes
@@ -252,7 +252,9 @@ async def read_shared_file(afr: ReplicaSet, call: Call, fd: Fd, size: int, offse
     raise ReplicasDiffer(f"{afr.name}: the good copies of {fd.gfid.text} keep changing")
 
 
-async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
+async def _read_strictly(
+    afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]
+) -> R:
     """Read from a copy that a quorum agrees on.
 
     If the file changed before the copy replied, a quorum must agree on that change too, or the read is repeated. After
@@ -282,7 +284,7 @@ async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Cal
 
 
 async def _read_with_failover(
-    afr: ReplicaSet, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
+    afr: DefaultMirror, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
 ) -> R:
     """Return the reply of the first of these good copies that can serve the request.
 

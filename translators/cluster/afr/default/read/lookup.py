@@ -31,7 +31,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import frozen
-from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_components
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
@@ -40,6 +40,7 @@ from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries, offer_gfid
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
+from volgraph.translators.cluster.afr.mirror.query import copies_of, look
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     combined_error,
@@ -49,17 +50,13 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
     readable,
     with_agreed_drift,
 )
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, Inspection
 from volgraph.translators.cluster.afr.mirror.scan import DEFINITE
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..inspection import (
-    ABSENT,
-    copies_of,
     inspect,
     inspection_of,
-    look,
     raise_no_good_copy,
     reject_if_data_offline,
     reject_if_stale,
@@ -69,6 +66,7 @@ from ..inspection import (
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
 from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
 from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
+from ..state import DefaultMirror
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 
@@ -99,7 +97,7 @@ def _is_blamed(copies: Mapping[int, Copy], children: Collection[int], kind: Kind
 # A live client holds a lock while its dirty flag is set, so a flag without a lock was left by a dead client.
 
 
-async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> bool:
+async def is_abandoned(afr: DefaultMirror, gfid: Gfid, kind: Kind = Kind.ENTRY) -> bool:
     """Return whether the object is dirty for this kind of change although no client is making one.
 
     This does not block on the lock.
@@ -112,7 +110,7 @@ async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> 
     return False
 
 
-async def has_abandoned_change(afr: ReplicaSet, gfid: Gfid, copies: Collection[Copy]) -> bool:
+async def has_abandoned_change(afr: DefaultMirror, gfid: Gfid, copies: Collection[Copy]) -> bool:
     """Return whether `is_abandoned` holds for any kind of change for which these copies were dirty."""
     kinds = {kind for copy in copies for kind in contents_of(copy.iatt) if copy.record.dirty[kind]}
     return any([await is_abandoned(afr, gfid, kind) for kind in sorted(kinds)])
@@ -124,7 +122,7 @@ def _lock_for(kind: Kind, loc: Loc) -> Lock:
     return InodeLock.for_data(loc) if kind is Kind.DATA else InodeLock.for_metadata(loc)
 
 
-def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
+def may_differ_on_absent_server(afr: DefaultMirror, directory: Gfid) -> bool:
     """Return whether the directory was dirty when last inspected, and a server now offline was not blamed for it."""
     if not afr.servers or afr.replicas.all_online:
         return False
@@ -136,7 +134,7 @@ def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
 
 
 async def assign_gfid(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int], have_parent: Sequence[int]
+    afr: DefaultMirror, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int], have_parent: Sequence[int]
 ) -> None:
     """Assign a gfid to an object that was created out of band.
 
@@ -147,7 +145,7 @@ async def assign_gfid(
     concurrently could assign two gfids.
     """
     own = Call(lk_owner=afr.replicas.new_lock_owner())
-    with afr.transactions.released((loc.parent,)):
+    with afr.protocol.transactions.released((loc.parent,)):
         async with held(afr, have_parent, own, EntryLock.on(loc), afr.name, wait=True):
             outcomes = await look(afr, call, loc, asked)
             assignment = await _assign_locked(afr, call, own, loc, outcomes, voters)
@@ -160,7 +158,7 @@ async def assign_gfid(
     elif must_settle and first.is_dir:
         await _settle_successor(afr, loc, first, assignment.refused_by[0])
     elif len(assignment.found) > 1 and first.is_file:
-        await afr.repairs.examine(first.gfid)
+        await afr.protocol.repairs.examine(first.gfid)
 
 
 @frozen
@@ -174,7 +172,7 @@ class Assignment:
 
 
 async def _assign_locked(
-    afr: ReplicaSet, call: Call, own: Call, loc: Loc, outcomes: Lookups, voters: Collection[int]
+    afr: DefaultMirror, call: Call, own: Call, loc: Loc, outcomes: Lookups, voters: Collection[int]
 ) -> Assignment | None:
     """Choose the gfid and offer it, while `own` holds the entry lock. Return None if that is left to a heal."""
     votes = _votes(outcomes, voters)
@@ -201,7 +199,7 @@ async def _assign_locked(
     return Assignment([*_objects(offered).values()], refused_by)
 
 
-async def _offer(afr: ReplicaSet, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
+async def _offer(afr: DefaultMirror, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
     """Offer `gfid` to the objects that have none, and return the new outcomes."""
     offered = dict(zip(outcomes, await offer_gfid(call, loc, gfid, outcomes.values()), strict=True))
     found = [*_objects(offered).values()]
@@ -216,31 +214,31 @@ async def _offer(afr: ReplicaSet, call: Call, loc: Loc, gfid: Gfid, outcomes: Lo
     return offered
 
 
-async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> None:
+async def _settle_backup(afr: DefaultMirror, loc: Loc, file: Iatt, child: int) -> None:
     """Handle a child that has the old file under another name, as an editor's backup, or a hard-linked namesake.
 
     A caller must neither read the old file in place of the new one, nor write to the backup. Raises EIO if the backup
     is large, since that takes a separate heal.
     """
     if file.size <= QUICK_BYTES_MAX:
-        await afr.repairs.settle(loc.parent, b"")
+        await afr.protocol.repairs.settle(loc.parent, b"")
     if await _still_lacks_gfid(afr, loc, child):
         raise ReplicasDiffer(f"{afr.name}: the file was replaced out of band; run volgraph scrub")
-    await afr.repairs.examine(file.gfid)
+    await afr.protocol.repairs.examine(file.gfid)
 
 
-async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: int) -> None:
+async def _settle_successor(afr: DefaultMirror, loc: Loc, directory: Iatt, child: int) -> None:
     """Handle a child on which the directory was moved out of band and something else was put at its name.
 
     If the name still led to the directory, a caller would remove or overwrite the moved files. Raises EIO if this
     cannot be settled now.
     """
-    await afr.repairs.settle_location(loc.parent, directory.gfid)
+    await afr.protocol.repairs.settle_location(loc.parent, directory.gfid)
     if await _still_lacks_gfid(afr, loc, child):
         raise ReplicasDiffer(f"{afr.name}: the directory was replaced out of band; run volgraph scrub")
 
 
-async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
+async def _still_lacks_gfid(afr: DefaultMirror, loc: Loc, child: int) -> bool:
     outcomes = await look(afr, afr.replicas.own_call(), loc)
     return child in outcomes and outcomes[child].errno == errno.ENODATA
 
@@ -264,7 +262,7 @@ def disagree(outcomes: Lookups) -> bool:
 
 
 async def _locked_lookup(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
+    afr: DefaultMirror, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
 ) -> tuple[Lookups, bool]:
     """Repeat `look` for a name on which the `voters` disagreed, until they agree or the lock is obtained.
 
@@ -274,7 +272,7 @@ async def _locked_lookup(
     directory = await look(afr, call.with_xdata(None), Loc(loc.parent))
     holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name in it
     own, lock = Call(lk_owner=afr.replicas.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
-    with afr.transactions.released((loc.parent,)):
+    with afr.protocol.transactions.released((loc.parent,)):
         for _ in range(LOCK_ATTEMPTS_MAX):
             outcomes = await look(afr, call, loc, asked)
             if not disagree(_votes(outcomes, voters)):
@@ -295,7 +293,7 @@ NOT_MOVED = (*DEFINITE, errno.ENOTCONN)
 """The errors of a replica that has no copy which a write could reach. After any other, a heal has to decide."""
 
 
-async def _was_moved_out_with_parent(afr: ReplicaSet, call: Call, loc: Loc, outcomes: Lookups) -> bool:
+async def _was_moved_out_with_parent(afr: DefaultMirror, call: Call, loc: Loc, outcomes: Lookups) -> bool:
     """Return whether a replica has the file of this name but not its parent, although it missed no change there.
 
     The parent was then moved out of the brick, which still finds the files in it by gfid. A write through the volume
@@ -313,7 +311,7 @@ async def _was_moved_out_with_parent(afr: ReplicaSet, call: Call, loc: Loc, outc
 
 
 async def _was_moved_out_of_band(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     parent: Inspection,
     directory: Directory,
     loc: Loc,
@@ -347,7 +345,7 @@ async def _was_moved_out_of_band(
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         outcomes, _ = await _locked_lookup(afr, afr.replicas.own_call(), loc, None, outcomes)
         if disagree(outcomes):  # otherwise a client has moved it
-            afr.replicas.awaiting_split.add(gfid)
+            afr.protocol.awaiting_split.add(gfid)
         return False
     return True
 
@@ -358,7 +356,9 @@ def _may_have_missed_move(journal: Journal, name: bytes, gfid: Gfid) -> set[int]
     return with_object | {child for child, pre_image in journal.get(name, {}).items() if pre_image == UNKNOWN}
 
 
-async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]) -> bool:
+async def _was_only_missed(
+    afr: DefaultMirror, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]
+) -> bool:
     """Return whether the `absent` replicas simply missed that the volume put the object at this name.
 
     This is the common case. They must have it under no other name here, except names from which the volume has removed
@@ -370,7 +370,7 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
         return False
     try:
         for child in sorted(absent):
-            for name in await afr.listing_cache.of(gfid, child, parent.copies[child].iatt):
+            for name in await afr.protocol.listing_cache.of(gfid, child, parent.copies[child].iatt):
                 if (await pre_images_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
                     return False
     except OSError as error:
@@ -379,7 +379,7 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
     return True
 
 
-async def _may_have_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
+async def _may_have_sibling_name(afr: DefaultMirror, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
     """Return whether one of these children may have the object under another name in the same directory.
 
     The directory is listed, because not every brick finds a renamed directory by gfid before its new name has been
@@ -399,7 +399,9 @@ async def _may_have_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children
     return False
 
 
-def _record_lacking(afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: Lookups, holders: Sequence[int]) -> None:
+def _record_lacking(
+    afr: DefaultMirror, parent: Inspection, loc: Loc, outcomes: Lookups, holders: Sequence[int]
+) -> None:
     """Journal, for the next heal, that replicas which are not blamed yet lack a name or have it damaged.
 
     A replica that came back during this lookup has not yet reported whom it blames.
@@ -412,7 +414,7 @@ def _record_lacking(afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: Loo
         afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
 
 
-async def _may_have_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
+async def _may_have_other_name(afr: DefaultMirror, gfid: Gfid, children: Collection[int]) -> bool:
     """Return whether one of these children, which lack a name, may have the object under another."""
     nodes = [afr.children[child] for child in sorted(children)]
     outcomes = await wind(nodes, Translator.lookup, afr.replicas.own_call(), Loc(gfid)).all()
@@ -429,7 +431,7 @@ RESTARTS_MAX = 3
 """How often a lookup starts over because an object or a replica went away while the entry was being judged."""
 
 
-async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
+async def object_at(afr: DefaultMirror, call: Call, target: T) -> T:
     """Resolve a location that has only a name to a gfid.
 
     All children are then sent that gfid, so they act on the same object even if they have different objects at the
@@ -441,7 +443,12 @@ async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
 
 
 async def lookup(
-    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, path_hint: PathHint = (), restarts: int = RESTARTS_MAX
+    afr: DefaultMirror,
+    call: Call,
+    loc: Loc,
+    settled: bool = False,
+    path_hint: PathHint = (),
+    restarts: int = RESTARTS_MAX,
 ) -> LookedUp:
     """Look an object up.
 
@@ -465,7 +472,7 @@ async def lookup(
     settled = settled or call.internal
     voters = await _voters(afr, call, loc)
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
-        await afr.repairs.settle_in_doubt((loc.parent,), waits=False)
+        await afr.protocol.repairs.settle_in_doubt((loc.parent,), waits=False)
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
     asked = _xdata_for_replicas(afr, call, loc)
     outcomes = await look(afr, call, loc, asked, path_hint)
@@ -491,7 +498,7 @@ async def lookup(
     return await _reply(afr, call, loc, asked, replies, holders, settled)
 
 
-async def _voters(afr: ReplicaSet, call: Call, loc: Loc) -> frozenset[int]:
+async def _voters(afr: DefaultMirror, call: Call, loc: Loc) -> frozenset[int]:
     """Return the replicas that decide what is at `loc`. Raise EPERM for a reserved name, ENOTCONN without quorum."""
     if loc.name.startswith(GLUSTERFS_OWN) and not call.internal:
         raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
@@ -501,7 +508,7 @@ async def _voters(afr: ReplicaSet, call: Call, loc: Loc) -> frozenset[int]:
     return voters
 
 
-def _xdata_for_replicas(afr: ReplicaSet, call: Call, loc: Loc) -> Xdata | None:
+def _xdata_for_replicas(afr: DefaultMirror, call: Call, loc: Loc) -> Xdata | None:
     """Return the requests to pass on. A gfid is offered only by `assign_gfid`, under the entry lock."""
     asked = call.xdata
     if asked and "gfid-req" in asked:
@@ -512,25 +519,25 @@ def _xdata_for_replicas(afr: ReplicaSet, call: Call, loc: Loc) -> Xdata | None:
 
 
 async def _restore_moved_parent(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, replies: Replies
+    afr: DefaultMirror, call: Call, loc: Loc, asked: Xdata | None, replies: Replies
 ) -> Replies:
     """Recreate the parent on a brick that it was moved out of, and return new replies if that was necessary."""
     if not loc.named or not await _was_moved_out_with_parent(afr, call, loc, replies.outcomes):
         return replies
-    await afr.repairs.settle_ancestors(loc.parent)
+    await afr.protocol.repairs.settle_ancestors(loc.parent)
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
     return Replies(epoch, moment, await look(afr, call, loc, asked))
 
 
-async def _settle_interrupted(afr: ReplicaSet, call: Call, loc: Loc, replies: Replies) -> bool:
+async def _settle_interrupted(afr: DefaultMirror, call: Call, loc: Loc, replies: Replies) -> bool:
     """Heal the parent if a client died while changing this name. Return whether that was so."""
     if not replies.differ_under_lock or not (await inspect(afr, call, loc.parent)).may_change:
         return False
-    await afr.repairs.settle_in_doubt((loc.parent,))
+    await afr.protocol.repairs.settle_in_doubt((loc.parent,))
     return True
 
 
-async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
+async def lookup_settled(afr: DefaultMirror, call: Call, loc: Loc) -> LookedUp:
     """Look an object up for a healer above, after healing any change of unknown outcome (see `SETTLE_KEY`).
 
     A lookup shows one replica. If the healer above relied on that one and this afr later chose another, the subtrees
@@ -540,11 +547,11 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
     """
     bits = call.asked(SETTLE_KEY)
     kinds = [kind for kind in Kind if call.internal and isinstance(bits, int) and bits >> kind & 1]
-    await afr.transactions.close(loc.gfid)
+    await afr.protocol.transactions.close(loc.gfid)
     reply = await lookup(afr, call, loc)
     gfid = reply.iatt.gfid
     if await _has_unknown_outcome(afr, gfid, kinds):
-        await afr.repairs.heal_now(gfid)
+        await afr.protocol.repairs.heal_now(gfid)
         if await _has_unknown_outcome(afr, gfid, kinds):
             raise fail(errno.EBUSY, f"the replicas of {afr.name} must be healed first")
         reply = await lookup(afr, call, loc)
@@ -554,7 +561,7 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
     return reply
 
 
-async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Kind]) -> bool:
+async def _has_unknown_outcome(afr: DefaultMirror, gfid: Gfid, kinds: Collection[Kind]) -> bool:
     if afr.replicas.known_readable(gfid):  # the last lookup saw no dirty flag
         return False
     found = await inspect(afr, afr.replicas.own_call(), gfid)
@@ -566,7 +573,7 @@ class OutdatedReplies(Exception):
 
 
 async def _holders(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     call: Call,
     loc: Loc,
     outcomes: Lookups,
@@ -591,7 +598,7 @@ async def _holders(
 
 
 async def _holders_of_disputed(
-    afr: ReplicaSet, call: Call, loc: Loc, outcomes: Lookups, voters: Collection[int], settled: bool
+    afr: DefaultMirror, call: Call, loc: Loc, outcomes: Lookups, voters: Collection[int], settled: bool
 ) -> frozenset[int] | None:
     """Like `_holders`, if the replicas disagree about the name or one lacks the parent."""
     objects, parent = _objects(outcomes), await inspect(afr, call, loc.parent)
@@ -603,8 +610,8 @@ async def _holders_of_disputed(
         if settled:
             raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
         if _failed_with(outcomes, errno.ESTALE):
-            await afr.repairs.settle_ancestors(loc.parent)
-        await afr.repairs.settle(loc.parent, loc.name)
+            await afr.protocol.repairs.settle_ancestors(loc.parent)
+        await afr.protocol.repairs.settle(loc.parent, loc.name)
         return None
     versions = selection.versions
     if versions and not directory.sources <= versions.keys():
@@ -621,7 +628,7 @@ async def _holders_of_disputed(
     return _agreed_holders(afr, versions, outcomes, voters)
 
 
-def _parent_view(afr: ReplicaSet, loc: Loc, parent: Inspection, outcomes: Lookups) -> Directory:
+def _parent_view(afr: DefaultMirror, loc: Loc, parent: Inspection, outcomes: Lookups) -> Directory:
     """Return the state of the parent on the replicas that gave a definite reply about the name."""
     if not parent.readable:
         raise_no_good_copy(afr, loc.parent)
@@ -629,23 +636,25 @@ def _parent_view(afr: ReplicaSet, loc: Loc, parent: Inspection, outcomes: Lookup
     return reader_view(afr, loc.parent, parent, members)
 
 
-async def _settle_versions(afr: ReplicaSet, loc: Loc, versions: Mapping[int, Iatt], moved: Iatt | None = None) -> bool:
+async def _settle_versions(
+    afr: DefaultMirror, loc: Loc, versions: Mapping[int, Iatt], moved: Iatt | None = None
+) -> bool:
     """Heal a name if its object was `moved`, or its versions conflict or lack a quorum.
 
     Return whether the lookup must be repeated.
     """
     if moved and moved.is_dir:
-        await afr.repairs.settle_location(loc.parent, moved.gfid)
+        await afr.protocol.repairs.settle_location(loc.parent, moved.gfid)
         return True
     if moved or conflict(versions.values()):
-        await afr.repairs.settle(loc.parent, loc.name)
+        await afr.protocol.repairs.settle(loc.parent, loc.name)
         return True  # even if nothing was healed: another heal may have been first
     lacks_quorum = bool(versions) and not afr.replicas.quorum.met(versions)
-    return lacks_quorum and await afr.repairs.settle(loc.parent, loc.name)
+    return lacks_quorum and await afr.protocol.repairs.settle(loc.parent, loc.name)
 
 
 def _agreed_holders(
-    afr: ReplicaSet, versions: Mapping[int, Iatt], outcomes: Lookups, voters: Collection[int]
+    afr: DefaultMirror, versions: Mapping[int, Iatt], outcomes: Lookups, voters: Collection[int]
 ) -> frozenset[int]:
     """Return the replicas in `versions`. Raise unless they have exactly one object."""
     if difference := conflict(versions.values()):
@@ -655,7 +664,7 @@ def _agreed_holders(
     return frozenset(versions)
 
 
-async def _confirm(afr: ReplicaSet, call: Call, loc: Loc, versions: Mapping[int, Iatt]) -> None:
+async def _confirm(afr: DefaultMirror, call: Call, loc: Loc, versions: Mapping[int, Iatt]) -> None:
     """Raise `OutdatedReplies` if a replica no longer has the object that looks as if it was added out of band.
 
     A removed object looks like that if a heal deleted it, and then its journal entry, after the replica had replied.
@@ -666,7 +675,7 @@ async def _confirm(afr: ReplicaSet, call: Call, loc: Loc, versions: Mapping[int,
 
 
 async def _select(
-    afr: ReplicaSet, call: Call, directory: Directory, name: bytes, objects: Mapping[int, Iatt]
+    afr: DefaultMirror, call: Call, directory: Directory, name: bytes, objects: Mapping[int, Iatt]
 ) -> Selection | None:
     """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
     prober = Prober(afr, afr.replicas.own_call(), directory, math.inf if call.internal else QUERIES_MAX)
@@ -688,7 +697,13 @@ async def _select(
 
 
 async def _reply(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, replies: Replies, holders: frozenset[int], settled: bool
+    afr: DefaultMirror,
+    call: Call,
+    loc: Loc,
+    asked: Xdata | None,
+    replies: Replies,
+    holders: frozenset[int],
+    settled: bool,
 ) -> LookedUp:
     """Choose the copy that supplies the reply, given the replicas that rightly have the object at `loc`."""
     outcomes = replies.outcomes
@@ -705,7 +720,7 @@ async def _reply(
     inspection = inspection_of(afr, gfid, replies.epoch, replies.moment, same_object)
     inspection.stale_links = await stale_links(afr, gfid, same_object)
     afr.replicas.inodes[gfid].learn(inspection)
-    if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.repairs.examine(gfid):
+    if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.protocol.repairs.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
     if afr.strict_reads and not call.internal and may_be_undone(afr, inspection):
         certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)
@@ -714,7 +729,7 @@ async def _reply(
     return _best_reply(afr, outcomes, inspection, holders, gfid)
 
 
-def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
+def _may_be_edited(afr: DefaultMirror, gfid: Gfid, inspection: Inspection) -> bool:
     """Return whether a copy may have been replaced, edited, or restored with old blame, out of band."""
     if gfid in afr.replicas.uncompared or inspection.looks_edited(afr.choice.shared):
         return True
@@ -722,7 +737,7 @@ def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
 
 
 async def _at_other_names(
-    afr: ReplicaSet, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
+    afr: DefaultMirror, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
 ) -> Lookups:
     """Return the replies of the `lacking` children that have the object under another name.
 
@@ -744,7 +759,7 @@ class Replies:
 
 
 async def _repeat_lookup(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     call: Call,
     loc: Loc,
     asked: Xdata | None,
@@ -774,7 +789,7 @@ async def _repeat_lookup(
 
 
 async def _quorum_reply(
-    afr: ReplicaSet, call: Call, outcomes: Lookups, inspection: Inspection, gfid: Gfid
+    afr: DefaultMirror, call: Call, outcomes: Lookups, inspection: Inspection, gfid: Gfid
 ) -> LookedUp | None:
     """Return a reply with attributes that a quorum agrees on.
 
@@ -795,7 +810,7 @@ async def _quorum_reply(
 
 
 def _best_reply(
-    afr: ReplicaSet,
+    afr: DefaultMirror,
     outcomes: Lookups,
     inspection: Inspection,
     found: frozenset[int],
@@ -817,7 +832,7 @@ def _best_reply(
     return _merged(afr, reply, outcomes, good)
 
 
-def _merged(afr: ReplicaSet, reply: LookedUp, outcomes: Lookups, good: Collection[int]) -> LookedUp:
+def _merged(afr: DefaultMirror, reply: LookedUp, outcomes: Lookups, good: Collection[int]) -> LookedUp:
     """Complete one replica's reply with what a mirror above must know of all of them.
 
     That is the highest dirty flag of the `good` replicas (see `txn.inode_write`), and drift only if all agree on it.
@@ -830,7 +845,7 @@ def _merged(afr: ReplicaSet, reply: LookedUp, outcomes: Lookups, good: Collectio
     return reply
 
 
-def _absent(afr: ReplicaSet, outcomes: Lookups, voters: Collection[int]) -> OSError:
+def _absent(afr: DefaultMirror, outcomes: Lookups, voters: Collection[int]) -> OSError:
     """Return the error for a name at which no replica rightly has an object.
 
     It is ENOENT only if a quorum has replied, since an unreachable child may have the name.
@@ -844,7 +859,7 @@ def _absent(afr: ReplicaSet, outcomes: Lookups, voters: Collection[int]) -> OSEr
     return combined_error(list(votes.values()))
 
 
-def _read_child_reply(afr: ReplicaSet, outcomes: Lookups, good: Collection[int], gfid: Gfid) -> LookedUp:
+def _read_child_reply(afr: DefaultMirror, outcomes: Lookups, good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.read_child(good, gfid)].reply
     xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
@@ -855,7 +870,7 @@ def _read_child_reply(afr: ReplicaSet, outcomes: Lookups, good: Collection[int],
 # A whole path is resolved with one call to each replica.
 
 
-async def hinted_lookup(afr: ReplicaSet, call: Call, path_hint: PathHint) -> LookedUp:
+async def hinted_lookup(afr: DefaultMirror, call: Call, path_hint: PathHint) -> LookedUp:
     """Look up a `HintedLoc`.
 
     In a component-by-component lookup, only the good copies of each directory decide its entries. So every online

@@ -31,19 +31,20 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY, FILE
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Journal, Kind
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN, PARKED_PREFIX, entries_of
 from volgraph.translators.cluster.afr.mirror.quorum import Copy
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.resolve import alike
 
-from ..inspection import ABSENT, inspect, inspection_of
+from ..inspection import inspect, inspection_of
 from ..journal import blame_missing_entries, merged_journal
 from ..reconcile.entry import DirEntry
 from ..reconcile.queries import reader_view
-from .fast_path import alike
+from ..state import DefaultMirror
 from .inode_read import good_copies
 from .lookup import lookup
 
@@ -71,7 +72,7 @@ class JoinedListing:
     skipped entries would seem to be missing there.
     """
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     first: int
     """The child on which the pass started."""
     has_unknown_objects: bool = True
@@ -304,7 +305,7 @@ class JoinedListing:
         return existing
 
 
-async def _checked(afr: ReplicaSet, call: Call, parent: Gfid, entry: Entry) -> Entry | None:
+async def _checked(afr: DefaultMirror, call: Call, parent: Gfid, entry: Entry) -> Entry | None:
     """Look a listed entry up. Return None if it does not exist, and otherwise the entry without attributes."""
     try:
         found = await lookup(afr, call.with_xdata(None), Loc(parent=parent, name=entry.name))
@@ -368,7 +369,7 @@ async def compare_listed(
 
 
 async def _compare_page(
-    afr: ReplicaSet, parent: Gfid, entries: Sequence[Entry], child: int, other_page: Sequence[Entry]
+    afr: DefaultMirror, parent: Gfid, entries: Sequence[Entry], child: int, other_page: Sequence[Entry]
 ) -> list[Entry]:
     """Return the matching entries of another child's page. The `entries` that it contradicts lose their attributes."""
     listed = {(other.name, other.gfid) for other in other_page}
@@ -387,7 +388,9 @@ async def _compare_page(
     return matching
 
 
-async def _drop_attributes_of_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
+async def _drop_attributes_of_moved(
+    afr: DefaultMirror, child: Translator, parent: Gfid, entries: Sequence[Entry]
+) -> None:
     """Check the entries that the child did not list, though it may in another page.
 
     Two kinds lose their attributes:
@@ -406,7 +409,7 @@ async def _drop_attributes_of_moved(afr: ReplicaSet, child: Translator, parent: 
             entry.iatt = None
 
 
-async def _looked_up(afr: ReplicaSet, child: Translator, locs: Sequence[Loc]) -> Sequence[Outcome[LookedUp]]:
+async def _looked_up(afr: DefaultMirror, child: Translator, locs: Sequence[Loc]) -> Sequence[Outcome[LookedUp]]:
     answers = Answers[LookedUp]()
     for loc in locs:
         answers.wind((child,), Translator.lookup, afr.replicas.own_call(), loc)

@@ -9,18 +9,20 @@ from typing import Any, TypeVar
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import list_all
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, direction, with_entry_pre_op, witnessed
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection
 from volgraph.translators.cluster.afr.mirror.scan import DEFINITE, MISSED, find_on, gfid_at, index_of, path_on, probe
 
-from ..inspection import ABSENT, inspect, lookup_move_counters, placing_copies
-from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
+from ..inspection import inspect, lookup_move_counters, placing_copies
+from ..journal import holds_pre_image, merged_journal, pre_images_at, was_removed
+from ..state import DefaultMirror
 from . import entry as judge
 from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query
 
@@ -32,7 +34,7 @@ QUERIES_PER_YIELD = 64
 """The rules for one directory entry may examine the whole tree below it."""
 
 
-def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], members: Collection[int]) -> Directory:
+def directory_state(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy], members: Collection[int]) -> Directory:
     """Describe a directory for the judge, given its copies. The caller fills in `journaled`.
 
     A resyncing replica is a source only as a last resort: it may have come with old entries for which it is not blamed.
@@ -70,7 +72,7 @@ class Prober:
     It answers all that a reader asks. The healer's subclass adds the queries of `plan_entry`.
     """
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     call: Call
     directory: Directory
     budget: float = math.inf
@@ -178,7 +180,7 @@ class Prober:
 # --- readers ----------------------------------------------------------------------------------------------------------
 
 
-def reader_view(afr: ReplicaSet, gfid: Gfid, parent: Inspection, members: Collection[int]) -> Directory:
+def reader_view(afr: DefaultMirror, gfid: Gfid, parent: Inspection, members: Collection[int]) -> Directory:
     """Like `directory_state`, for a reader. It holds no lock, and does not read the whole journal if it can avoid that.
 
     So every blamed replica counts as `journaled`. All do if one lacks the directory, since its journal outlives it.
@@ -203,7 +205,7 @@ async def read_entry(prober: Prober, name: bytes, objects: Objects) -> DirEntry:
     return entry
 
 
-async def has_competing_versions(afr: ReplicaSet, parent: Gfid, name: bytes, objects: Objects) -> bool:
+async def has_competing_versions(afr: DefaultMirror, parent: Gfid, name: bytes, objects: Objects) -> bool:
     """Return whether `competing_versions` finds any among the objects at a name."""
     call = afr.replicas.own_call()
     prober = Prober(afr, call, reader_view(afr, parent, await inspect(afr, call, parent), afr.replicas.up))

@@ -286,7 +286,7 @@ class Change(Generic[R]):
 async def run_single_change(change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
-    in_flight = transaction.afr.replicas.in_flight
+    in_flight = transaction.afr.protocol.in_flight
     in_flight.add(transaction.participants)
     try:
         await transaction.run(_single_change_phases(change))

@@ -40,12 +40,13 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Keys, Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.query import look
 from volgraph.translators.cluster.afr.mirror.replicas import NO_EPOCH
 from volgraph.translators.common.missed_changes import (
     LACKED,
@@ -60,10 +61,11 @@ from volgraph.translators.common.missed_changes import (
     unpack,
 )
 
-from ..inspection import ABSENT, inspect, look, readable_for
+from ..inspection import inspect, readable_for
 from ..journal import merged_journal, pre_images_at
 from ..read.inode_read import read
 from ..read.lookup import disagree, lookup
+from ..state import DefaultMirror
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
@@ -75,7 +77,7 @@ from .transaction import InDoubt, Transaction, may_use_compound
 # space. It therefore keeps the old name and is blamed, and the heal moves the file.
 
 
-async def would_lose_last_name(afr: ReplicaSet, call: Call, directory: Gfid, gfid: Gfid) -> frozenset[int]:
+async def would_lose_last_name(afr: DefaultMirror, call: Call, directory: Gfid, gfid: Gfid) -> frozenset[int]:
     """Return the replicas that missed a link and would lose their last name of a file that the others keep.
 
     The result is empty if the unlink needs one of them for a quorum, or as the directory's only good copy.
@@ -336,7 +338,7 @@ def _is_stale(error: OSError) -> bool:
     return error.errno == errno.ESTALE and not is_outcome_unknown(error)
 
 
-def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, expected: Gfid) -> bool:
+def _may_be_unseen(afr: DefaultMirror, replaced: Iatt, expected: Gfid) -> bool:
     """Return whether a replica may hold a version that the caller has not seen. The lookup may have found an edit."""
     return replaced.gfid != expected or not afr.replicas.all_good(replaced.gfid)
 
@@ -360,7 +362,7 @@ class EntryWriter:
     """Applies entry operations on all replicas of an afr."""
 
     def __init__(
-        self, afr: ReplicaSet, transactions: OpenTransactions, prelock_new_file: Callable[[Gfid], None]
+        self, afr: DefaultMirror, transactions: OpenTransactions, prelock_new_file: Callable[[Gfid], None]
     ) -> None:
         self._afr = afr
         self._transactions = transactions
@@ -491,7 +493,7 @@ class EntryWriter:
         if holders := [child for child, outcome in outcomes.items() if outcome.ok and child not in stale]:
             missed = await pre_images_at(afr, replicas.own_call(), loc.parent, loc.name, stale)
             if any(missed.get(child, LACKED) != LACKED for child in holders):
-                await afr.repairs.settle_ancestors(loc.parent)
+                await afr.protocol.repairs.settle_ancestors(loc.parent)
                 await self._settle([loc])
 
     async def _empty_directory(self, call: Call, gfid: Gfid) -> None:
@@ -501,8 +503,8 @@ class EntryWriter:
             good = (await inspect(afr, call, gfid)).readable
             journal = await merged_journal(afr, replicas.own_call(), gfid, replicas.last_stale(gfid))
             if any(missed.get(child, LACKED) != LACKED for missed in journal.values() for child in good):
-                await afr.repairs.settle_ancestors(gfid)
-                await afr.repairs.settle(gfid, b"")
+                await afr.protocol.repairs.settle_ancestors(gfid)
+                await afr.protocol.repairs.settle(gfid, b"")
 
     def _new_change(self, transaction: Transaction, request: EntryRequest[R]) -> NameChange[R]:
         prelocks = request.fop is Translator.create and self._afr.servers
@@ -580,7 +582,7 @@ class EntryWriter:
         for gfid in directories:
             one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
             if one and other and one.isdisjoint(other):
-                await afr.repairs.heal_now(gfid)
+                await afr.protocol.repairs.heal_now(gfid)
 
     async def _settle(self, touched: Sequence[Loc]) -> bool:
         """Heal the touched names on which the replicas disagree. Return whether anything was healed.
@@ -594,7 +596,7 @@ class EntryWriter:
             if disagree(outcomes):
                 # A directory has only one location, so its other name must be healed with it.
                 is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
-                healed |= await self._afr.repairs.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
+                healed |= await self._afr.protocol.repairs.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
         return healed
 
     async def _change_unshared(
@@ -618,7 +620,7 @@ class EntryWriter:
             transaction.participants.live -= without
             with suppress(InDoubt):
                 return await run_single_change(self._new_change(transaction, request))
-        await self._afr.repairs.settle_in_doubt(directories)
+        await self._afr.protocol.repairs.settle_in_doubt(directories)
         return await self._change_unshared(request, without, settled=True)
 
     async def move(

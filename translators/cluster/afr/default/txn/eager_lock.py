@@ -25,9 +25,10 @@ from volgraph.graph import Answers, Call, Fd, Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.translators.cluster.afr.mirror.changelog import Counters, one_change
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.mirror.replica_set import OPEN_MAX, RENEWALS_MAX
 
 from ..inspection import readable_for
+from ..state import DefaultMirror
 from .change import Change
 from .runner import Phases, sent
 from .transaction import Transaction, post_op_unlocked, pre_op_unlocked, take_lock
@@ -133,13 +134,6 @@ class OpenTransaction(Transaction):
 
 # --- the table of open transactions -----------------------------------------------------------------------------------
 
-OPEN_MAX = 1024
-"""The maximum number of eager locks. Beyond that, the one opened or renewed longest ago is released."""
-RENEWALS_MAX = 60
-"""How many times a busy transaction is extended by `post-op-delay-secs`.
-
-Some children do not report lock contention, so this limit keeps other clients from starving.
-"""
 CONTENDED_SECONDS = 5.0
 """How long after contention for a directory its entry operations lock only individual names."""
 
@@ -147,7 +141,7 @@ CONTENDED_SECONDS = 5.0
 class OpenTransactions:
     """The open transactions of one afr, by object."""
 
-    def __init__(self, afr: ReplicaSet) -> None:
+    def __init__(self, afr: DefaultMirror) -> None:
         self._afr, self.domain = afr, afr.name
         self._by_gfid: dict[Gfid, OpenTransaction] = {}
         self._idle: dict[Gfid, float] = {}
@@ -569,6 +563,8 @@ class OpenTransactions:
         for gfid, transaction in list(self._by_gfid.items()):
             transaction.participants.live.discard(child)
             self.close_soon(gfid)
+        for change in self._afr.protocol.in_flight:
+            change.live.discard(child)
 
     def adopt(self, fd: Fd) -> None:
         """Switch a new file's transaction to the fd that `create` opened, so it can end even after an unlink."""

@@ -13,12 +13,11 @@ import struct
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import attrs
 
 from volgraph.graph import (
-    NOW_NS,
     Buffer,
     Call,
     Fd,
@@ -39,15 +38,14 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, ZEROS, Kind, is_dirty_key, settling, unpacked
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
-from volgraph.translators.cluster.afr.mirror.locks.open_fds import OpenFiles
-from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
+from volgraph.translators.cluster.afr.mirror.protocol import TargetFop
 from volgraph.translators.cluster.afr.mirror.quorum import symmetric_error
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
 
 from ..inspection import missed_unlink, readable_for
 from ..read.inode_read import settle_inode
 from ..read.lookup import object_at
+from ..state import DefaultMirror
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
@@ -58,7 +56,7 @@ P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
 
 
-async def _settling(afr: ReplicaSet, gfid: Gfid, attempt: Callable[[bool], Awaitable[R]]) -> R:
+async def _settling(afr: DefaultMirror, gfid: Gfid, attempt: Callable[[bool], Awaitable[R]]) -> R:
     """Run `attempt`, which begins a transaction with the given `settled`. If it is `InDoubt`, heal and retry."""
     with suppress(InDoubt):
         return await attempt(False)
@@ -163,13 +161,8 @@ def _full_replicas(outcomes: Outcomes) -> set[int]:
 class DataWriter:
     """Applies changes to file data on all replicas of an afr."""
 
-    def __init__(
-        self, afr: ReplicaSet, transactions: OpenTransactions, files: OpenFiles, locks: ApplicationLocks
-    ) -> None:
-        self._afr = afr
-        self._transactions = transactions
-        self._files = files
-        self._locks = locks
+    def __init__(self, afr: DefaultMirror, transactions: OpenTransactions) -> None:
+        self._afr, self._transactions = afr, transactions
 
     async def change(
         self, span: Span, fop: Any, call: Call, args: Sequence[Any], stable: bool = False, closes: bool = False
@@ -190,7 +183,7 @@ class DataWriter:
 
     async def change_whole(
         self,
-        fop: Callable[Concatenate[Any, Call, T, P], Awaitable[R]],
+        fop: TargetFop[T, P, R],
         call: Call,
         target: T,
         *args: P.args,
@@ -199,10 +192,10 @@ class DataWriter:
         """Apply a change that may touch any byte of a file. Raise EIO if no copy is known to be good."""
         there = await object_at(self._afr, call, target)
         if isinstance(there, Fd):
-            await self._files.usable(there, os.O_WRONLY)
+            await self._afr.files.usable(there, os.O_WRONLY)
         done: Change[R] = await self.change(WHOLE, fop, call, (there, *args))
         if done.blame and isinstance(there, Fd):
-            self._locks.failed_on(there, done.blame)
+            self._afr.application_locks.failed_on(there, done.blame)
         return done.reply
 
     async def append(self, call: Call, fd: Fd, data: Buffer, flags: int, stable: bool) -> Change[Written]:
@@ -236,12 +229,12 @@ class DataWriter:
         Without an fd a transaction serves only one change, because a file addressed by gfid alone may lose its last
         name at any time and then cannot be found on any replica.
         """
-        if target.gfid in self._afr.replicas.awaiting_split:
+        if target.gfid in self._afr.protocol.awaiting_split:
             raise ReplicasDiffer(
                 f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
         if target.gfid in self._afr.replicas.unverified:
-            await self._afr.repairs.compare(target.gfid)
+            await self._afr.protocol.repairs.compare(target.gfid)
         return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
 
     async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:
@@ -324,9 +317,8 @@ class TimeChange(Change[R]):
 
 
 async def change_attributes(
-    afr: ReplicaSet,
-    files: OpenFiles,
-    fop: Callable[Concatenate[Any, Call, T, P], Awaitable[R]],
+    afr: DefaultMirror,
+    fop: TargetFop[T, P, R],
     call: Call,
     target: T,
     *args: P.args,
@@ -335,7 +327,7 @@ async def change_attributes(
     """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
     there = await object_at(afr, call, target)
     if isinstance(there, Fd):
-        await files.reopen_or_fail(there)
+        await afr.files.reopen_or_fail(there)
     sets_time = isinstance(args[0], NewAttributes) and args[0].mtime_ns is not None
     if sets_time and not call.attributes:
         call = attrs.evolve(call, attributes=True)
@@ -350,12 +342,6 @@ async def change_attributes(
         return (await run_single_change(change)).reply
 
     return await _settling(afr, there.gfid, attempt)
-
-
-def with_current_time(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
-    """Replace `NOW_NS` with the current time, so that replicas do not each use their own clock."""
-    now = {name: afr.seams.clock.time_ns() for name in ("atime_ns", "mtime_ns") if getattr(new, name) == NOW_NS}
-    return attrs.evolve(new, **now) if now else new
 
 
 # --- xattrops from a mirror above -------------------------------------------------------------------------------------
@@ -382,7 +368,7 @@ AMOUNTS = struct.Struct(">3i")
 
 
 async def change_counters(
-    afr: ReplicaSet, files: OpenFiles, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
+    afr: DefaultMirror, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
 ) -> Xattrs:
     """Carry out xattrop or fxattrop on all replicas."""
     target = await object_at(afr, call, target)
@@ -392,13 +378,13 @@ async def change_counters(
         if not any(map(any, others.values())) and call.asked(MISSED_KEY) is None:
             return await _change_flags(afr, call, target, values)
         if all(max(AMOUNTS.unpack(each)) <= 0 for each in flags.values()):  # the flag covers the time in between
-            await change_attributes(afr, files, _fop(target), call, target, ADD, others)
-            return await change_counters(afr, files, call.with_xdata(None), target, ADD, {**_reading(values), **flags})
-    reply: Xattrs = await change_attributes(afr, files, _fop(target), call, target, kind, values)
+            await change_attributes(afr, _fop(target), call, target, ADD, others)
+            return await change_counters(afr, call.with_xdata(None), target, ADD, {**_reading(values), **flags})
+    reply: Xattrs = await change_attributes(afr, _fop(target), call, target, kind, values)
     return reply
 
 
-async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -> bool:
+async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd) -> bool:
     replicas = afr.replicas
     if not is_healthy(afr) or not afr.has_only_our_bricks:
         return False
@@ -410,7 +396,7 @@ async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -
     return is_healthy(afr, [target.gfid])
 
 
-async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
+async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
     """Send the change to all replicas without a transaction.
 
     Unless all reply alike, a transaction then blames those that failed and reads the counters from a good one.

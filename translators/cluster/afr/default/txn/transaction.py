@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -50,7 +50,7 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.fanout import Chain, answers_of, wind_fast
 from volgraph.graph.features import features_of, send_compound
 from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
@@ -58,16 +58,16 @@ from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Chang
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.quorum import combined_error, is_unsettled
-from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.missed_changes import PreImage, page_of
 
 from ..inspection import partial_copy_error
 from ..journal import contents_pre_images
+from ..state import DefaultMirror
 from .participants import Participants
 from .runner import Outcomes, Phase, Phases, Steps, sent
 
 
-def is_healthy(afr: ReplicaSet, gfids: Collection[Gfid] = ()) -> bool:
+def is_healthy(afr: DefaultMirror, gfids: Collection[Gfid] = ()) -> bool:
     """Return whether no replica is expected to miss a change to these objects, which the fast paths require.
 
     All members are online, including any that the spec omits, and all were good at the last inspection. Stragglers are
@@ -89,7 +89,7 @@ def is_healthy(afr: ReplicaSet, gfids: Collection[Gfid] = ()) -> bool:
 # objects with the same name.
 
 
-def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
+def accept_compound(afr: DefaultMirror, children: Collection[int]) -> bool:
     """Return whether these children can be sent compound calls.
 
     They are not used with `laggard-timeout`, which needs to know which step is late.
@@ -99,7 +99,7 @@ def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
     return all(features_of(afr.children[child]).compound for child in children)
 
 
-def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
+def may_use_compound(afr: DefaultMirror, gfids: Collection[Gfid]) -> bool:
     return is_healthy(afr, gfids) and accept_compound(afr, afr.replicas.up)
 
 
@@ -276,7 +276,7 @@ class InDoubt(OSError):
 class Transaction:
     """The locks and replica state held while an object is changed. Replicas are identified by child index."""
 
-    afr: ReplicaSet
+    afr: DefaultMirror
     kind: Kind
     locks: Sequence[Lock]
     """The locks to hold. Empty while the lock is deferred."""
@@ -351,8 +351,11 @@ class Transaction:
     def new_runner(self) -> Steps:
         """Return a new runner for phases of this transaction."""
         afr = self.afr
-        wait = afr.fencing.wait_policy(self._currently_good) if afr.laggard_timeout else None
-        return Steps(afr.replicas.index, afr.tasks, afr.finishing, wait)
+        return Steps(afr.replicas.index, afr.tasks, afr.finishing, self._wait if afr.laggard_timeout else None)
+
+    def _wait(self, answers: Answers[Any], phase: Phase) -> Awaitable[list[Outcome[Any]]]:
+        """Wait for the replies of a phase, and fence the stragglers."""
+        return self.afr.fencing.gather(answers, self._currently_good(), phase.before, phase.withdraw)
 
     def _currently_good(self) -> frozenset[int]:
         """Return the good replicas, without those that have since missed a change of another kind."""
@@ -518,7 +521,7 @@ class Transaction:
 
     def _drop_refusing(self, target: Loc | Fd, outcomes: Outcomes) -> None:
         """Drop the replicas that refused the lock, noting those that lack the object."""
-        absent = [child for child, outcome in outcomes.items() if outcome.errno in (errno.ESTALE, errno.ENOENT)]
+        absent = [child for child, outcome in outcomes.items() if outcome.errno in ABSENT]
         self._not_found |= dict.fromkeys(absent, target)
         self._drop_stale(outcomes)
 
@@ -640,13 +643,13 @@ class Transaction:
         if self.kind is not Kind.ENTRY:
             return
         for gfid in self.gfids:
-            own = self.afr.replicas.dirtying.setdefault(gfid, set())
+            own = self.afr.protocol.dirtying.setdefault(gfid, set())
             own.add(self.participants)
             self._own_dirty_max = max(self._own_dirty_max, len(own))
 
     def _unregister_dirty(self) -> None:
         """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
-        dirtying = self.afr.replicas.dirtying
+        dirtying = self.afr.protocol.dirtying
         if not dirtying:
             return
         for gfid in self.gfids:
@@ -949,7 +952,7 @@ class Transaction:
 ADD = XattropKind.ADD_ARRAY
 
 
-def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
+def may_defer_lock(afr: DefaultMirror, fd: Fd) -> bool:
     """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
     for child in afr.children:
         if child not in fd.slots or not features_of(child).local_locks:

@@ -68,6 +68,19 @@ async def store_leaves(afr: ReplicaSet, counts: Mapping[str, int]) -> None:
                 await root.store(leaves=leaves)
 
 
+def configured_rules(afr: ReplicaSet) -> tuple[str, ...]:
+    """Return the option `replicate` as `Superblock.replica_rules` stores it."""
+    return afr.wanted_copies.stamp(afr.replicas.keys.pending)
+
+
+async def has_configured_copies(afr: ReplicaSet) -> bool:
+    """Return whether the last heal left every file with the replica count that is configured now."""
+    for root in afr.replicas.online_roots():
+        if (await root.load("replica_rules")).replica_rules != configured_rules(afr):
+            return False
+    return True
+
+
 # --- scrub cursor -----------------------------------------------------------------------------------------------------
 # A scrub may take days and be interrupted. The next one resumes at the cursor and then wraps around, so every file is
 # eventually compared even if no scrub ever finishes.

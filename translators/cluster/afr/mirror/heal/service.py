@@ -6,7 +6,7 @@ import errno
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from traceback import extract_tb
 from typing import TypeAlias
@@ -17,13 +17,11 @@ import anyio.lowlevel
 from volgraph.graph import (
     Gfid,
     ReplyFuture,
+    healing,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.healing import HealReport
+from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
-from volgraph.translators.cluster.afr.default.heal.context import HealDeferred, SplitBrain
-from volgraph.translators.cluster.afr.default.heal.data import STAYS_SECONDS
-from volgraph.translators.cluster.afr.default.heal.run import OnHealed
 
 from ..policy import Policy
 from ..replica_set import ReplicaSet
@@ -36,6 +34,10 @@ from .throttle import HealProgress, Throttle
 # with a one-line message for the operator and the traceback in the log.
 
 log = get_logger("afr")
+
+
+class NotHealed(Exception):
+    """An expected reason to leave an object unhealed, as opposed to a bug."""
 
 
 @define(eq=False)
@@ -60,7 +62,7 @@ class Faults:
         """Convert unexpected exceptions to EIO."""
         try:
             yield
-        except (OSError, HealDeferred, SplitBrain):
+        except (OSError, NotHealed):
             raise
         except Exception as fault:
             raise OSError(errno.EIO, self.report(fault, what)) from fault
@@ -101,12 +103,6 @@ class HealService(ABC):
     heal_progress: HealProgress | None = field(init=False, default=None)
     """Progress of the running volume-wide heal."""
     pause: float = field(init=False, default=PAUSE_SECONDS)
-    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
-    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
-
-    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
-    changelog counter.
-    """
     _pausing: bool = field(init=False, default=False)
     _wanted: bool = field(init=False, default=False)
     _running: ReplyFuture[None] | None = field(init=False, default=None)
@@ -210,6 +206,15 @@ class HealService(ABC):
             with ignoring(log):
                 await self._running
 
+    def progress(self) -> healing.HealProgress | None:
+        """Return the progress of the running volume-wide heal, or None unless that has found work."""
+        running = self.heal_progress
+        if running is None or not running.total:
+            return None
+        fills = bool(self.afr.replicas.resyncing)
+        left = None if fills else running.seconds_left
+        return healing.HealProgress(running.done, running.total, left, running.begun, running.pace.bytes, fills)
+
     async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
         """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
         found: set[Gfid] = set()
@@ -254,3 +259,18 @@ class HealService(ABC):
             self.after_accept.append(report)
         for listener in self.listeners:
             listener(gfid, compared, report)
+
+
+BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
+
+
+OnHealed: TypeAlias = Callable[[HealItem], object]
+
+
+def ignore(item: object) -> None:
+    """Default callback, for callers that do not want to be notified of each object."""
+
+
+STAYS_SECONDS = 30.0
+"""A process that has had the volume open for this long will probably keep running."""

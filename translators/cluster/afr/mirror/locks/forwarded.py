@@ -242,8 +242,8 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
 class CallerLocks:
     """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
 
-    def __init__(self, afr: ReplicaSet, settle: Callable[[Gfid], Awaitable[None]] | None) -> None:
-        """`settle` decides unknown outcomes of an object's changes. It is None if every read does that."""
+    def __init__(self, afr: ReplicaSet, settle: Callable[[Gfid], Awaitable[None]]) -> None:
+        """`settle` decides unknown outcomes of an object's changes."""
         self._afr, self._settle = afr, settle
         self.waiters = Waiters()
 
@@ -324,7 +324,7 @@ class CallerLocks:
                 mirror.replicas.expire_all()
             if isinstance(lock, FcntlLock):
                 mirror.replicas.lock_granted()
-        if wait and self._settle is not None and not afr.replicas.known_readable(gfid):
+        if wait and not afr.replicas.known_readable(gfid):
             with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
                 await self._settle(gfid)
 

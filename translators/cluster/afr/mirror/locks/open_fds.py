@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Collection
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from volgraph.graph import (
-    Acknowledged,
     Answers,
     Call,
     Fd,
@@ -34,11 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.translators.cluster.afr.default.inspection import ABSENT, readable_copies
-from volgraph.translators.cluster.afr.default.read.inode_read import good_copies, quorum_copies
-from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
 
-from ..quorum import combined_error
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 
@@ -66,10 +61,9 @@ Missing: TypeAlias = frozenset[int]
 
 @define
 class OpenFd:
-    """The state of an open fd, including its open flags and, for a directory, the listing in progress."""
+    """The state of an open fd."""
 
     flags: int
-    listing: JoinedListing | None = None
     missing: Missing = frozenset()
     """The replicas on which the fd is not open."""
     unsure: Missing = frozenset()
@@ -128,46 +122,6 @@ class OpenFiles:
         """For each fd, the fenced replicas that were asked to open it and may still do so at any time."""
         self.locks: LocksOfFiles
         """Set by `ApplicationLocks`."""
-
-    async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
-        return await self.opening(fd, flags, self._open(call, loc, flags, fd))
-
-    async def _open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> tuple[Acknowledged, Missing]:
-        afr = self._afr
-        good = await good_copies(afr, call, loc.gfid)
-        outcomes = await self.open_on_all(fd, Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
-        reply = self.opened(outcomes, good)
-        if flags & os.O_TRUNC:
-            await afr.ftruncate(call, fd, 0)
-        return reply, not_open(afr.replicas, outcomes)
-
-    async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
-        return await self.opening(fd, os.O_DIRECTORY, self._opendir(call, loc, fd))
-
-    async def _opendir(self, call: Call, loc: Loc, fd: Fd) -> tuple[Acknowledged, Missing]:
-        """Open a directory after a fresh inspection, so that the listing reflects other clients' changes so far."""
-        afr = self._afr
-        if afr.strict_reads:
-            good = await quorum_copies(afr, call, loc.gfid)
-        else:
-            good = await readable_copies(afr, call, loc.gfid, fresh=True)
-        outcomes = await self.open_on_all(fd, Translator.opendir, call, loc, fd)
-        return self.opened(outcomes, good), not_open(afr.replicas, outcomes)
-
-    def opened(self, outcomes: Sequence[Outcome[Acknowledged]], good: frozenset[int]) -> Acknowledged:
-        """Return the reply to an open, or raise an error unless a quorum that includes a good replica succeeded.
-
-        A good replica's error is preferred, since a stale one may lack the object. With `strict-reads` that one counts
-        towards the quorum, because a read heals it if necessary.
-        """
-        index = self._afr.replicas.index
-        opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
-        lacking = {index[outcome.child] for outcome in outcomes if outcome.errno in ABSENT} - good
-        voters = opened | lacking if self._afr.strict_reads else opened
-        if not self._afr.replicas.quorum.met(voters) or not opened & good:
-            refused = [outcome for outcome in outcomes if not outcome.ok and index[outcome.child] in good]
-            raise combined_error(refused or outcomes)
-        return Acknowledged()
 
     async def opening(self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]]) -> R:
         """Run `work`, which opens `fd` and returns the reply and the replicas on which the open failed.

@@ -33,9 +33,9 @@ from typing import Protocol
 
 from volgraph.graph import Call, XattropKind, children_first, fail
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.translators.cluster.afr.default.journal import Support, journal_support
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
+from ..journal import Support, journal_support
 from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet

@@ -361,7 +361,7 @@ async def test_write_to_entry_created_by_heal_skips_arbiter() -> None:
     async with mirror(3, replicate="*:2") as bench:
         with bench.offline(1):
             await bench.write("x.txt", b"hello")
-        await afr_of(bench).repairs.settle(ROOT_GFID, b"x.txt")
+        await afr_of(bench).protocol.repairs.settle(ROOT_GFID, b"x.txt")
         assert sizes(bench, "x.txt") == [5, 0, 0]
 
         await bench.write("x.txt", b"hello again")

@@ -258,7 +258,7 @@ async def test_moved_directory_is_repaired_despite_concurrent_replica_reconnect(
             await bench.rename("from/old", "to/new")
         bench.links[2].go_down()
         gate = ReplyGate(bench.links[0], "entrylk")
-        async with gate.holding(afr_of(bench).repairs.settle_location, to, moved):
+        async with gate.holding(afr_of(bench).protocol.repairs.settle_location, to, moved):
             bench.links[2].come_up()
             gate.open()
 

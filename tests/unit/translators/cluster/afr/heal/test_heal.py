@@ -124,7 +124,7 @@ async def test_background_heal_starts_when_replica_reconnects() -> None:
         await bench.write("f", b"old")
         with bench.offline(1):
             await bench.write("f", b"new")
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
 
         assert bench.images_equal()
         assert bench.pending_counters() == [{}, {}]
@@ -172,7 +172,7 @@ def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: s
             assert one.alike
             assert not one.marked
             assert one.afr.health == "up"
-            assert one.afr.crawler.pause == PAUSE_SECONDS
+            assert one.afr.healer.pause == PAUSE_SECONDS
 
     run(main, seed=0, backend=backend)
 

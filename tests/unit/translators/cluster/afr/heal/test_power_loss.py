@@ -14,8 +14,8 @@ from tests.support.cluster.power_loss import lose_power, sync_on_brick
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default.heal.resync import TRUSTED
 from volgraph.translators.cluster.afr.mirror.changelog import COUNTERS
+from volgraph.translators.cluster.afr.mirror.membership.resync import TRUSTED
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

@@ -16,6 +16,7 @@ from volgraph.testing import run
 from volgraph.translators.cluster.afr.default.heal import data
 from volgraph.translators.cluster.afr.default.heal.data import SLOW_BYTES
 from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES
+from volgraph.translators.cluster.afr.mirror.heal.service import STAYS_SECONDS
 
 pytestmark = pytest.mark.virtual_time
 
@@ -77,7 +78,7 @@ def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pyt
     async def main() -> tuple[int, bytes]:
         async with stale_mirror() as bench:
             reports = list[HealReport]()
-            afr_of(bench).crawler.listeners.append(lambda gfid, everything, report: reports.append(report))
+            afr_of(bench).healer.listeners.append(lambda gfid, everything, report: reports.append(report))
             afr_of(bench).self_heal_daemon = True
             relay = bench.links[1].relay
 
@@ -85,13 +86,13 @@ def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pyt
                 return later(fop, *args) if fop.__name__ == "mkdir" else relay(fop, *args, **kwargs)
 
             async def later(fop: Any, *args: Any) -> Any:
-                await anyio.sleep(data.STAYS_SECONDS)
+                await anyio.sleep(STAYS_SECONDS)
                 return await relay(fop, *args)
 
             with bench.offline(1):
                 await bench.mkdir("d")
             bench.links[1].relay = slow  # type: ignore[method-assign]
-            await anyio.sleep(2 * data.STAYS_SECONDS)
+            await anyio.sleep(2 * STAYS_SECONDS)
             return len(reports), await sink_contents(bench)
 
     assert run(main, seed=0).value == (1, NEW)
@@ -112,7 +113,7 @@ def test_background_heal_defers_large_files_until_client_is_long_lived(
                 await bench.write("short", b"new")
             found = list[bytes]()
             for _ in range(2):
-                await anyio.sleep(data.STAYS_SECONDS - 5)
+                await anyio.sleep(STAYS_SECONDS - 5)
                 found.append(await sink_contents(bench))
                 assert await sink_contents(bench, "short") == b"new"
             return found

@@ -12,10 +12,10 @@ from volgraph.graph.status import Code
 from volgraph.graph.status.diagnosis import investigate
 from volgraph.graph.status.probe import probe
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.cluster.afr.default.heal import conflict_copies
 from volgraph.translators.cluster.afr.default.heal.renames import is_below
 from volgraph.translators.cluster.afr.default.heal.run import Run
 from volgraph.translators.cluster.afr.mirror import superblock
+from volgraph.translators.cluster.afr.mirror.heal import conflict_copies
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

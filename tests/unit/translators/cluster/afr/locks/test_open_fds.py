@@ -146,7 +146,7 @@ async def test_open_file_unlinked_during_outage_stays_readable_and_writable() ->
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"onetwo6789"
         await bench.top.flush(bench.call, fd)
         bench.top.release(fd)
-        await afr_of(bench).transactions.close(fd.gfid)
+        await afr_of(bench).protocol.transactions.close(fd.gfid)
         assert not any(brick.store.unlinked for brick in bench.bricks)
         assert not any(bench.pending_counters())
 

@@ -55,7 +55,7 @@ async def test_background_healer_resyncs_accepted_replica() -> None:
     stores[0] = MemoryStore()
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         await afr_of(bench).accept("b0")
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
         assert bench.images_equal()
 
 

@@ -7,9 +7,9 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import mirror_of_stores, populated_stores, rejected
 from volgraph.graph import fail
-from volgraph.translators.cluster.afr.default.outdated import last_use
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.mirror.membership.clients import require_known_to_none
+from volgraph.translators.cluster.afr.mirror.membership.last_use import last_use
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

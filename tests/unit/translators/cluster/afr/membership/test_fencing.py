@@ -198,13 +198,13 @@ async def test_fenced_inner_mirror_releases_locks_after_losing_quorum(returned: 
 async def test_background_healer_heals_straggler_after_it_catches_up() -> None:
     async with mirror(laggard_timeout=SHORT_TIMEOUT, self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
         gate = hold_replies(bench, "writev")
         with anyio.fail_after(LONG_TIMEOUT):
             await write(bench)
         gate.open()
         with anyio.fail_after(LONG_TIMEOUT):
-            await afr_of(bench).crawler.rest()
+            await afr_of(bench).healer.rest()
 
         assert bench.images_equal()
         assert not any(bench.pending_counters())

@@ -23,8 +23,8 @@ from volgraph.graph import (
 )
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default.heal.resync import TRUSTED
 from volgraph.translators.cluster.afr.mirror.changelog import COUNTERS
+from volgraph.translators.cluster.afr.mirror.membership.resync import TRUSTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -115,7 +115,7 @@ async def test_full_heal_repairs_suspect_replica_and_clears_flag(loser: int) -> 
 async def test_background_healer_repairs_suspect_replica() -> None:
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0], self_heal_daemon=True) as (bench, powers):
-        await afr_of(bench).crawler.rest()
+        await afr_of(bench).healer.rest()
         assert not powers[0].suspect
         assert bench.images_equal()
 

@@ -47,7 +47,7 @@ async def test_heal_updates_stale_replica_and_reports_each_object():
 async def test_background_heal_starts_when_replica_returns():
     async with strict_volume(self_heal_daemon=True) as s:
         await make_c_stale(s)
-        await s.afr.crawler.rest()
+        await s.afr.healer.rest()
         await s.assert_converged()
 
 
@@ -116,9 +116,9 @@ async def test_status_and_background_heal_leave_live_eager_lock_alone():
         async with await writer.vol.open("/f", "wb") as file:
             await file.write(b"data")
             await file.flush()
-            dirty = await other.top.crawler.marked()
-            other.top.crawler.wake()
-            await other.top.crawler.rest()
+            dirty = await other.top.healer.marked()
+            other.top.healer.wake()
+            await other.top.healer.rest()
             assert (await other.vol.health()).verdict == "healthy"
             assert dirty
             assert all(map(writer.top.eager_locks.is_open, dirty))

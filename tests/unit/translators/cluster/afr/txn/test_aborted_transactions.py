@@ -304,12 +304,12 @@ async def test_cross_directory_rename_does_not_wait_for_own_eager_locks() -> Non
         with anyio.fail_after(5):
             async with anyio.create_task_group() as group:
                 await enqueue(group, bench.top.mkdir, bench.call_with_gfid(), first, 0o755, 0)
-                await enqueue(group, afr_of(bench).transactions.close, directory)
+                await enqueue(group, afr_of(bench).protocol.transactions.close, directory)
                 await enqueue(group, bench.top.mkdir, bench.call_with_gfid(), second, 0o755, 0)
                 await enqueue(group, bench.top.rename, bench.call, old, new)
                 gate.open()
 
-        assert afr_of(bench).transactions.may_keep(directory)
+        assert afr_of(bench).protocol.transactions.may_keep(directory)
         assert (await bench.names("a"), await bench.names("b")) == (["1", "2"], ["f"])
         assert bench.images_equal()
 
@@ -320,9 +320,9 @@ async def test_background_heal_takes_over_own_eager_lock() -> None:
         disable_contention_notices(bench)
         await bench.mkdir("a")
         with anyio.fail_after(5):
-            assert (await afr_of(bench).crawler.heal(ROOT_GFID, False)).clean
+            assert (await afr_of(bench).healer.heal(ROOT_GFID, False)).clean
 
-        assert afr_of(bench).transactions.may_keep(ROOT_GFID)
+        assert afr_of(bench).protocol.transactions.may_keep(ROOT_GFID)
         assert bench.pending_counters() == [{}, {}]
 
 

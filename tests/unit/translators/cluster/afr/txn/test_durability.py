@@ -124,8 +124,8 @@ async def test_deferred_fsync_error_is_reported_once_by_fsync_or_flush(how: str)
         await bench.top.writev(bench.call, fd, b"lost", 0)
         for link in bench.links:
             link.refuse = lambda name, args: fail(errno.EIO) if name == "fsync" else None
-        transaction = next(iter(afr_of(bench).transactions._by_gfid.values()))
-        afr_of(bench).transactions.close_all_soon()
+        transaction = next(iter(afr_of(bench).protocol.transactions._by_gfid.values()))
+        afr_of(bench).protocol.transactions.close_all_soon()
         await transaction.over
         for link in bench.links:
             link.refuse = lambda name, args: None
@@ -203,7 +203,7 @@ async def test_deferred_fsync_errors_are_kept_for_any_number_of_files(monkeypatc
             link.refuse = lambda name, args: fail(errno.EIO) if name == "fsync" else None
         for fd in fds:
             await bench.top.writev(bench.call, fd, b"lost", 0)
-        await afr_of(bench).transactions.close_all()
+        await afr_of(bench).protocol.transactions.close_all()
 
         for fd in fds:
             with pytest.raises(OSError, match="Input/output error"):

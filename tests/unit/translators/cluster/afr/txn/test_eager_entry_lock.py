@@ -193,8 +193,8 @@ async def test_eager_directory_lock_resumes_after_contention_ends() -> None:
     async with clients(post_op_delay=0.01) as (one, two):
         await one.mkdir("a")
         await two.mkdir("b")
-        assert not afr_of(one).transactions.may_keep(ROOT_GFID)
-        afr_of(one).transactions._contended_at[ROOT_GFID] -= 60
+        assert not afr_of(one).protocol.transactions.may_keep(ROOT_GFID)
+        afr_of(one).protocol.transactions._contended_at[ROOT_GFID] -= 60
         await one.mkdir("c")
         began = one.fop_counts()
         await one.mkdir("d")
@@ -230,7 +230,7 @@ async def test_own_heal_does_not_count_as_lock_contention() -> None:
         await bench.mkdir("b")
         assert (await afr_of(bench).heal(ROOT_GFID)).clean
 
-        assert afr_of(bench).transactions.may_keep(ROOT_GFID)
+        assert afr_of(bench).protocol.transactions.may_keep(ROOT_GFID)
 
 
 @pytest.mark.both_loops
@@ -302,7 +302,7 @@ async def test_directory_stays_usable_after_rmdir_fails_with_enotempty() -> None
 @pytest.mark.both_loops
 async def test_rmdir_that_fails_to_start_releases_directory_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     async with eager_mirror() as bench:
-        loc, transactions = await emptied_directory(bench), afr_of(bench).transactions
+        loc, transactions = await emptied_directory(bench), afr_of(bench).protocol.transactions
 
         def refused(transaction: Any, claim: Any, change: Any, closes: bool = False) -> bool:
             transactions.leave(transaction, claim, closes)

@@ -47,7 +47,7 @@ async def test_background_healer_continues_after_internal_error_and_retries(
 ) -> None:
     async with mirror(self_heal_daemon=True) as bench:
         afr = afr_of(bench)
-        afr.crawler.pause = 0.05
+        afr.healer.pause = 0.05
         for name in "fg":
             await bench.write(name, b"old" * 30_000)
         faulty.gfid = (await bench.find("f")).gfid
@@ -55,7 +55,7 @@ async def test_background_healer_continues_after_internal_error_and_retries(
             for name in "fg":
                 await bench.write(name, b"new" * 30_000)
         with anyio.fail_after(10):
-            while not afr.crawler.trouble:
+            while not afr.healer.trouble:
                 await bench.graph.next_change()
         assert f"the healer failed: {LINE}" in afr.health
         assert bench.bricks[1].image()["/g"].content == b"new" * 30_000
@@ -63,7 +63,7 @@ async def test_background_healer_continues_after_internal_error_and_retries(
         assert afr.state is State.UP
         faulty.gfid = None
         with anyio.fail_after(10):
-            while afr.crawler.trouble:
+            while afr.healer.trouble:
                 await bench.graph.next_change()
         await heal_and_check(bench)
     assert sum(record.exc_info is not None for record in internal_errors) == 1  # the traceback is logged once

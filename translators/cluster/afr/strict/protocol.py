@@ -1,39 +1,72 @@
-"""The commands and diagnoses that differ with `strict-writes`, where terms take the place of blame."""
+"""The strict protocol as the mirror sees it: the construction of its components, and the operator's commands."""
 
 from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Collection, Mapping
-from typing import cast
+from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 
 from volgraph.graph import Gfid, Loc, Translator, fan_out
-from volgraph.graph.admin import Finding, Remaining
+from volgraph.graph.admin import Remaining
 from volgraph.graph.healing import Backlog, HealReport, HealRequest
-from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.walk import fill_paths
 from volgraph.translators.common.parking import RECORD_KEY
 
-from ..default.heal.pending import BLOCK_BYTES, LOOKED_AT_MAX
-from ..mirror.admin import AfrAdmin
+from ..mirror.assembly import Assembly
 from ..mirror.heal.history import history_of
-from ..mirror.heal.throttle import ScrubThrottle
+from ..mirror.heal.service import BLOCK_BYTES
+from ..mirror.membership.mode import RESIZE
+from ..mirror.protocol import ReplicationProtocol
+from ..mirror.query import LOOKED_AT_MAX
+from ..mirror.status import check_again
 from . import rules
+from .fops import StrictFops
 from .healer import HealRun, StrictHealer
+from .holds import DIRTY_KEY
+from .reconfigure import accept_disk
+from .recovery import Recovery
 from .survey import Need, names
+from .sweep import Sweeper
+from .transaction import Holds
 
 
-class StrictAdmin(AfrAdmin):
+class StrictProtocol(ReplicationProtocol):
+    """A change is acknowledged once a majority has it. Terms, not blame, decide which copies are current."""
+
+    healer: StrictHealer
+
+    merges_disks = False
+    can_forget = False
+
+    def __init__(self, afr: Assembly) -> None:
+        self._afr = afr
+
     @property
-    def _healer(self) -> StrictHealer:
-        return cast(StrictHealer, self.afr.crawler)
+    def dirty_key(self) -> str:
+        return DIRTY_KEY
+
+    @property
+    def partial_file_key(self) -> str:
+        return RECORD_KEY
+
+    def is_partial_file(self, value: bytes) -> bool:
+        return rules.Record.unpack(value).partial
+
+    def start(self) -> None:
+        afr = self._afr
+        self.eager_locks = holds = Holds(afr)
+        self.recovery = Recovery(afr, holds)
+        self.sweeper = Sweeper(afr, holds, self.recovery)
+        self.fops = StrictFops(afr, holds, self.recovery, self.sweeper)
+        self.healer = StrictHealer(afr, recovery=self.recovery, sweeper=self.sweeper)
+
+    # --- heals and reports -------------------------------------------------------------------------------------------
 
     async def heal(self, request: HealRequest) -> HealReport:
-        afr, healer = self.afr, self._healer
-        if request.background:
-            return await healer.heal(None, request.verify, pace=ScrubThrottle(request.rate))
+        afr, healer = self._afr, self.healer
         await afr.monitor.quiet()
         await afr.rest()
         run = HealRun(healer, request.verify, request.resolve, lambda item: request.progress(HealReport([item])))
@@ -48,7 +81,7 @@ class StrictAdmin(AfrAdmin):
 
     async def _objects_in(self, scope: Mapping[Gfid, bytes]) -> set[Gfid]:
         """A scope has a directory entry in place of an object that the mirror cannot look up."""
-        replicas, found = self.afr.replicas, {gfid for gfid, name in scope.items() if not name}
+        replicas, found = self._afr.replicas, {gfid for gfid, name in scope.items() if not name}
         for entry in [Loc(parent=gfid, name=name) for gfid, name in scope.items() if name]:
             outcomes = await fan_out(replicas.children_up(), Translator.lookup, replicas.own_call(), entry)
             found |= {each.value.iatt.gfid for each in outcomes if each.value is not None} or {entry.parent}
@@ -56,9 +89,9 @@ class StrictAdmin(AfrAdmin):
 
     async def backlog(self) -> Backlog:
         """Count the pending heals. Large totals are estimated from a sample."""
-        afr, healer = self.afr, self._healer
-        parked = await healer.mirror.sweeper.parked()
-        if (progress := self.progress()) is not None:
+        afr, healer = self._afr, self.healer
+        parked = await self.sweeper.parked()
+        if (progress := healer.progress()) is not None:
             return Backlog(progress.total - progress.done, parked=len(parked))
         removed = {gfid for gfid, entries in parked.items() if entries.keys() >= afr.replicas.up}
         candidates = sorted(await healer.candidates(False) - removed)
@@ -83,40 +116,39 @@ class StrictAdmin(AfrAdmin):
             partial=round(sum(each.need is Need.SOURCE for each in found) * scale),
         )
 
-    async def explain(self, report: HealReport, compare: Collection[Gfid] = ()) -> HealReport:
-        return await fill_paths(self.afr, report)
+    async def explain(self, report: HealReport, compare: Collection[Gfid]) -> HealReport:
+        return await fill_paths(self._afr, report)
 
-    def partial_file_key(self) -> str:
-        return RECORD_KEY
+    def diagnose(self) -> Sequence[Problem]:
+        """A replica that is being filled has no vote, so even a mirror that is up may fail."""
+        afr, members = self._afr, self._afr.replicas.members
+        marked = members.where(lambda each: each.marked_strict and each.superblock is not None)
+        filled = marked - members.quarantined - members.resyncing
+        if not 0 < len(filled) <= len(members) // 2 or afr.replicas.all_online:
+            return ()
+        fact = f"strict-writes needs a majority of filled replicas, and has only {' and '.join(names(afr, filled))}"
+        replace = check_again("only if the others are lost for good, give them empty directories; then")
+        is_any_offline = any(each.superblock is None for each in members)
+        return [Problem(Code.NO_MAJORITY, afr.name, fact, (replace,) if is_any_offline else ())]
 
-    def is_partial_file(self, value: bytes) -> bool:
-        return rules.Record.unpack(value).partial
+    # --- accepting and removing replicas -----------------------------------------------------------------------------
 
-    async def prepare(self, verify: bool) -> bool:
-        """No replica is a pool, so none has lost files."""
-        return False
-
-    async def lost_behind_servers(self, below: bytes, discard: bool) -> list[Finding]:
-        return []
-
-    async def prepare_eject(self, name: str) -> None:
-        """Raise EBUSY unless the other replicas can serve every object."""
-        afr, leaving = self.afr, self.afr.replicas.names.index(name)
+    async def prepare_eject(self, replica: int) -> None:
+        afr, name = self._afr, self._afr.replicas.name_of(replica)
         await afr.rest()
-        if leaving not in afr.replicas.up:
+        if replica not in afr.replicas.up:
             return
-        if not rules.is_majority(len(afr.replicas.up - afr.replicas.resyncing - {leaving}), len(afr.children)):
+        if not rules.is_majority(len(afr.replicas.up - afr.replicas.resyncing - {replica}), len(afr.children)):
             status = Remedy("to see why", ("volgraph", "status", SPEC))
             raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online and filled", status)
-        for each in await self._healer.unhealed(await self._healer.candidates(False)):
-            if rules.sources(each.copies) == {leaving}:
+        for each in await self.healer.unhealed(await self.healer.candidates(False)):
+            if rules.sources(each.copies) == {replica}:
                 heal = Remedy.run("to complete the other replicas", "heal")
                 raise refusal(errno.EBUSY, f"{name} has the only current copy of some files", heal)
 
-    async def check_accept(self, name: str) -> None:
-        """Also raise ENODATA if the lost disks are a majority, which may have acknowledged changes on its own."""
-        await super().check_accept(name)
-        afr, members = self.afr, self.afr.replicas.members
+    def check_accept(self, name: str) -> None:
+        """Raise ENODATA if the lost disks are a majority, which may have acknowledged changes on its own."""
+        afr, members = self._afr, self._afr.replicas.members
         lost = members.quarantined | members.resyncing
         if name in names(afr, members.quarantined) and rules.is_majority(len(lost), len(members)):
             raise refusal(
@@ -127,6 +159,12 @@ class StrictAdmin(AfrAdmin):
                 Remedy.run("only if they are lost for good", "accept", name, "--anyway"),
             )
 
+    async def accept(self, replica: int, sources: frozenset[int], join: bool) -> None:
+        await accept_disk(self._afr, replica, sources)
+
     async def remaining_without(self, name: str) -> Remaining:
-        """There is nothing to weigh, since `forget_member` always refuses."""
+        """There is nothing to weigh, since `forget` always refuses."""
         return Remaining()
+
+    async def forget(self, name: str) -> None:
+        raise refusal(errno.EPERM, f"{name} cannot be forgotten while {self._afr.name} uses strict-writes", *RESIZE)

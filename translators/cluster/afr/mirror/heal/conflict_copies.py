@@ -1,0 +1,129 @@
+"""Conflict copies: the versions that a heal has saved under another name, and the list of them.
+
+A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
+appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
+named so that the table's readers skip it (see `version_of`).
+
+Each replica's root stores a list of the conflict copies, so that `status` can report them without walking the volume.
+A conflict copy is added before it gets its name, so that no crash leaves one unlisted. Every heal that comes across it
+adds it again, so that a new disk gets the list too. Any client may remove a conflict copy without updating the list, so
+readers check which of the names still exist.
+"""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.translators.common.cluster import is_conflict_copy, version_of
+
+from ..listing import entries_of
+from ..lock_types import InodeLock
+from ..locks.held import held
+from ..replica_set import ReplicaSet
+from ..superblock import EVERY, ConflictCopy
+
+log = get_logger("afr")
+
+
+async def record_conflict_copies(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
+    """Add conflict copies to the list on every online replica."""
+    from volgraph.translators.features.shard import BLOCK_DIRECTORY
+
+    if directory == BLOCK_DIRECTORY:  # users never see these entries
+        return
+    places = [(directory, name) for name in names]
+    if not all(_has(each, places) for each in await _lists(afr)):
+        await _change(afr, places)
+
+
+async def prune_conflict_copies(afr: ReplicaSet) -> None:
+    """Drop the conflict copies that no longer exist from the list.
+
+    Call this only at the end of a heal. During one, some do not have their name yet.
+    """
+    known = await _places(afr)
+    if len(await _still_there(afr, known)) < len(known):
+        with ignoring(log):  # a replica has just gone offline; the next heal retries
+            await _change(afr, forget=True)
+
+
+async def count_conflict_copies(afr: ReplicaSet) -> int:
+    """Return how many of the listed conflict copies still exist."""
+    return sum([await _count(afr, place) for place in await _places(afr)])
+
+
+async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:
+    """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
+    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
+    async with held(afr, sorted(afr.replicas.up), call, lock, f"{afr.name}:versions", wait=True):
+        known = await _places(afr)
+        known = await _still_there(afr, known) if forget else known
+        copies = tuple(dict.fromkeys((*new, *known)))
+        for root in afr.replicas.online_roots():
+            with ignoring(log):  # a full disk misses the update
+                await root.store(conflict_copies=copies)
+
+
+async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
+    """Return the union of all lists, since a replica that was offline may have missed additions."""
+    found = dict.fromkeys(place for each in await _lists(afr) for place in each)
+    return [(directory, name) for directory, name in found if name == EVERY or (directory, EVERY) not in found]
+
+
+async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
+    """Return the list of each online replica. One that cannot be read counts as empty."""
+    found = list[Sequence[ConflictCopy]]()
+    for root in afr.replicas.online_roots():
+        try:
+            found.append((await root.load("conflict_copies")).conflict_copies)
+        except OSError as error:
+            log_ignored(log, error)
+            found.append(())
+    return found
+
+
+def _has(known: Collection[ConflictCopy], places: Iterable[ConflictCopy]) -> bool:
+    return all((directory, name) in known or (directory, EVERY) in known for directory, name in places)
+
+
+async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[ConflictCopy]:
+    return [place for place in places if await _count(afr, place)]
+
+
+async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
+    """Count the conflict copies at `place`, on the first replica that has the name or the directory.
+
+    If a replica cannot tell, one is assumed to exist. Otherwise a transient error would drop it from the list for good.
+    """
+    assumed = 0
+    for child in afr.replicas.children_up():
+        try:
+            return await _count_on(afr, child, place)
+        except OSError as error:
+            if error.errno not in (*ABSENT, errno.ENOTDIR):
+                log_ignored(log, error)
+                assumed = 1
+    return assumed
+
+
+async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> int:
+    directory, name = place
+    if name == EVERY:
+        return sum(
+            is_conflict_copy(entry.name) for entry in await entries_of(child, afr.replicas.own_call(), directory)
+        )
+    await child.lookup(afr.replicas.own_call(), Loc(parent=directory, name=name))
+    return 1
+
+
+def conflict_names(afr: ReplicaSet, replica: str, name: bytes) -> Iterator[bytes]:
+    """Yield the names to try: `name.conflict-b-2025-12-31.jpg`, and then with -2, -3 and so on after the date."""
+    day = time.strftime("%Y-%m-%d", time.gmtime(afr.seams.clock.time_ns() // 10**9))
+    tag = f".conflict-{replica.replace('/', '-')[:64]}-{day}"
+    for number in range(1, 1000):
+        yield version_of(name, tag if number == 1 else f"{tag}-{number}")

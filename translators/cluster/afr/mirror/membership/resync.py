@@ -1,0 +1,153 @@
+"""The records that keep an incomplete replica from serving alone: the resync marker, and the suspect flag."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+
+from volgraph.graph import ROOT_LOC, Acknowledged, Call, Translator, fail
+from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.translators.common.cluster import synced
+
+from ..replica_set import ReplicaSet
+from ..superblock import ResyncMarker
+
+log = get_logger("afr")
+
+
+# --- resync marker ----------------------------------------------------------------------------------------------------
+# After the operator accepts a new, emptied or restored disk, it lacks entries and has empty or partial files until it
+# is resynced. Only the other replicas blame it for this, so without them it would look like a complete replica whose
+# files had been removed. Its own root is therefore marked (`Superblock.resync`). A marked replica serves only
+# alongside a complete one.
+#
+# 1. The marker is set and synced before the first entry is created on the replica.
+# 2. It is removed once a heal leaves nothing to do on the replica.
+#
+# A root without the marker is complete. The marker is separate from the changelog counters, in which no replica blames
+# itself.
+#
+# Two other cases use the marker. If quorums need not overlap, a replica that returns outdated is marked until it is
+# healed. A rolled-back disk is marked as soon as a client detects it, since only the other replicas show that it is
+# old.
+
+
+class ResyncMarkers:
+    """Sets and clears the resync markers, and keeps `Member.resync` in step."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr, self._members = afr, afr.replicas.members
+        self.writes: list[Awaitable[None]] = []
+        """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
+        self._being_marked: set[int] = set()
+
+    async def begin(self, child: int, sources: Collection[int], all_blamed: bool) -> None:
+        """Durably mark a replica before its resync starts."""
+        await self.written()
+        known = self._members[child].resync
+        began = known.began_ns if known is not None and not known.is_outdated else await self._afr.clocks.time_on(child)
+        await self.mark(child, ResyncMarker(self.names(sources), began, all_blamed))
+
+    def mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
+        """Mark a rolled-back replica in the background."""
+        if sources and self._members[child].resync is None and child not in self._being_marked:
+            self._being_marked.add(child)
+            self.writes.append(self._afr.tasks.start(self._mark_rolled_back(child, sources)))
+
+    async def _mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
+        """Set the marker on a rolled-back replica, unless it has one: another client may have just accepted it.
+
+        A replica that cannot store the marker is rejected only while the others are present.
+        """
+        try:
+            with ignoring(log):
+                root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
+                marker = ResyncMarker(self.names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
+                await self.mark(child, marker, os.XATTR_CREATE)
+        finally:
+            self._being_marked.discard(child)
+
+    def names(self, children: Collection[int]) -> tuple[str, ...]:
+        return tuple(map(self._afr.replicas.name_of, sorted(children)))
+
+    async def mark(self, child: int, marker: ResyncMarker, flags: int = 0) -> None:
+        await self._afr.replicas.root(child).store(resync=marker, flags=flags, sync=True)
+        self._record(child, marker)
+
+    def _record(self, child: int, marker: ResyncMarker | None) -> None:
+        self._members[child].resync = marker
+        self._members.refresh()
+
+    async def written(self) -> None:
+        while self.writes:
+            await self.writes.pop()
+
+    async def clear_outdated(self) -> None:
+        """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
+        await self.end([child for child in sorted(self._members.online) if self._members[child].marked_outdated])
+
+    async def end(self, children: Sequence[int]) -> None:
+        """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
+        for child in children:
+            await synced(self._afr.children[child])
+            try:
+                await self._afr.replicas.root(child).erase("resync")
+            except OSError as error:
+                if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
+                    raise
+            self._record(child, None)
+
+
+# --- suspect flag -----------------------------------------------------------------------------------------------------
+# See `SuspectReplicas`.
+
+TRUSTED = b"0"
+"""The value of `SUSPECT_KEY` that clears the suspect state when it is set on a brick's root."""
+
+
+async def trust_rebuilt(afr: ReplicaSet) -> None:
+    """Clear the suspect state of the children that a heal has rebuilt.
+
+    If the suspect children form a quorum by themselves, only an afr above can know what they have lost, so this is left
+    to that afr.
+    """
+    suspects, replicas = afr.suspects, afr.replicas
+    if suspects.decisive and afr.below_another:
+        return
+    if suspects.decisive and suspects.rebuilt and afr.is_inner:
+        await suspects.report_to_mirror_above(replicas.up)
+    for child in sorted(suspects.rebuilt):
+        try:
+            await _trust(afr, child)
+        except OSError as error:
+            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
+
+
+async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+    """Handle the notice from an afr above that it has healed this one and trusts it again.
+
+    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any brick is told.
+    Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
+    """
+    if not call.internal:
+        raise fail(errno.EPERM, SUSPECT_KEY)
+    if dict(values) != {SUSPECT_KEY: TRUSTED}:
+        raise fail(errno.EINVAL, SUSPECT_KEY)
+    suspects = afr.suspects
+    if not suspects.children <= suspects.rebuilt:
+        await afr.heal(full=True)
+    if not suspects.children <= suspects.rebuilt:
+        raise fail(errno.EIO, f"{afr.name}: the heal after the unclean shutdown is not complete")
+    for child in sorted(suspects.children):
+        await _trust(afr, child)
+    for outcome in await afr.fencing.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
+        if outcome.error is not None and outcome.errno != errno.ENODATA:
+            raise outcome.error
+    return Acknowledged()
+
+
+async def _trust(afr: ReplicaSet, child: int) -> None:
+    await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
+    afr.suspects.learn(child, False)
