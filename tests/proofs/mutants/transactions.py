@@ -28,6 +28,7 @@ from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Phas
 from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
 from volgraph.translators.cluster.afr.default.txn import change as change_module
 from volgraph.translators.cluster.afr.default.txn.change import Change
+from volgraph.translators.cluster.afr.default.txn.fast_paths import FastTransaction
 from volgraph.translators.cluster.afr.default.txn.participants import Participants
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror import quorum as verdict
@@ -287,7 +288,7 @@ async def failed_write_after_blame_in_one_transaction() -> None:
 
 def skips_pre_op_unconditionally() -> AbstractContextManager[object]:
     return mock.patch.object(
-        Transaction,
+        FastTransaction,
         "_may_skip_pre_op",
         lambda self: self.kind is not Kind.DATA and self.afr.optimistic_change_log,
     )

@@ -38,8 +38,9 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
 )
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
 
+from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
-from .transaction import Transaction
+from .transaction import Stage, Transaction
 
 R = TypeVar("R")
 
@@ -50,7 +51,7 @@ DATA, _, ENTRY = Kind
 class Change(Generic[R]):
     """One fop in a transaction. Afterwards `error` is None on success, and `done_on` are the good replicas with it."""
 
-    transaction: Transaction
+    transaction: FastTransaction
     call: Call
     fop: Callable[..., Awaitable[R]]
     args: Sequence[Any]
@@ -289,7 +290,10 @@ async def run_single_change(change: Change[R]) -> Change[R]:
     in_flight = transaction.afr.protocol.in_flight
     in_flight.add(transaction.participants)
     try:
-        await transaction.run(_single_change_phases(change))
+        if transaction.afr.servers:
+            await transaction.run(_ending_in_background(change))
+        else:
+            await transaction.run(transaction.phases(Stage.LOCK, change.operate()))
     finally:
         transaction.steps.when_over(partial(in_flight.discard, transaction.participants))
     error = change.error or transaction.error
@@ -298,7 +302,8 @@ async def run_single_change(change: Change[R]) -> Change[R]:
     return change
 
 
-def _single_change_phases(change: Change[Any]) -> Phases[None]:
+def _ending_in_background(change: Change[Any]) -> Phases[None]:
+    """Run a single change, and save its caller the last round trip if that cannot matter to it."""
     if (yield from change.transaction.begin()):
         yield from change.operate()
         if change.transaction.ends_in_background:

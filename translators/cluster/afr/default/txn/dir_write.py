@@ -68,8 +68,9 @@ from ..read.lookup import disagree, lookup
 from ..state import DefaultMirror
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
+from .fast_paths import FastTransaction, may_use_compound
 from .runner import Outcomes, Phases
-from .transaction import InDoubt, Transaction, may_use_compound
+from .transaction import InDoubt
 
 # --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
 # Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
@@ -506,7 +507,7 @@ class EntryWriter:
                 await afr.protocol.repairs.settle_ancestors(gfid)
                 await afr.protocol.repairs.settle(gfid, b"")
 
-    def _new_change(self, transaction: Transaction, request: EntryRequest[R]) -> NameChange[R]:
+    def _new_change(self, transaction: FastTransaction, request: EntryRequest[R]) -> NameChange[R]:
         prelocks = request.fop is Translator.create and self._afr.servers
         return NameChange(
             transaction,
@@ -616,7 +617,7 @@ class EntryWriter:
                 await self._inspect_and_settle(call, touched)
             if removed_directory is not None:
                 await readable_for(self._afr, call, Loc(removed_directory.gfid))
-            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
+            transaction = FastTransaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
             transaction.participants.live -= without
             with suppress(InDoubt):
                 return await run_single_change(self._new_change(transaction, request))

@@ -30,8 +30,8 @@ from volgraph.translators.cluster.afr.mirror.replica_set import OPEN_MAX, RENEWA
 from ..inspection import readable_for
 from ..state import DefaultMirror
 from .change import Change
+from .fast_paths import FastTransaction, post_op_unlocked, pre_op_unlocked, take_lock
 from .runner import Phases, sent
-from .transaction import Transaction, post_op_unlocked, pre_op_unlocked, take_lock
 
 # --- the open transaction of one object -------------------------------------------------------------------------------
 
@@ -43,7 +43,7 @@ class Claim(Protocol):
 
 
 @define(eq=False, repr=False)
-class OpenTransaction(Transaction):
+class OpenTransaction(FastTransaction):
     """A transaction shared by several changes. Overlapping ones run in turn, so all replicas see the same order."""
 
     single: bool = field(kw_only=True, default=False)

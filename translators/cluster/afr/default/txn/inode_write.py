@@ -48,8 +48,9 @@ from ..read.lookup import object_at
 from ..state import DefaultMirror
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
+from .fast_paths import FastTransaction, is_healthy, may_defer_lock, may_use_compound
 from .runner import Outcomes, Phases
-from .transaction import InDoubt, Transaction, is_healthy, may_defer_lock, may_use_compound
+from .transaction import InDoubt
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -336,7 +337,7 @@ async def change_attributes(
         if not afr.replicas.all_good(there.gfid):  # otherwise the pre-op reveals any news
             await readable_for(afr, call, there)
         excluded = await missed_unlink(afr, there)
-        transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
+        transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
         transaction.participants.live -= excluded
         change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
         return (await run_single_change(change)).reply
@@ -412,7 +413,7 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
         reply: Xattrs = outcomes[0].reply
         return reply
     # It only reads, so it builds on no earlier change.
-    transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
+    transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
     transaction.drop(dict(enumerate(outcomes)))
     change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
     return (await run_single_change(change)).reply

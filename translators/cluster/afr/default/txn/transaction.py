@@ -1,7 +1,7 @@
 """The write transaction, which changes an object on all replicas.
 
 A transaction carries one `Change`, or several if it is an `OpenTransaction` on a file's data or a directory's entries.
-Each phase is sent to all replicas concurrently:
+`Transaction.phases` runs its five phases, and `fast_paths` shortens them. Each is sent to all replicas concurrently:
 
     phase      on disk afterwards
     lock       nothing
@@ -30,7 +30,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -44,19 +45,16 @@ from volgraph.graph import (
     Loc,
     Outcome,
     Translator,
-    XattropKind,
     Xdata,
     fail,
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
-from volgraph.graph.fanout import Chain, answers_of, wind_fast
-from volgraph.graph.features import features_of, send_compound
 from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Changelog, Kind, Update, flag
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
-from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock, Lock
+from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.quorum import combined_error, is_unsettled
 from volgraph.translators.common.missed_changes import PreImage, page_of
 
@@ -65,116 +63,6 @@ from ..journal import contents_pre_images
 from ..state import DefaultMirror
 from .participants import Participants
 from .runner import Outcomes, Phase, Phases, Steps, sent
-
-
-def is_healthy(afr: DefaultMirror, gfids: Collection[Gfid] = ()) -> bool:
-    """Return whether no replica is expected to miss a change to these objects, which the fast paths require.
-
-    All members are online, including any that the spec omits, and all were good at the last inspection. Stragglers are
-    not fenced either, since that needs to know which phase is late.
-    """
-    replicas = afr.replicas
-    is_complete = len(replicas.up) == len(replicas.keys.pending)
-    return is_complete and not afr.laggard_timeout and all(map(replicas.last_all_good, gfids))
-
-
-# --- compound calls ---------------------------------------------------------------------------------------------------
-# The lock is sent in one message with the pre-op, and the post-op with the unlock. Each saves a round trip.
-#
-# The first message is used only while all replicas are online and, as far as this client knows, good. If another client
-# holds a lock or a replica lacks the object, the completed steps are undone and the transaction starts again stepwise.
-# Nothing has changed by then, except that some replicas briefly had a dirty flag.
-#
-# The change itself is never part of the message. If two clients each got the lock on one replica, they would create two
-# objects with the same name.
-
-
-def accept_compound(afr: DefaultMirror, children: Collection[int]) -> bool:
-    """Return whether these children can be sent compound calls.
-
-    They are not used with `laggard-timeout`, which needs to know which step is late.
-    """
-    if not afr.servers or afr.laggard_timeout:
-        return False
-    return all(features_of(afr.children[child]).compound for child in children)
-
-
-def may_use_compound(afr: DefaultMirror, gfids: Collection[Gfid]) -> bool:
-    return is_healthy(afr, gfids) and accept_compound(afr, afr.replicas.up)
-
-
-def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
-    """Lock and pre-op in one message. Return a (child, changelog) pair for each child and marked object.
-
-    An empty result means that a child refused a step and everything was undone, except on children that are now
-    unreachable.
-    """
-    locks, marked = transaction.locks, transaction.marked
-    chain = Chain()
-    for lock in locks:
-        lock.take(chain, (), transaction.call, transaction.domain, wait=False)
-    for target in marked:
-        transaction.xattrop(chain, (), target, Update(transaction.pre_op_values))
-    outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.participants.live, chain))
-    done = {child: _successes(outcome) for child, outcome in outcomes.items()}
-    transaction.granted = [
-        (lock, child) for child, steps in done.items() for lock, _ in zip(locks, steps, strict=False)
-    ]
-    if all(len(steps) == len(locks) + len(marked) for steps in done.values()):
-        return [(child, step.values) for child, steps in done.items() for step in steps[len(locks) :]]
-    dirty_counts = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
-    yield from post_op_and_unlock(transaction, dirty_counts)
-    transaction.drop({child: outcome for child, outcome in outcomes.items() if _error(outcome) == errno.ENOTCONN})
-    return ()
-
-
-def post_op_and_unlock(transaction: Transaction, dirty_counts: Mapping[int, int]) -> Phases[None]:
-    """Post-op and unlock in one message, when no replica is to be blamed.
-
-    `dirty_counts` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
-    """
-    post_op = Update(transaction.post_op_values)
-    held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in dirty_counts}
-    chains: dict[int, Chain] = {}
-    before = None
-    for child, count in dirty_counts.items():
-        if (count, held[child]) != before:  # usually all children get the same chain
-            chain, before = Chain(), (count, held[child])
-            for target in transaction.marked[:count]:
-                transaction.xattrop(chain, (), target, post_op)
-            for lock in held[child]:
-                lock.unlock(chain, (), transaction.call, transaction.domain)
-        if chain.steps:
-            chains[child] = chain
-    outcomes = yield _phase("post-op and unlock", transaction, chains)
-    transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in dirty_counts]
-    for child, outcome in outcomes.items():
-        if _error(outcome):  # the steps after the failed one were not executed
-            tried = len(outcome.value or ()) - dirty_counts[child]
-            transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
-
-
-def _phase(name: str, transaction: Transaction, chains: Mapping[int, Chain]) -> Phase:
-    """Return a phase that sends each child its chain."""
-
-    def send() -> Answers[Any]:
-        answers: Answers[Any] = Answers()
-        for child in sorted(chains):
-            answers.call((transaction.afr.children[child],), send_compound, chains[child].steps)
-        return answers
-
-    return Phase(name, send)
-
-
-def _successes(outcome: Outcome[Sequence[Outcome[Any]]]) -> list[Any]:
-    """Return the replies of the steps that a child completed."""
-    return [step.value for step in outcome.value or () if step.error is None]
-
-
-def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
-    """Return the errno of the failed step or of the whole message, or 0."""
-    return outcome.errno or (outcome.value[-1].errno if outcome.value else 0)
-
 
 # --- writes to stale copies on replicas that are back online but not yet healed ---------------------------------------
 # Such a copy takes new writes, but it may have been edited out of band while the replica was offline. Before its first
@@ -262,6 +150,16 @@ LATE_OBJECTS_MAX = 3
 """How many times a transaction retakes its locks because the object has only just appeared on a replica."""
 
 
+class Stage(Enum):
+    """The five phases, in order."""
+
+    LOCK = auto()
+    PRE_OP = auto()
+    CHANGE = auto()
+    POST_OP = auto()
+    UNLOCK = auto()
+
+
 class InDoubt(OSError):
     """Nothing was changed, because it is not known which copies are good, usually after a change of unknown outcome.
 
@@ -318,8 +216,6 @@ class Transaction:
     """The (lock, replica) pairs that are held."""
     queued: dict[Gfid, Update] = field(init=False, factory=dict)
     """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
-    pre_op_sent: Answers[Any] | None = field(init=False, default=None)
-    """The pre-op replies, if the lock and pre-op were sent before `begin`."""
     _own_dirty_max: int = field(init=False, default=1)
     """The most dirty counts that can belong to this client at its pre-op. Only a directory can have several."""
     _foreign_dirty: Mapping[int, Changelog] = field(init=False, default={})
@@ -405,63 +301,41 @@ class Transaction:
             self._last_call, self._last_call_owned = call, call.owned_by(self.call.lk_owner, call.xdata)
         return self._last_call_owned
 
-    # --- lock --------------------------------------------------------------------------------------------------------
+    # --- the five phases ---------------------------------------------------------------------------------------------
+
+    def phases(self, stage: Stage, change: Iterable[Phase] | None = None) -> Phases[bool]:
+        """Run the transaction from `stage` on. A phase that fails skips to the one that undoes its work.
+
+        Without a `change`, return True before the third phase: the transaction is open, until `end` resumes it.
+        Otherwise return False when no lock remains. If the changes could not begin, `error` says why.
+        """
+        if stage is Stage.LOCK:
+            if not self._check_quorum(self.participants.live):
+                raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
+            stage = Stage.PRE_OP if (yield from self._lock()) else Stage.UNLOCK
+        if stage is Stage.PRE_OP:
+            may_change = (yield from self._pre_op()) and (yield from self._check_copies())
+            stage = Stage.CHANGE if may_change else Stage.POST_OP
+        if stage is Stage.CHANGE:
+            if change is None:
+                return True
+            yield from change
+            stage = Stage.POST_OP if (yield from self._conclude_changes()) else Stage.UNLOCK
+        if stage is Stage.POST_OP:
+            yield from self._post_op()
+        if stage is Stage.UNLOCK or self.granted:
+            yield from self._unlock()
+        if self.outcome_unknown or self.participants.blamed & self.afr.replicas.up:
+            self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
+        return False
 
     def begin(self) -> Phases[bool]:
-        """Lock and pre-op. Raise ENOTCONN if there is no quorum.
+        """Lock and pre-op, for changes that the caller runs itself. Return whether they may."""
+        return self.phases(Stage.LOCK)
 
-        Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
-        """
-        participants = self.participants
-        if self.pre_op_sent is None and not self._check_quorum(participants.live):
-            raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
-        if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
-            yield from self.begin_compound()
-        if not self.pre_op_done and not (yield from self._begin_step_by_step()):
-            return False
-        if self._foreign_dirty and self.kind is not Kind.ENTRY and (unsettled := self._unsettled_copies()):
-            if not self.settled:
-                yield from self._post_op(self.marked)
-                self.error = InDoubt()
-                return False
-            if self.kind is Kind.DATA:
-                yield from self._drop_shorter(unsettled)
-        if participants.stale_inode:
-            yield from self._prepare_stale_copies()
-        if not self._may_proceed():
-            yield from self._post_op(self.marked)
-            return False
-        if self.kind is Kind.ENTRY:
-            participants.stale_entries = frozenset(participants.live - participants.good)
-        return True
-
-    def begin_compound(self) -> Phases[bool]:
-        """Lock and pre-op in one compound call.
-
-        Return False if a replica refused. No lock or dirty flag then remains, and the transaction may begin again
-        stepwise.
-        """
-        self._register_dirty()
-        for child, changelog in (yield from lock_and_pre_op(self)):
-            self.pre_op_done = True
-            self._read_blame(child, changelog)
-        if not self.pre_op_done:
-            yield from self._unlock()  # whatever `lock_and_pre_op` could not release
-            self._renew_lock_owner()
-        return self.pre_op_done
-
-    def _begin_step_by_step(self) -> Phases[bool]:
-        if self.pre_op_sent is not None:
-            return (yield from self._pre_op())
-        yield from self._lock()
-        for _ in range(LATE_OBJECTS_MAX):
-            if not self._not_found or not self._may_proceed() or not (yield from self._found_late()):
-                break
-            yield from self._lock()
-        if not self._may_proceed():
-            yield from self._unlock()
-            return False
-        return self._may_skip_pre_op() or (yield from self._pre_op())
+    def end(self) -> Phases[bool]:
+        """Post-op and unlock, after the last change of an open transaction."""
+        return self.phases(Stage.CHANGE, ())
 
     async def run(self, phases: Phases[object]) -> None:
         """Run phases of this transaction.
@@ -477,7 +351,18 @@ class Transaction:
                 self.steps.start(self.end())
             raise
 
-    def _lock(self) -> Phases[None]:
+    # --- lock --------------------------------------------------------------------------------------------------------
+
+    def _lock(self) -> Phases[bool]:
+        """Take the locks on the replicas that have the object. Return whether the transaction may continue."""
+        yield from self._take_locks()
+        for _ in range(LATE_OBJECTS_MAX):
+            if not self._not_found or not self._may_proceed() or not (yield from self._found_late()):
+                break
+            yield from self._take_locks()
+        return self._may_proceed()
+
+    def _take_locks(self) -> Phases[None]:
         """Try each lock on all replicas concurrently. On contention, release all and block for them in order."""
         for lock in self.locks:
             answers: Answers[Any] = Answers()
@@ -568,16 +453,6 @@ class Transaction:
         else:
             to.wind(children, Translator.stat, self.call, target)
 
-    def _may_skip_pre_op(self) -> bool:
-        """Return whether `optimistic-change-log` lets this transaction skip the pre-op.
-
-        That applies to entry and metadata changes while all replicas participate and are known to be good.
-        """
-        live, replicas = self.participants.live, self.afr.replicas
-        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(live) < len(replicas.keys.pending):
-            return False
-        return all(replicas.known_readable(gfid) == live for gfid in self.gfids)
-
     def _may_proceed(self) -> bool:
         """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
         participants = self.participants
@@ -617,25 +492,41 @@ class Transaction:
     # --- pre-op ------------------------------------------------------------------------------------------------------
 
     def _pre_op(self) -> Phases[bool]:
-        """Set the dirty flag on each object and read the existing blame.
-
-        Return False, after clearing the flags and unlocking, if the change may not proceed.
-        """
+        """Set the dirty flag on each object and read the existing blame. Return whether the change may proceed."""
         self.pre_op_done = True
         self._register_dirty()
-        pre_op = Update(self.pre_op_values)
         for number, target in enumerate(self.marked, 1):
-            answers = self.pre_op_sent
-            if answers is None:
-                self.xattrop(answers := Answers(), self.afr.fencing.unfenced(self.participants.live), target, pre_op)
+            answers = self._send_pre_op(target)
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)
             for child in self.participants.live:
                 self._read_blame(child, outcomes[child].reply.values)
             if not self._may_proceed():
-                yield from self._post_op(self.marked[:number])
+                self.marked = self.marked[:number]  # the others have no dirty flag to clear
                 return False
+        return True
+
+    def _send_pre_op(self, target: Loc | Fd) -> Answers[Any]:
+        answers: Answers[Any] = Answers()
+        self.xattrop(answers, self.afr.fencing.unfenced(self.participants.live), target, Update(self.pre_op_values))
+        return answers
+
+    def _check_copies(self) -> Phases[bool]:
+        """Act on the counters that the pre-op has found. Return whether the change may proceed."""
+        participants = self.participants
+        if self._foreign_dirty and self.kind is not Kind.ENTRY and (unsettled := self._unsettled_copies()):
+            if not self.settled:
+                self.error = InDoubt()
+                return False
+            if self.kind is Kind.DATA:
+                yield from self._drop_shorter(unsettled)
+        if participants.stale_inode:
+            yield from self._prepare_stale_copies()
+        if not self._may_proceed():
+            return False
+        if self.kind is Kind.ENTRY:
+            participants.stale_entries = frozenset(participants.live - participants.good)
         return True
 
     def _register_dirty(self) -> None:
@@ -747,47 +638,15 @@ class Transaction:
 
     # --- post-op -----------------------------------------------------------------------------------------------------
 
-    def end(self) -> Phases[None]:
-        """Fsync overwritten data, then post-op and unlock. After an unknown outcome the dirty flags stay."""
-        yield from self._close()
-        if self.outcome_unknown or self.participants.blamed & self.afr.replicas.up:
-            self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
-
-    @property
-    def ends_cleanly(self) -> bool:
-        """Whether ending needs only the post-op and unlock: all replicas agreed and no fsync is due.
-
-        Always false with `laggard-timeout`, because the caller must learn of a late reply.
-        """
-        participants = self.participants
-        everywhere = len(participants.live) == len(self.afr.replicas.keys.pending)
-        return everywhere and not (
-            self.outcome_unknown or participants.blamed or self.unstable or self.afr.laggard_timeout
-        )
-
-    @property
-    def ends_in_background(self) -> bool:
-        """Whether the transaction ends plainly in one message, so that no caller has to wait for it.
-
-        If this client dies first, identical replicas keep a dirty flag. GlusterFS bricks need two messages, the second
-        after the reply to the first. A caller that did not wait for that and then computed for a long time would block
-        all other clients with its locks.
-        """
-        return self.ends_cleanly and accept_compound(self.afr, self.participants.live)
-
-    def _close(self) -> Phases[None]:
+    def _conclude_changes(self) -> Phases[bool]:
+        """Fsync overwritten data. Return False if the outcome is unknown, and the dirty flags must therefore stay."""
         self.afr.changed()
         if self.outcome_unknown:
             if not self.pre_op_done:  # there was no pre-op, but the healer still needs a dirty flag
-                yield from self._add_to_counters(
-                    self.marked, NO_REPLICAS, flag(self.afr.replicas.keys.dirty, self.kind)
-                )
-            yield from self._unlock()
-            return
-        if self.unstable and self.afr.ensure_durability and not (yield from self._fsync()):
-            yield from self._unlock()
-            return
-        yield from self._post_op(self.marked)
+                dirty = flag(self.afr.replicas.keys.dirty, self.kind)
+                yield from self._add_to_counters(self.marked, NO_REPLICAS, dirty)
+            return False
+        return not (self.unstable and self.afr.ensure_durability) or (yield from self._fsync())
 
     def _fsync(self) -> Phases[bool]:
         """Fsync the file, and return whether a quorum made the data durable.
@@ -816,21 +675,15 @@ class Transaction:
         fd = self.marked[0] if isinstance(self.marked[0], Fd) else Fd(self.marked[0].gfid, os.O_RDWR)
         return self.phase("fsync", children, lambda to, nodes: to.wind(nodes, Translator.fsync, self.call, fd, 1))
 
-    def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
-        """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
-        participants = self.participants
+    def _post_op(self) -> Phases[None]:
+        """Clear the dirty flags, and blame the replicas that missed a change."""
         self._unregister_dirty()
-        to_blame = participants.blamed - participants.blame_stored
-        if self.pre_op_done and not to_blame and accept_compound(self.afr, participants.live):
-            yield from post_op_and_unlock(self, dict.fromkeys(participants.live, len(marked)))
-        elif self.pre_op_done or to_blame:
+        to_blame = self.participants.blamed - self.participants.blame_stored
+        if self.pre_op_done or to_blame:
             # One xattrop, so that no crash leaves a replica with neither the dirty flag nor the blame.
             post_op = Update(self.post_op_values if self.pre_op_done else {})
-            yield from self._add_to_counters(
-                marked, to_blame, post_op | self.afr.replicas.keys.blame(to_blame, [self.kind])
-            )
-        if self.granted:
-            yield from self._unlock()
+            blame = self.afr.replicas.keys.blame(to_blame, [self.kind])
+            yield from self._add_to_counters(self.marked, to_blame, post_op | blame)
 
     def _add_to_counters(self, marked: Sequence[Loc | Fd], to_blame: frozenset[int], update: Update) -> Phases[None]:
         """Update the counters of the marked objects, one object at a time.
@@ -940,68 +793,3 @@ class Transaction:
             return True
         self.error = combined_error(self.failures)
         return False
-
-
-# --- deferred locking -------------------------------------------------------------------------------------------------
-# A transaction on an open file on local bricks defers its lock, and usually never takes it.
-#
-# The lock excludes other clients and healers. Bricks with `local_locks` have no client other than this afr, whose own
-# healers and strict reads announce themselves through `OpenTransactions.released`. The lock is taken only then, before
-# they can request it. The on-disk changelog is the same as in any other transaction.
-
-ADD = XattropKind.ADD_ARRAY
-
-
-def may_defer_lock(afr: DefaultMirror, fd: Fd) -> bool:
-    """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
-    for child in afr.children:
-        if child not in fd.slots or not features_of(child).local_locks:
-            return False
-    replicas = afr.replicas
-    if not is_healthy(afr) or not afr.is_alone or afr.suspects.children or replicas.keys.arbiters:
-        return False
-    state = replicas.inodes.known(fd.gfid)
-    if state is None or state.epoch != replicas.epoch or state.missed_removal:
-        return False
-    return len(state.readable) == len(replicas.up)
-
-
-def pre_op_unlocked(transaction: Transaction) -> bool:
-    """Do the pre-op without the lock.
-
-    Return False if a replica refused or has other counters set. The lock is then taken, and `Transaction.begin`
-    evaluates the replies.
-    """
-    children, values = transaction.afr.children, transaction.pre_op_values
-    replies = wind_fast(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
-    if type(replies) is list and [reply.values for reply in replies].count(values) == len(children):
-        transaction.pre_op_done = True
-        return True
-    transaction.pre_op_sent = answers_of(children, replies)
-    take_lock(transaction)
-    return False
-
-
-def take_lock(transaction: Transaction) -> None:
-    """Take the deferred lock, which turns the transaction into an ordinary one."""
-    afr, answers = transaction.afr, Answers[Any]()
-    lock = InodeLock.for_data(transaction.marked[0])
-    lock.take(
-        answers, afr.fencing.unfenced(transaction.participants.live), transaction.call, transaction.domain, wait=False
-    )
-    outcomes = transaction.steps.by_child(answers.outcomes)
-    transaction.locks = [lock]
-    transaction.granted = [(lock, child) for child, outcome in outcomes.items() if outcome.ok]
-    transaction.drop(outcomes)
-
-
-def post_op_unlocked(transaction: Transaction) -> Answers[Any] | None:
-    """Do the post-op of a transaction that `ends_cleanly`. A replica that refuses keeps its dirty flag.
-
-    Return None if all replicas succeeded immediately, else their answers.
-    """
-    afr = transaction.afr
-    afr.changed()
-    args = transaction.call, transaction.marked[0], ADD, transaction.post_op_values
-    replies = wind_fast(afr.children, "fxattrop", args)
-    return replies if isinstance(replies, Answers) else None
