@@ -135,6 +135,42 @@ def test_imports_point_to_lower_layers():
     assert [str(each) for each in all_imports() if not is_allowed(each)] == []
 
 
+AFR = Path("translators/cluster/afr")
+
+
+def afr_imports() -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Yield the importer and the imported file of each import inside afr, as path components below its package."""
+    for each in all_imports():
+        if each.importer.is_relative_to(AFR) and each.imported.is_relative_to(AFR):
+            yield each.importer.relative_to(AFR).parts, each.imported.relative_to(AFR).parts
+
+
+def test_afr_protocols_import_only_themselves_and_the_mirror():
+    parts = ("mirror", "default", "strict")
+    found = {(importer[0], imported[0]) for importer, imported in afr_imports() if importer[0] in parts}
+
+    assert found == {(part, used) for part in parts for used in (part, "mirror")}
+
+
+def test_packages_inside_afr_have_no_cycle():
+    """Among the modules and subpackages of one package, each subpackage counts as a whole."""
+    sorter = TopologicalSorter()
+    for importer, imported in afr_imports():
+        depth = next(n for n, (one, other) in enumerate(zip(importer, imported, strict=False), 1) if one != other)
+        sorter.add("/".join(importer[:depth]), "/".join(imported[:depth]))
+    try:
+        assert {"default/txn", "mirror/membership", "strict"} <= set(sorter.static_order())
+    except CycleError as error:
+        pytest.fail(" imports\n".join(reversed(error.args[1])))
+
+
+def test_afr_does_not_probe_its_own_attributes():
+    files = [file for file in modules().values() if file.is_relative_to(AFR)]
+    names = [(file, node) for file in files for node in syntax_of(file) if isinstance(node, ast.Name)]
+
+    assert [f"{file}:{node.lineno}" for file, node in names if node.id == "hasattr"] == []
+
+
 def test_translator_package_is_imported_only_through_its_init():
     foreign = [each for each in all_imports() if package_of(each.imported) not in (None, package_of(each.importer))]
 

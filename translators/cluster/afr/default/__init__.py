@@ -1,1 +1,16 @@
-"""The default protocol."""
+"""The default protocol: a quorum applies a change, and blames the replicas that missed it.
+
+`docs/design/replication.md` and `docs/design/healing.md` have the rules. Modules and packages, in reading order:
+
+    fops           the fops
+    txn            write transactions
+    inspection     which copies of an object are good
+    read           lookups, listings and reads from a good replica
+    journal        the entries that a replica missed, and their pre-images
+    reconcile      which object belongs at a name when replicas differ
+    heal           self-heal
+    reconfigure    accepting and removing replicas
+    admin          a requested heal, and the checks before a removal
+    state          the state that these share
+    protocol       the implementation of `ReplicationProtocol`
+"""

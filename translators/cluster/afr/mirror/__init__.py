@@ -1,1 +1,41 @@
-"""What both replication protocols share. This package imports neither."""
+"""What both replication protocols share.
+
+Start here:
+
+    protocol       the interface that each protocol implements
+    assembly       construction, child events and operator commands
+    replica_set    the state that all components share; read replica selection
+    query          asking the replicas: found, absent or unknown
+
+Replicas:
+
+    members        the record and the state machine of each replica
+    replicas       the online replicas, cached object state, suspect replicas, clock skew
+    fencing        fencing of stragglers
+    membership     which disks belong, and which of them may serve
+    quorum         quorum and blame, as pure functions
+
+What a brick stores:
+
+    superblock     the records on its root
+    changelog      pending counters and dirty flags, and their keys
+    journal        the pages of its change journal
+    listing        its directories
+    scan           its heal indices, tree walks and gfid-to-path search
+
+Services:
+
+    lock_types     inode, entry and fcntl locks
+    locks          locks on all replicas, and open fds
+    resolve        `Features`, and stat by path
+    heal           the heal service and its log, comparison and conflict copies
+    trigger        polling for what other clients have left unhealed
+
+For the operator:
+
+    options        the options and their validation; per-file replica counts
+    policy         the policies that choose between versions
+    status         problems and remedies
+    report         wording and errors in heal reports
+    admin          the control protocols
+"""

@@ -263,7 +263,7 @@ _ALL_BLAMED, _OUTDATED = b"all", b"behind"
 
 @frozen
 class ResyncMarker:
-    """Marks a replica that must not serve without a complete one (see `membership.outdated`)."""
+    """Marks a replica that must not serve without a complete one (see `membership.resync`)."""
 
     sources: tuple[str, ...] = ()
     """The names of the replicas from which it is resynced."""

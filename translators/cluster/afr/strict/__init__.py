@@ -2,6 +2,7 @@
 
 Modules, in reading order:
 
+    fops           the fops
     rules          the stored record and the decisions, as pure functions
     holds          the lock, dirty flag and terms of one object
     transaction    changes under several holds; this client's table of holds
@@ -10,10 +11,9 @@ Modules, in reading order:
     reads          lookups, reads and listings
     names          changes to directory entries
     sweep          destroying parked objects
-    fops           the fop table
     survey         what an object needs from the healer
     healer         heals and scrubs of the volume
     conflicts      choosing a source where terms do not decide
-    conversion     switching a volume to and from the mode
-    admin          the operator's commands
+    reconfigure    accepting a disk
+    protocol       the implementation of `ReplicationProtocol`
 """

@@ -1,6 +1,5 @@
 """Self-heal: finding replicas that differ and bringing them back in sync.
 
-- `service`: when heals run, and who is notified. The healer of `strict-writes` shares it.
 - `daemon`: finds the objects that need healing, and starts one sweep at a time.
 - `sweep`: the passes of one heal. `scheduler` orders the objects of a pass.
 - `repairs`: the heals that a caller's fop waits for.
@@ -13,15 +12,15 @@
 - `renames`: out-of-band renames, rename cycles, and cleanup after moves and removals.
 - `batch`: batch heal and creation of small files.
 - `context`: the state of one object's heal, and its primitives for inspecting, locking and blaming.
-- `compare`: comparison of contents and attributes.
+- `sources`: which copy is the source when contents or attributes differ without changelog counters.
+- `compare`: sparse and unreadable copies, and the keys of mirrors above.
 - `conflict_copies`: saving a losing version under another name.
 - `resync`: the full heal after a power loss, and nested split-brain.
 - `lost_files`: files that a replica has lost with one disk of its pool.
 - `replica_count`: per-file replica counts and arbiters.
-- `decisions`: the log of what heals change, and why.
-- `pending`: the backlog that `status` reports.
-- `history`: the heal history and the scrub cursor.
-- `throttle`: rate limiting, progress and pipelining.
+- `outdated`: keeps a replica that has missed changes from serving alone.
+- `scrub`: compares groups of objects.
+- `pending`, `conflicts`: the backlog and the conflicts that `status` reports.
 
-The rules that decide between differing replicas are in the package `reconcile`.
+The rules for directory entries are in `reconcile`. `mirror.heal` has the service that runs heals, and their log.
 """

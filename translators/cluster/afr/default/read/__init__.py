@@ -1,8 +1,7 @@
 """The read path: lookups, listings and reads, served from replicas that have missed nothing.
 
-- `inspection`: reads the changelog counters of an object to find its good copies.
 - `inode_read`: reads from one good copy with failover, and implements `strict-reads`.
 - `lookup`: resolves a name to an object.
 - `readdir`: merges the listings of the replicas.
-- `fast_path`: shortcuts for stat and lookup when all replicas agree.
+- `fast_path`: shortcuts for lookups when all replicas agree.
 """

@@ -1,1 +1,9 @@
-"""What both healers share."""
+"""What the healers of both protocols share.
+
+service           when heals run, and who is notified
+decisions         the log of what heals change, and why
+compare           comparison of contents and attributes
+conflict_copies   the names and the list of saved versions
+history           the heal history and the scrub cursor
+throttle          rate limiting, progress and pipelining
+"""

@@ -213,7 +213,7 @@ def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes
 
 
 def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `txn.inode_write`)."""
+    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `default.txn.inode_write`)."""
     return {name: value for name, value in xattrs.items() if not is_dirty_key(name)}
 
 

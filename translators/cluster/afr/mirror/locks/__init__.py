@@ -1,10 +1,7 @@
 """Locking across all replicas, and the fds that callers have open.
 
-Modules:
-
-    internal       the lock types: inode ranges, directory entries and fcntl locks
-    held           a context manager that locks several replicas, for healers and some reads
-    forwarded      locks taken for callers above, on all online replicas or on none
-    posix          applications' fcntl locks, and their recovery after a reconnect
-    open_fds       open fds, which are reopened on replicas that reconnect
+held           a context manager that locks several replicas, for healers and some reads
+forwarded      locks taken for callers above, on all online replicas or on none
+posix          applications' fcntl locks, and their recovery after a reconnect
+open_fds       open fds, which are reopened on replicas that reconnect
 """

@@ -287,5 +287,5 @@ async def test_cancelled_open_releases_fd_on_replica_that_replies_late(fop: str)
         await bench.graph.tasks.finish()
 
         assert not fd.slots
-        assert not afr_of(bench).replicas.in_flight
+        assert not afr_of(bench).protocol.in_flight
         assert not lock_count(bench)
