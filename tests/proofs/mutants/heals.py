@@ -20,10 +20,10 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import reconfigure
 from volgraph.translators.cluster.afr.default.heal import batch, context, entry
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.default.inspection import look
 from volgraph.translators.cluster.afr.mirror import quorum, scan
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.mirror.membership.resync import ResyncMarkers
-from volgraph.translators.cluster.afr.mirror.query import look
 from volgraph.translators.storage.memory import Memory, MemoryStore, attr_ops
 
 

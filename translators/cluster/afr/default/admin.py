@@ -7,11 +7,11 @@ from collections.abc import Collection, Sequence
 
 import anyio
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fan_out
+from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remaining
 from volgraph.graph.healing import HealItem, HealReport, HealRequest
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import fill_paths, visit_tree
 
@@ -20,7 +20,7 @@ from ..mirror.heal.throttle import Throttle
 from ..mirror.members import Reject
 from ..mirror.membership.reconfigure import were_never_filled
 from ..mirror.policy import Policy
-from ..mirror.query import copies_with_counters
+from ..mirror.query import copies_with_counters, query
 from ..mirror.quorum import lacking
 from ..mirror.superblock import ResyncMarker
 from .heal.conflicts import entry_conflicts
@@ -102,19 +102,19 @@ class RequestedHeal:
     async def _record_conflicts(self, gfids: Collection[Gfid]) -> None:
         """Record the conflicts without pending counters, so that `status` shows them even after a one-path heal."""
         if gfids:
-            with ignoring(log):  # a replica went offline; the report still lists them
+            with best_effort(log):  # a replica went offline; the report still lists them
                 await note_undecided(self.afr, set(gfids).difference(await self.afr.healer.marked() or ()))
 
 
 async def _possibly_unequal(afr: DefaultMirror, gfids: Sequence[Gfid]) -> list[Gfid]:
     """Drop the files whose size, mtime, mode and owner agree on all replicas: a comparison would read them in full."""
-    children, equal = afr.replicas.children_up(), set[Gfid]()
+    children, equal = sorted(afr.replicas.up), set[Gfid]()
     if len(children) < 2:
         return []
 
     async def check(gfid: Gfid) -> None:
-        outcomes = await fan_out(children, Translator.lookup, Call(pid=-1), Loc(gfid))
-        found = [each.value.iatt for each in outcomes if each.value is not None and not each.value.iatt.is_dir]
+        replies = (await query(afr, Call(pid=-1), Loc(gfid), children)).partition().found
+        found = [each.iatt for each in replies.values() if not each.iatt.is_dir]
         if len(found) == len(children) and len({(f.size, f.mtime_ns, f.mode, f.uid, f.gid) for f in found}) == 1:
             equal.add(gfid)
 
@@ -175,10 +175,10 @@ async def remaining_without(afr: DefaultMirror, name: str) -> Remaining:
     left |= behind
     if left:
         report = await afr.pending(on=left)
-        report.pending = [item for item in report.pending if item.blamed and not item.sources]
+        report.pending = [item for item in report.pending if item.errors or (item.blamed and not item.sources)]
         for item in (await fill_paths(afr, report)).pending:
             if item.path is not None:
-                for replica in item.blamed:
+                for replica in item.blamed or [name for name, _ in item.errors]:
                     incomplete.setdefault(replica, []).append(bytes(item.path))
     return Remaining(incomplete={replica: sorted(paths) for replica, paths in incomplete.items()})
 

@@ -1,78 +1,104 @@
 """Inspection: reading the changelog counters of an object to determine which copies are good.
 
-Counters alone do not reveal every stale copy. A copy is also refused if a damaged one may be newer, or if it belongs to
-an open file whose unlink the replica missed.
+Counters alone do not reveal every stale copy. A copy is also refused if an unreadable one may be newer, or if it
+belongs to an open file whose unlink the replica missed.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Collection, Mapping
 from typing import NoReturn
 
-from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Outcome, fail
+from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Xdata, children_first, fail
+from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.features import PathHint
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import XATTROP_KEY
 
 from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind
-from ..mirror.query import copies_of, look
+from ..mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
+from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Inspection
 from .state import DefaultMirror
 
 log = get_logger("afr")
 
-# --- damaged copies ---------------------------------------------------------------------------------------------------
-# Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
+# --- copies that cannot be read ---------------------------------------------------------------------------------------
+# Protection against stale reads when the newest copy fails its lookup, or is on an offline disk of a unify.
 #
-# The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
+# The counters of such a copy are unknown, but its brick's heal index still shows whether it blames any replica.
 
 
 async def may_be_newer(
-    afr: DefaultMirror, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]
+    afr: DefaultMirror, gfid: Gfid, unread: Collection[int], others: Mapping[int, Copy]
 ) -> list[int]:
-    """Return the damaged copies that may have changes which all `others` lack.
+    """Return the `unread` copies that may have changes which all `others` lack.
 
     There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
     not newer either.
     """
-    quorum = afr.replicas.quorum
-    if quorum.overlaps and quorum.met(others):
+    if afr.replicas.quorum.is_decisive(others):
         return []
-    candidates = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
-    return [child for child in sorted(candidates) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
+    candidates = [child for child in unread if not any(any(copy.record.pending[child]) for copy in others.values())]
+    return [child for child in sorted(candidates) if await _may_blame(afr, child, gfid)]
+
+
+async def _may_blame(afr: DefaultMirror, child: int, gfid: Gfid) -> bool:
+    """Return whether a replica's index lists an object. Without that, return whether it is known to blame any object.
+
+    A disk that fails every request then counts like an offline one, and does not take the mirror down with it.
+    """
+    try:
+        if (marked := await afr.healer.marked([XATTROP_KEY], [child])) is not None:
+            return gfid in marked
+    except OSError as error:
+        log_ignored(log, error)
+    is_needed = any(child in afr.outdated.newer_than(other) for other in afr.outdated.children)
+    return is_needed or afr.replicas.members[child].blames_peers
 
 
 async def reject_if_stale(
-    afr: DefaultMirror, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
+    afr: DefaultMirror, gfid: Gfid, unknown: Mapping[int, OSError], copies: Mapping[int, Copy]
 ) -> None:
-    """Raise an error if the readable `copies` may be stale.
+    """Raise an error if the readable `copies` may be older than one whose lookup has failed.
 
-    The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
+    The error is EUCLEAN if that copy is damaged, ENOTCONN if it is unreachable, and otherwise that of the lookup.
     """
-    for child, outcome in outcomes.items():
-        error = outcome.error
-        known = None if error is None else await _remembered(afr, child, gfid, error, copies)
+    if afr.replicas.quorum.is_decisive(copies):
+        return
+    for child, error in unknown.items():
+        known = await _remembered(afr, child, gfid, error, copies)
         if known is not None and _is_newest(afr, known, copies):
             cause = error.filename if isinstance(error, UnreachableFile) else "a disk of its pool is offline or lost"
             raise OSError(errno.ENOTCONN, f"its newest version is only on {afr.replicas.name_of(child)} ({cause})")
-    damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
-    if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
-        names = " and ".join(map(afr.replicas.name_of, newer))
-        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
+    await _reject_if_unread_is_newer(afr, gfid, unknown, copies)
+
+
+async def _reject_if_unread_is_newer(
+    afr: DefaultMirror, gfid: Gfid, unknown: Mapping[int, OSError], copies: Mapping[int, Copy]
+) -> None:
+    unread = [child for child, error in unknown.items() if error.errno in DAMAGED or error.errno not in UNAVAILABLE]
+    if newer := await may_be_newer(afr, gfid, unread, copies):
+        names, error = " and ".join(map(afr.replicas.name_of, newer)), unknown[newer[0]]
+        if error.errno in DAMAGED:
+            raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
+        raise OSError(error.errno, f"its newest version may be on {names}, where a lookup fails")
 
 
 async def _remembered(
     afr: DefaultMirror, child: int, gfid: Gfid, error: OSError, others: Collection[int]
 ) -> Remembered | None:
-    """Return what a pool has recorded about a file whose lookup failed. One behind a server has to be asked."""
+    """Return what a pool has recorded about a file whose lookup failed. Raise an error if that is unknown."""
     if isinstance(error, UnreachableFile):
         return error.remembered
     is_unreachable = error.errno in (errno.ENOTCONN, errno.EIO) and child in afr.replicas.up
-    if is_unreachable and may_have_served_pool(afr.children[child]):
-        with ignoring(log):  # it has no record, or the whole replica is going offline
+    replica = afr.children[child]
+    if is_unreachable and (may_have_served_pool(replica) or find_all(children_first(replica), Checkable)):
+        with ignoring(log, *UNAVAILABLE):  # it has no record, or the whole replica is going offline
             call = afr.replicas.own_call()
             return await afr.fencing.ask_one(child, lambda node: fetch_remembered(node, call, gfid), others)
     return None
@@ -122,37 +148,43 @@ INSPECTIONS_MAX = 8
 """Maximum number of attempts while concurrent changes keep invalidating the result."""
 
 
-async def lookup_move_counters(afr: DefaultMirror, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
+def look(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, path_hint: PathHint = ()
+) -> Awaitable[Lookups]:
+    """`query` the online replicas for an object's changelog counters, and for the xdata `asked`."""
+    counters = afr.replicas.keys.asked
+    return query(afr, call.with_xdata({**asked, **counters} if asked else counters), loc, None, path_hint)
+
+
+async def lookup_move_counters(afr: DefaultMirror, call: Call, gfid: Gfid) -> Lookups:
     """Look an object up by gfid, with its counters for missed moves."""
     return await look(afr, call, Loc(gfid), afr.replicas.keys.move_request)
 
 
-def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """Return the copies that the children found, with their counters for missed moves."""
-    return {
-        child: Copy(outcome.value.iatt, Changelog.of_moves(keys, outcome.value.xdata))
-        for child, outcome in outcomes.items()
-        if outcome.value is not None
-    }
+def moved_copies(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:
+    """Return the copies in these replies, with their counters for missed moves."""
+    return {child: Copy(reply.iatt, Changelog.of_moves(keys, reply.xdata)) for child, reply in found.items()}
 
 
-def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+def placing_copies(keys: Keys, outcomes: Lookups) -> dict[int, Copy]:
     """Return the `moved_copies` that have a say in the object's location.
 
     For a file these are the copies that hold its data, since it could not be read anywhere else. Arbiters count only
-    while a replica that may have the data is offline.
+    while the answer of a replica that may have the data is unknown.
     """
-    found, without_bytes = moved_copies(keys, outcomes), file_arbiters(copies_of(keys, outcomes))
-    holding = {child: copy for child, copy in found.items() if child not in without_bytes}
-    all_replied = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
-    return holding if holding or all_replied else found
+    found, absent, _ = outcomes.partition()
+    copies, without_bytes = moved_copies(keys, found), file_arbiters(copies_of(keys, found))
+    holding = {child: copy for child, copy in copies.items() if child not in without_bytes}
+    all_replied = len(found) + len(absent) == len(keys.pending)
+    return holding if holding or all_replied else copies
 
 
 async def stale_links(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
     """Return the replicas that missed a change of a file's link count. They are asked only if the counts differ."""
     if len({copy.iatt.nlink for copy in copies.values() if not copy.iatt.is_dir}) < 2:
         return NO_REPLICAS
-    witnesses = moved_copies(afr.replicas.keys, await lookup_move_counters(afr, afr.replicas.own_call(), gfid))
+    outcomes = await lookup_move_counters(afr, afr.replicas.own_call(), gfid)
+    witnesses = moved_copies(afr.replicas.keys, outcomes.of(copies).definite(UNAVAILABLE))
     stale = frozenset(copies) - unblamed(witnesses, [Kind.ENTRY])
     if not all(copy.iatt.nlink for copy in copies.values()):  # an open file without a name gets no counter
         stale |= afr.replicas.inodes[gfid].missed_removal
@@ -218,12 +250,15 @@ async def inspect(afr: DefaultMirror, call: Call, gfid: Gfid) -> Inspection:
         ):
             raise fail(errno.ENOTCONN, f"{afr.name}: too few replicas replied for a quorum")
         require_quorum(afr, outcomes)
-        copies = copies_of(afr.replicas.keys, outcomes)
+        found, absent, unknown = outcomes.partition()
+        copies = copies_of(afr.replicas.keys, found)
         if not copies:
+            if absent and not afr.replicas.quorum.is_decisive(absent):
+                await _reject_if_unread_is_newer(afr, gfid, unknown, copies)
             error = combined_error(list(outcomes.values()))
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
-        if len(copies) < len(outcomes):
-            await reject_if_stale(afr, gfid, outcomes, copies)
+        if unknown:
+            await reject_if_stale(afr, gfid, unknown, copies)
         inspection = inspection_of(afr, gfid, epoch, moment, copies)
         inspection.stale_links = await stale_links(afr, gfid, copies)
         if afr.replicas.inodes[gfid].learn(inspection):
@@ -242,7 +277,7 @@ def inspection_of(afr: DefaultMirror, gfid: Gfid, epoch: int, moment: int, copie
     return Inspection(epoch, moment, copies, good, afr.protocol.transactions.own_dirty_counts(gfid, moment))
 
 
-def require_quorum(afr: DefaultMirror, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+def require_quorum(afr: DefaultMirror, outcomes: Lookups) -> None:
     """Raise an error unless a quorum has reported what it has.
 
     A child with a failing disk may be the only one that blames another replica.

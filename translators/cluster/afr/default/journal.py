@@ -28,7 +28,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.errors import ABSENT, DAMAGED
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
@@ -46,9 +46,10 @@ from ..mirror.changelog import CONTENTS, COUNTERS, Changelog, Journal, Kind
 from ..mirror.journal import NO_JOURNAL, Support, journal_page, journal_support, read_journal
 from ..mirror.lock_types import EntryLock
 from ..mirror.locks.held import held
-from ..mirror.query import copies_of, look
+from ..mirror.query import UNAVAILABLE, copies_of
 from ..mirror.quorum import Copy, accusers, later_than_accusers, stamp_rules_out_edit
 from ..mirror.scan import find_on, probe
+from .inspection import look
 from .state import DefaultMirror
 
 log = get_logger("afr")
@@ -333,9 +334,9 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
     a different replica would win in each directory of a move.
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
-    with ignoring(log), afr.protocol.transactions.released((gfid,)):
+    with best_effort(log), afr.protocol.transactions.released((gfid,)):
         async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
-            copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(gfid)))
+            copies = copies_of(afr.replicas.keys, (await look(afr, call, Loc(gfid))).definite(UNAVAILABLE))
             for holder, name in found.items():
                 if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
                     continue

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail, fan_out
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.errors import ABSENT
@@ -49,6 +49,7 @@ from ..mirror.membership.reconfigure import (
     write_lists,
 )
 from ..mirror.membership.resync import ResyncMarkers
+from ..mirror.query import DEFINITE, Lookups, query
 from ..mirror.quorum import contents_of, naming_full_replica
 from ..mirror.replicas import Replicas
 from ..mirror.report import difference
@@ -337,13 +338,13 @@ async def _assign_gfids(afr: DefaultMirror, witnesses: Collection[int]) -> None:
 
 async def _with_gfid(afr: DefaultMirror, witnesses: Collection[int], loc: Loc) -> Iatt | None:
     """Look up a name on all `witnesses`, assigning a gfid where it is missing. Return the first attributes found."""
-    nodes, call = [afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()
-    outcomes = await fan_out(nodes, Translator.lookup, call, loc)
-    known = {outcome.value.iatt.gfid for outcome in outcomes if outcome.value is not None}
-    if len(known) <= 1 and any(outcome.errno == errno.ENODATA for outcome in outcomes):
+    call = afr.replicas.own_call()
+    outcomes = await query(afr, call, loc, witnesses)
+    known = {reply.iatt.gfid for reply in outcomes.definite(DEFINITE).values()}
+    if len(known) <= 1 and any(outcome.errno == errno.ENODATA for outcome in outcomes.values()):
         wanted = next(iter(known)) if known else afr.seams.new_gfid()
-        outcomes = await offer_gfid(call, loc, wanted, outcomes)
-    return next((outcome.value.iatt for outcome in outcomes if outcome.value is not None), None)
+        outcomes = Lookups(zip(outcomes, await offer_gfid(call, loc, wanted, outcomes.values()), strict=True))
+    return next((reply.iatt for reply in outcomes.definite(DEFINITE).values()), None)
 
 
 async def blame_everything(

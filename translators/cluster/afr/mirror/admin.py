@@ -23,7 +23,7 @@ from volgraph.graph.admin import (
     members_of,
 )
 from volgraph.graph.healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.translator import implementation_of
 
@@ -70,7 +70,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         afr, history = self.afr, await history_of(self.afr)
         changed = None
         if afr.replicas.up and not afr.replicas.all_online:
-            with ignoring(log):  # the time is then unknown, but the rest of the history holds
+            with best_effort(log):  # the time is then unknown, but the rest of the history holds
                 changed = await last_change(afr)
         leaves = tuple((await stored_leaves(afr)).items())
         return HealHistory(history.healed_at or None, history.compared_at or None, changed, leaves)

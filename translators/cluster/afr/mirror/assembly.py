@@ -25,7 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.healing import HealItem, HealReport
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import WalkCounter
 
 from .changelog import Field, Keys
@@ -316,7 +316,7 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         if len(self.replicas.up) > 1 and child_name in self.kept_out:
-            with ignoring(log):  # a failing disk must not block the replacement of another
+            with best_effort(log):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
         self.healer.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]

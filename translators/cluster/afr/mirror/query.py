@@ -1,11 +1,20 @@
-"""Queries of the replicas."""
+"""Queries of the replicas. Each replica's answer is found, absent or unknown, and unknown is never taken for absent.
+
+A replica whose lookup has failed may have the only current copy, and the only counters that show this. So there are two
+ways to get at the copies that `query` has found: `Lookups.definite` raises the error of such a replica, and
+`Lookups.partition` hands it to the caller.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+import errno
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from itertools import islice
+from typing import NamedTuple
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, Xdata, wind
+from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, wind
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.fanout import call_each
 from volgraph.graph.features import PathHint, lookup_path
 from volgraph.graph.runtime.tasks import checkpoint
@@ -13,78 +22,143 @@ from volgraph.graph.walk import count_entries
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
 from .changelog import Changelog, Keys
-from .quorum import Copy
+from .quorum import Copy, lacking
 from .replica_set import ReplicaSet
 
+UNSUPPORTED = (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENAMETOOLONG)
+"""The errors of a brick that does not know a key, or cannot represent a name."""
+DEFINITE = (*ABSENT, errno.ENOTDIR, *DAMAGED, *filter(None, UNUSABLE), *UNSUPPORTED)
+"""The errors of a replica that has nothing usable to report, where a retry would not change that.
 
-async def look(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, path_hint: PathHint = ()
-) -> dict[int, Outcome[LookedUp]]:
-    """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
+Any other error, such as EIO or ENOTCONN, must fail the heal that depends on the answer.
+"""
+UNAVAILABLE = (*DEFINITE, errno.ENOTCONN)
+"""Those errors, and that of a replica that is offline. Code that works without offline replicas may tolerate these."""
 
-    With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object on that child.
+
+class Partition(NamedTuple):
+    found: dict[int, LookedUp]
+    absent: set[int]
+    unknown: dict[int, OSError]
+
+
+class Lookups(dict[int, Outcome[LookedUp]]):
+    """The outcomes of one lookup, by replica."""
+
+    __slots__ = ()
+
+    def partition(self) -> Partition:
+        """Sort the replicas by their answer."""
+        parts = Partition({}, set(), {})
+        for replica, outcome in self.items():
+            if outcome.error is None:
+                parts.found[replica] = outcome.reply
+            elif outcome.error.errno in ABSENT:
+                parts.absent.add(replica)
+            else:
+                parts.unknown[replica] = outcome.error
+        return parts
+
+    def definite(self, tolerated: Collection[int] = ()) -> dict[int, LookedUp]:
+        """Return the replies that found the object. Raise the error of an unknown answer, unless it is `tolerated`."""
+        found, _, unknown = self.partition()
+        for error in unknown.values():
+            if error.errno not in tolerated:
+                raise error
+        return found
+
+    def of(self, replicas: Iterable[int]) -> Lookups:
+        """Return the outcomes of those `replicas` that were asked."""
+        return Lookups({replica: self[replica] for replica in replicas if replica in self})
+
+
+async def query(
+    afr: ReplicaSet, call: Call, loc: Loc, on: Iterable[int] | None = None, path_hint: PathHint = ()
+) -> Lookups:
+    """Look an object up on every online replica, where a straggler counts as offline, or on all the replicas `on`.
+
+    With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object there.
     """
-    counters, children = afr.replicas.keys.asked, afr.replicas.children_up()
-    asking = call.with_xdata({**asked, **counters} if asked else counters)
-    answers = (
-        call_each(children, lookup_path, asking, path_hint)
-        if path_hint
-        else wind(children, Translator.lookup, asking, loc)
-    )
-    if afr.laggard_timeout:
-        good = afr.replicas.known_readable(loc.gfid) or frozenset(afr.replicas.up)
-        outcomes = await afr.fencing.gather(answers, good)
+    replicas = afr.replicas
+    nodes = replicas.children_up() if on is None else [afr.children[replica] for replica in sorted(on)]
+    answers = call_each(nodes, lookup_path, call, path_hint) if path_hint else wind(nodes, Translator.lookup, call, loc)
+    if afr.laggard_timeout and on is None:
+        outcomes = await afr.fencing.gather(answers, replicas.known_readable(loc.gfid) or frozenset(replicas.up))
     else:
         outcomes = await answers.all()
-    return {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
+    return Lookups({replicas.index[outcome.child]: outcome for outcome in outcomes})
 
 
-def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
-    """Return the copies that the children found, with their changelog counters."""
-    return {
-        child: Copy(outcome.value.iatt, Changelog.read(keys, outcome.value.xdata))
-        for child, outcome in outcomes.items()
-        if outcome.value is not None
-    }
+def copies_of(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:
+    """Return the copies in these replies, with their changelog counters."""
+    return {replica: Copy(reply.iatt, Changelog.read(keys, reply.xdata)) for replica, reply in found.items()}
 
 
-async def nothing_is_pending(afr: ReplicaSet) -> bool:
-    """Return whether no online replica blames another for any object.
+def unchecked_error(afr: ReplicaSet, unknown: Mapping[int, OSError]) -> OSError:
+    """Return the error for a report or a guard that lacks these answers. It names the first replica."""
+    replica = min(unknown)
+    return OSError(unknown[replica].errno, f"{unknown[replica].strerror} on {afr.replicas.name_of(replica)}")
 
-    Return False if one cannot report that, such as a volume that is distributed over several bricks.
-    """
-    asking = afr.replicas.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
-    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
-    return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
 
+# --- objects with changelog counters ----------------------------------------------------------------------------------
 
 CONCURRENT_LOOKUPS = 128
 LOOKED_AT_MAX = 2000
 """The sample size from which larger totals are estimated. Gfids are random, so any subset is representative."""
 
 
-async def copies_with_counters(
-    afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
-) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
-    """Yield each of the `gfids` that has changelog counters, with its copies. Lookups are batched.
+async def nothing_is_pending(afr: ReplicaSet) -> bool:
+    """Return whether every online replica reports that it blames no other for any object.
 
-    `on` selects the children to ask; the default is those online.
+    A volume that is distributed over several bricks cannot report that.
+    """
+    roots = await query(afr, afr.replicas.own_call().with_xdata({COUNT_KEY: COUNT_VALUE}), ROOT_LOC)
+    found, absent, unknown = roots.partition()
+    return not absent and not unknown and all((root.xdata or {}).get(COUNT_KEY) == 0 for root in found.values())
+
+
+async def read_counters(
+    afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
+) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy], Mapping[int, OSError]], None]:
+    """Query many objects in batches, and yield each that has changelog counters or may have some.
+
+    With it come its copies, and the errors of the replicas whose counters are unknown. `on` selects the replicas to
+    ask; the default is those online.
     """
     waiting = iter(gfids)
     while some := list(islice(waiting, CONCURRENT_LOOKUPS)):
         count_entries(len(some))
         await checkpoint()
-        asked = afr.replicas.up if on is None else on
-        children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
+        asked, answers = sorted(afr.replicas.up if on is None else on), Answers[LookedUp]()
         asking = afr.replicas.own_call().with_xdata(dict(afr.replicas.keys.asked))
         for gfid in some:
-            answers.wind(children, Translator.lookup, asking, Loc(gfid))
-        outcomes = await afr.fencing.gather(answers, asked)
-        for number, gfid in enumerate(some):
-            of_one = outcomes[number * len(children) : (number + 1) * len(children)]
-            copies = copies_of(afr.replicas.keys, {afr.replicas.index[outcome.child]: outcome for outcome in of_one})
-            if any(copy.record.marked for copy in copies.values()):
-                yield gfid, copies
+            answers.wind([afr.children[replica] for replica in asked], Translator.lookup, asking, Loc(gfid))
+        outcomes = iter(await afr.fencing.gather(answers, asked))
+        for gfid in some:
+            found, _, unknown = Lookups({replica: next(outcomes) for replica in asked}).partition()
+            copies = copies_of(afr.replicas.keys, found)
+            unknown = {each: error for each, error in unknown.items() if not _is_dispensable(afr, each, error, copies)}
+            if unknown or any(copy.record.marked for copy in copies.values()):
+                yield gfid, copies, unknown
+
+
+def _is_dispensable(afr: ReplicaSet, replica: int, error: OSError, copies: Mapping[int, Copy]) -> bool:
+    """Return whether an `UNAVAILABLE` copy is stale according to the others, or those have seen every change."""
+    return error.errno in UNAVAILABLE and (replica in lacking(copies) or afr.replicas.quorum.is_decisive(copies))
+
+
+async def copies_with_counters(
+    afr: ReplicaSet, gfids: Sequence[Gfid]
+) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
+    """Like `read_counters`, but raise an error if a replica's counters are unknown."""
+    async with aclosing(read_counters(afr, gfids)) as objects:
+        async for gfid, copies, unknown in objects:
+            if unknown:
+                raise unchecked_error(afr, unknown)
+            yield gfid, copies
+
+
+# --- free space -------------------------------------------------------------------------------------------------------
 
 
 async def least_space(afr: ReplicaSet, call: Call, loc: Loc) -> Space:

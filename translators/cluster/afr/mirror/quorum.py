@@ -49,6 +49,10 @@ class Quorum:
             return True
         return self.tie_break and 2 * len(present) == self.children and 0 in present
 
+    def is_decisive(self, present: Collection[int]) -> bool:
+        """Return whether every acknowledged change has reached one of these replicas."""
+        return self.overlaps and self.met(present)
+
 
 def quorum_of(kind: str, count: int, children: int) -> Quorum:
     """Return the quorum for the options. `kind` is none, fixed, auto, or "" (auto for more than two children)."""

@@ -23,14 +23,13 @@ from volgraph.graph import (
     Iatt,
     Loc,
     LookedUp,
-    Outcome,
     State,
     Translator,
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
@@ -46,21 +45,13 @@ from volgraph.translators.storage.changelog import (
 
 from .changelog import ZEROS, Changelog, Update
 from .listing import entries_of, list_entries
-from .query import look
+from .query import DEFINITE
 from .quorum import Copy, naming_full_replica
 from .replica_set import ReplicaSet
 
 log = get_logger("afr")
 
 # --- single objects ---------------------------------------------------------------------------------------------------
-
-UNSUPPORTED = (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENAMETOOLONG)
-"""The errors of a brick that does not know a key, or cannot represent a name."""
-DEFINITE = (*ABSENT, errno.ENOTDIR, *DAMAGED, *filter(None, UNUSABLE), *UNSUPPORTED)
-"""The errors that answer a query: the replica has nothing usable to report, and a retry would not change that.
-
-Any other error, such as EIO or ENOTCONN, leaves the answer unknown, and must fail the heal that depends on it.
-"""
 
 
 async def find_on(node: Translator, call: Call, loc: Loc) -> LookedUp | None:
@@ -78,15 +69,6 @@ async def probe(afr: ReplicaSet, child: int, loc: Loc, call: Call | None = None)
     keys = afr.replicas.keys
     found = await find_on(afr.children[child], (call or afr.replicas.own_call()).with_xdata(keys.asked), loc)
     return None if found is None else Copy(found.iatt, Changelog.read(keys, found.xdata))
-
-
-async def look_definite(afr: ReplicaSet, call: Call, loc: Loc) -> dict[int, Outcome[LookedUp]]:
-    """Like `look`, but raise any error that is not `DEFINITE`."""
-    outcomes = await look(afr, call, loc)
-    for outcome in outcomes.values():
-        if outcome.error is not None and outcome.errno not in DEFINITE:
-            raise outcome.error
-    return outcomes
 
 
 async def gfid_at(child: Translator, call: Call, loc: Loc) -> Gfid | None:
@@ -111,7 +93,7 @@ async def path_on(child: Translator, call: Call, directory: Gfid) -> bytes:
 async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
     """Return the path of a directory on any replica, or `b""`. Errors are ignored, so decisions use `path_on`."""
     for child in afr.replicas.children_up():
-        with ignoring(log):
+        with best_effort(log):
             if path := await path_on(child, afr.replicas.own_call(), directory):
                 return path
     return b""
@@ -268,7 +250,7 @@ async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:
     """
     for number in sorted(afr.replicas.up - afr.choice.shared):  # shared replicas do not index our counters
         child, call = afr.children[number], afr.replicas.own_call()
-        with ignoring(log):  # the entry stays, and the next heal retries
+        with best_effort(log):  # the entry stays, and the next heal retries
             if exists:
                 await Update(dict.fromkeys(afr.replicas.keys.asked, ZEROS)).store(child, call, Loc(gfid))
                 continue

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 
-from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first, fan_out
+from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
@@ -27,6 +27,7 @@ from .membership.monitor import MembershipMonitor
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
 from .options import no_journal_warning
 from .protocol import ReplicationProtocol
+from .query import query
 from .replica_set import ReplicaSet
 from .scan import is_at, walk
 
@@ -471,8 +472,7 @@ async def _drop_mount_points(afr: ReplicaSet, names: dict[int, set[bytes]]) -> N
     for child, there in names.items():
         for name in sorted(there - common):
             loc = Loc(parent=ROOT_GFID, name=name)
-            (found,) = await fan_out([afr.children[child]], Translator.lookup, afr.replicas.own_call(), loc)
-            if found.errno != errno.EXDEV:
+            if (await query(afr, afr.replicas.own_call(), loc, [child]))[child].errno != errno.EXDEV:
                 break
             there.remove(name)
 

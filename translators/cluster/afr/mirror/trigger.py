@@ -13,7 +13,7 @@ import math
 from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 
 from .assembly import Assembly
 
@@ -83,7 +83,7 @@ class HealTrigger:
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
             before = marked
-            with ignoring(log):
+            with best_effort(log):
                 marked = await self.afr.healer.outstanding()
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
@@ -103,7 +103,7 @@ class HealTrigger:
         Its pending counters stay until the operator decides, so they cannot signal a further conflict.
         """
         for directory, before in list(self._undecided.items()):
-            with ignoring(log):
+            with best_effort(log):
                 changed = await self._times_of(directory)
                 if changed != before:
                     await self.afr.heal(directory)
@@ -126,6 +126,6 @@ class HealTrigger:
 
 
 async def _free_bytes(brick: Translator) -> int:
-    with ignoring(log):
+    with best_effort(log):
         return (await brick.statfs(Call(), ROOT_LOC)).room
     return 0

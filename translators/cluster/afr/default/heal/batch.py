@@ -49,7 +49,7 @@ from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import CAPABILITY
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
@@ -71,6 +71,7 @@ from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, S
 from volgraph.translators.cluster.afr.mirror.journal import NO_JOURNAL
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import wait_for_unlocks
+from volgraph.translators.cluster.afr.mirror.query import Lookups
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacking, later_than_accusers
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import NEVER_SYNCED
@@ -433,7 +434,7 @@ class Batch:
 
         files = await self._each(files, send)
         for file in files:
-            file.healing.update_copies(dict(enumerate(file.answers)))
+            file.healing.update_copies(Lookups(enumerate(file.answers)).definite())
         for child in (child for child, is_inline in enumerate(inline) if not is_inline):
             files = await self._read_on(child, files)
         if not can_batch_heal(self.afr, self.run):  # an inner afr replies even if it has just lost a replica
@@ -506,7 +507,7 @@ class Batch:
             if pre_image is not None and pre_image.is_ours:
                 file.healing.heal_targets |= {child}
         source, sinks = min(file.need.sources), file.need.to_write
-        with ignoring(log):  # the file is healed individually
+        with best_effort(log):  # the file is healed individually
             is_renamed = await find_missing_name(file.healing, source, sinks) is not None
             return not is_renamed and not await sinks_with_archive(file.healing, source, sinks)
         return False
@@ -739,7 +740,7 @@ class MissingFiles(Batch):
 
     def _is_simple(self, file: SmallFile) -> bool:
         healing, sinks = file.healing, self._missing[file.healing.gfid].lacked_by
-        healing.update_copies(dict(zip(sorted(file.locked_on), file.answers, strict=True)))
+        healing.update_copies(Lookups(zip(sorted(file.locked_on), file.answers, strict=True)).definite())
         need = need_of_missing(healing, sinks)
         if need is None:
             return False
@@ -839,7 +840,7 @@ class DirectCopy:
         return made
 
     def _accept(self, directory: Gfid) -> bool:
-        with ignoring(log):
+        with best_effort(log):
             return all(session.accepts(directory) for session in self._sessions)
         return False
 
@@ -848,12 +849,12 @@ class DirectCopy:
         staged, made = list[CopiedFile](), set[tuple[bytes, int]]()
         try:
             for missing in some:
-                with ignoring(log):
+                with best_effort(log):
                     if (file := self._stage(missing)) is not None:
                         staged.append(file)
             if staged and await self._synced(barriers, XATTR_BARRIER_KEY) and self._is_usable():
                 for file in staged:
-                    with ignoring(log):
+                    with best_effort(log):
                         for child in sorted(file.sinks):
                             self._sessions[child].publish(file.gfid)
                             made.add((file.place.name, child))

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from volgraph.graph import Fd, Gfid, Iatt, Loc, fail
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import PATH_MAX, own_xattrs
@@ -144,7 +144,7 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
         yield unfinished
     except OSError:
-        with ignoring(log):
+        with best_effort(log):
             await node.unlink(call, unfinished)
         raise
 

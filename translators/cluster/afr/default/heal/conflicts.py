@@ -15,10 +15,10 @@ from itertools import pairwise
 import anyio.lowlevel
 import attrs
 
-from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, LookedUp, Outcome
+from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, LookedUp
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, NamedPath
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.walk import entries_below
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
@@ -30,11 +30,12 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
 from volgraph.translators.cluster.afr.mirror.heal.history import history_of
-from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, copies_of, copies_with_counters, look
+from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
 from volgraph.translators.cluster.afr.mirror.quorum import direction, file_arbiters
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, difference
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
+from ..inspection import look
 from ..reconcile.queries import has_competing_versions
 from ..state import DefaultMirror
 from .pending import count
@@ -83,8 +84,8 @@ async def with_versions(afr: DefaultMirror, report: HealReport, asked: Collectio
 
 async def _versions(afr: DefaultMirror, gfid: Gfid) -> Conflict:
     """Describe the versions of an object whose replicas blame each other or are incomplete."""
-    outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1})
-    copies = copies_of(afr.replicas.keys, outcomes)
+    replies = await _with_xattrs(afr, gfid)
+    copies = copies_of(afr.replicas.keys, replies)
     contents = direction(copies, Kind.DATA, afr.replicas.quorum.majority).split
     holding = {child: copy for child, copy in copies.items() if child not in file_arbiters(copies)}
     whole = {child: copy for child, copy in holding.items() if not any(copy.record.incomplete)}
@@ -92,7 +93,7 @@ async def _versions(afr: DefaultMirror, gfid: Gfid) -> Conflict:
     versions = {afr.children[child].name: copy.iatt for child, copy in (whole or parts or holding).items()}
     if contents:
         return Conflict.between("the versions differ" if whole else NOWHERE_WHOLE, versions)
-    found = {name: each for name, each in _attributes(afr, outcomes).items() if name in versions}
+    found = {name: each for name, each in _attributes(afr, replies).items() if name in versions}
     return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions, metadata=True)
 
 
@@ -118,7 +119,7 @@ async def attribute_conflict(afr: DefaultMirror, gfid: Gfid) -> Conflict | None:
 
     Return None if the replicas agree, or if a heal can determine the right one.
     """
-    found = _attributes(afr, await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1}))
+    found = _attributes(afr, await _with_xattrs(afr, gfid))
     copies = {name: each.iatt for name, each in found.items()}
     if why := await _target_difference(afr, copies):
         return Conflict.between(why, copies)
@@ -128,12 +129,14 @@ async def attribute_conflict(afr: DefaultMirror, gfid: Gfid) -> Conflict | None:
     return Conflict.between(why, copies, metadata=True) if why else None
 
 
-def _attributes(afr: DefaultMirror, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, CopyAttributes]:
-    """Return the attributes from each successful lookup, by child name."""
+async def _with_xattrs(afr: DefaultMirror, gfid: Gfid) -> dict[int, LookedUp]:
+    return (await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1})).definite(UNAVAILABLE)
+
+
+def _attributes(afr: DefaultMirror, found: Mapping[int, LookedUp]) -> dict[str, CopyAttributes]:
+    """Return the attributes in each reply, by child name."""
     return {
-        afr.children[child].name: CopyAttributes(outcome.value.iatt, outcome.value.xdata or {})
-        for child, outcome in sorted(outcomes.items())
-        if outcome.value is not None
+        afr.children[child].name: CopyAttributes(each.iatt, each.xdata or {}) for child, each in sorted(found.items())
     }
 
 
@@ -157,7 +160,7 @@ async def _target_difference(afr: DefaultMirror, copies: Mapping[str, Iatt]) -> 
         return ""
     complete = [child for number, child in enumerate(afr.children) if number not in afr.replicas.resyncing]
     asked, gfid = [child for child in complete if child.name in copies], next(iter(copies.values())).gfid
-    with ignoring(log):  # removed concurrently
+    with ignoring(log, *UNAVAILABLE):  # removed concurrently
         if len(set(await targets(afr.replicas.own_call(), asked, gfid))) > 1:
             return "the copies have different targets"
     return ""
@@ -216,7 +219,7 @@ class ConflictScan:
     async def _lacks_only_entries(self, gfid: Gfid) -> bool:
         """Return whether this is a directory without metadata counters. Its entries may be waiting for a resolution."""
         afr, keys = self.afr, self.afr.replicas.keys
-        copies = copies_of(keys, await look(afr, afr.replicas.own_call(), Loc(gfid))).values()
+        copies = copies_of(keys, (await look(afr, afr.replicas.own_call(), Loc(gfid))).definite(UNAVAILABLE)).values()
         is_marked = any(counters[Kind.METADATA] for copy in copies for counters in copy.record.marks(keys).values())
         return not is_marked and not afr.suspects.children and all(copy.iatt.is_dir for copy in copies)
 
@@ -249,7 +252,8 @@ class ConflictScan:
                 return False
             await afr.lookup(afr.replicas.own_call(), Loc(parent=parent, name=name))
         except OSError as error:
-            log_ignored(log, error)
+            if error.errno not in (errno.EIO, *UNAVAILABLE):
+                raise
             return error.errno == errno.EIO
         return False
 

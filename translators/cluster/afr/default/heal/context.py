@@ -37,7 +37,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
     CONTENTS,
@@ -63,7 +63,7 @@ from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.policy import Policy, Undecided
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import Lookups, copies_of
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     Direction,
@@ -79,6 +79,7 @@ from volgraph.translators.cluster.afr.mirror.scan import find_on
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import PreImage
 
+from ..inspection import look
 from ..journal import LONG, forget, merged_journal
 from ..state import DefaultMirror
 from .run import Run
@@ -310,14 +311,14 @@ class HealContext:
         )
         if not self.some_copies:
             self._exclude_damaged(outcomes)
-        for number, outcome in outcomes.items():
-            if outcome.error is not None and outcome.errno not in ABSENT and not self.some_copies:
-                unsettled = settled and outcome.errno == errno.EBUSY
-                why = "its replicas must be healed first" if unsettled else outcome.error.strerror
-                raise on_replicas(HealDeferred(f"{self.name(number)}: {why}"), [(self.name(number), outcome.errno)])
-        if self.some_copies and self._locked_on is not None:
-            outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
-        self.update_copies(outcomes)
+        elif self._locked_on is not None:
+            outcomes = outcomes.of(sorted(self._locked_on))
+        found, _, unknown = outcomes.partition()
+        if unknown and not self.some_copies:
+            number, error = min(unknown.items())
+            why = "its replicas must be healed first" if settled and error.errno == errno.EBUSY else error.strerror
+            raise on_replicas(HealDeferred(f"{self.name(number)}: {why}"), [(self.name(number), error.errno)])
+        self.update_copies(found)
         if self.some_copies:
             self.members = sorted(self.found)
 
@@ -343,7 +344,7 @@ class HealContext:
         self._journal = None
         await self.refresh()
 
-    def _exclude_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    def _exclude_damaged(self, outcomes: Lookups) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
         unreadable, out_of_reach = (
             self.run.findings.unreadable.get(self.gfid, ()),
@@ -359,9 +360,9 @@ class HealContext:
         for child in self.damaged:
             del outcomes[child]
         self.members = sorted(set(self.members) - self.damaged)
-        self.update_copies(outcomes)
+        self.update_copies(outcomes.partition().found)  # `inspect` deals with the unknown answers
         quorum = self.afr.replicas.quorum
-        if self.found and not (quorum.overlaps and quorum.met(self.members)):
+        if self.found and not quorum.is_decisive(self.members):
             raise self.damage()
 
     def damage(self) -> Damaged:
@@ -372,10 +373,10 @@ class HealContext:
         names = ", ".join(name.decode(errors="replace") for name in sorted(self.damaged_names)[:NAMES_IN_MESSAGE])
         return Damaged(f"{DAMAGED_ON} {self.names(sorted(copies))}: {names}", copies)
 
-    def update_copies(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    def update_copies(self, found: Mapping[int, LookedUp]) -> None:
         """Update the known copies from the children's lookup replies."""
-        self.found = copies_of(self.afr.replicas.keys, outcomes)
-        self.xattrs = {child: dict(outcomes[child].reply.xdata or {}) for child in self.found}
+        self.found = copies_of(self.afr.replicas.keys, found)
+        self.xattrs = {child: dict(reply.xdata or {}) for child, reply in found.items()}
         self.blamed |= lacking(self.found)
         self.select_kind(self.kind)
 
@@ -614,7 +615,7 @@ class HealContext:
             pending = self.found[witness].record.pending
             update = clear({self.keys.pending[other]: about(pending[other], Kind.DATA) for other in holders})
             if len(update.values) < len(holders):
-                with ignoring(log):
+                with best_effort(log):
                     await self.store(update, [witness])
 
     async def clear_dirty_flags(self, kind: Kind) -> None:

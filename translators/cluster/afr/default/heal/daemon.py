@@ -27,7 +27,7 @@ from volgraph.translators.cluster.afr.mirror.heal.history import heal_ended
 from volgraph.translators.cluster.afr.mirror.heal.service import HealService, OnHealed
 from volgraph.translators.cluster.afr.mirror.heal.throttle import HealProgress, Throttle
 from volgraph.translators.cluster.afr.mirror.policy import Policy
-from volgraph.translators.cluster.afr.mirror.query import copies_with_counters
+from volgraph.translators.cluster.afr.mirror.query import read_counters, unchecked_error
 from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters, lacking
 from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, walk
 
@@ -79,7 +79,7 @@ class HealDaemon(HealService):
         if self.afr.replicas.all_online:
             return True
         quorum = self.afr.replicas.quorum
-        return quorum.overlaps and quorum.met(self.afr.replicas.up) and not self.afr.suspects.children
+        return quorum.is_decisive(self.afr.replicas.up) and not self.afr.suspects.children
 
     # --- starting sweeps ---------------------------------------------------------------------------------------------
 
@@ -240,15 +240,20 @@ class HealDaemon(HealService):
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
         """Report what needs healing according to the changelog counters, without changing anything.
 
-        `on` selects the children whose counters are read; the default is those online.
+        `on` selects the children whose counters are read; the default is those online. An object whose counters are
+        unknown on one of them is pending, with that replica's error.
         """
         report = HealReport()
-        async for gfid, copies in copies_with_counters(self.afr, sorted(await self.candidates(False, on)), on):
+        async for gfid, copies, unknown in read_counters(self.afr, sorted(await self.candidates(False, on)), on):
             blamed = lacking(copies)
             sources = copies.keys() - blamed - file_arbiters(copies)
             path = NamedPath(b"/") if gfid == ROOT_GFID else None
             item = HealItem(gfid, self.runner.names_of(blamed), self.runner.names_of(sources), path=path)
-            if is_conflict(self.afr, copies):
+            if unknown:
+                item.reason = f"it cannot be checked: {unchecked_error(self.afr, unknown).strerror}"
+                item.errors = tuple((self.afr.replicas.name_of(each), unknown[each].errno or 0) for each in unknown)
+                report.pending.append(item)
+            elif is_conflict(self.afr, copies):
                 item.reason = "every copy is blamed"
                 report.split_brain.append(item)
             else:

@@ -21,7 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import FILE
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
@@ -41,15 +41,15 @@ from volgraph.translators.cluster.afr.mirror.listing import (
     offering_gfid,
 )
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of
 from volgraph.translators.cluster.afr.mirror.quorum import accusers, conflict, contents_of, lacking, with_entry_pre_op
 from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE, on_replicas, replica_errors
-from volgraph.translators.cluster.afr.mirror.scan import look_definite, path_of_directory
+from volgraph.translators.cluster.afr.mirror.scan import path_of_directory
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
-from ..inspection import may_be_newer
+from ..inspection import look, may_be_newer
 from ..journal import blame_contents, forget, merged_journal
 from ..read.lookup import is_abandoned
 from ..reconcile.entry import (
@@ -393,7 +393,7 @@ class Adoption:
         A heal would then overwrite the out-of-band file that has taken its place.
         """
         healing = self.healing
-        copies = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(gfid)))
+        copies = copies_of(healing.keys, (await look(healing.afr, healing.call, Loc(gfid))).definite(DEFINITE))
         return any(copy.record.pending[child][Kind.DATA] for copy in copies.values())
 
     def _new_gfid(self) -> Gfid:
@@ -799,7 +799,7 @@ class DirectoryHeal:
             is_copied_log = name.endswith(DATABASE_LOGS) and plan.holders < self.directory.members
             if not (is_copied_log and plan.iatt.is_file and plan.iatt.size):
                 continue
-            with ignoring(log):  # a warning must not fail the heal
+            with best_effort(log):  # a warning must not fail the heal
                 if plan.holders <= await self._missed_database_use(name):
                     path = printable(_text(os.path.join(await path_of_directory(afr, healing.gfid), name)))
                     log.warning(MIXED_DATABASE, afr.name, path, healing.names(plan.holders))
@@ -807,7 +807,11 @@ class DirectoryHeal:
     async def _missed_database_use(self, log_name: bytes) -> set[int]:
         """Return the replicas that have missed a change of this log's database, or the creation of another log."""
         healing, afr, name = self.healing, self.healing.afr, log_name.rpartition(b"-")[0]
-        copies = copies_of(healing.keys, await look(afr, healing.call, self.actions.at(name))) if name else {}
+        copies = (
+            copies_of(healing.keys, (await look(afr, healing.call, self.actions.at(name))).definite(DEFINITE))
+            if name
+            else {}
+        )
         if not any(copy.iatt.is_file for copy in copies.values()):
             return set()
         entries = [self.judge.entry(name + suffix) for suffix in (b"", *DATABASE_LOGS)]
@@ -1088,7 +1092,7 @@ class DirectoryHeal:
         may write to the file.
         """
         healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
-        own = copies_of(healing.afr.replicas.keys, await look_definite(healing.afr, healing.call, Loc(gfid))).get(child)
+        own = copies_of(healing.keys, (await look(healing.afr, healing.call, Loc(gfid))).definite(DEFINITE)).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if (
             is_newer
@@ -1130,7 +1134,7 @@ class DirectoryHeal:
         healing, new = self.healing, self.healing.afr.seams.new_gfid()
         if len(holders) > 1:
             copies = copies_of(
-                healing.afr.replicas.keys, await look_definite(healing.afr, healing.call, Loc(iatt.gfid))
+                healing.afr.replicas.keys, (await look(healing.afr, healing.call, Loc(iatt.gfid))).definite(DEFINITE)
             )
             good = holders - lacking(copies) or holders
             rule = "it missed writes, and is copied again because the file was renamed out of band"
@@ -1171,7 +1175,7 @@ async def settle_in_doubt(
         this_pass, waiting = waiting, []
         for gfid in this_pass:
             healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=not afr.healer.may_heal)
-            with suppress(HealDeferred, SplitBrain), ignoring(log):
+            with suppress(HealDeferred, SplitBrain), best_effort(log):
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
                         await _settle(healing, found)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
 from volgraph.graph import Gfid, copies_below
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, clear, only
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of, lacking
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
@@ -143,7 +143,7 @@ async def _store_baselines(healing: HealContext) -> None:
     A large file waits for the next heal that compares it, unless an edit of it was propagated.
     """
     healing.select_kind(Kind.DATA)
-    with suppress(HealDeferred), ignoring(log):  # the baseline is optional
+    with suppress(HealDeferred), best_effort(log):  # the baseline is optional
         await healing.refresh()
         if healing.propagates_edit or healing.size <= QUICK_BYTES_MAX:
             await contents_seem_alike(healing)
@@ -185,7 +185,7 @@ async def forget_moved_out_files(afr: DefaultMirror, run: Run, gfids: Iterable[G
     left, missed = list[Gfid](), list[Collection[int]]()
     for gfid in sorted(gfids):
         healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=True)
-        with suppress(HealDeferred), ignoring(log):
+        with suppress(HealDeferred), best_effort(log):
             await healing.inspect()
             copies = healing.copies
             if not 0 < len(copies) < len(searches) or any(copy.iatt.is_dir for copy in copies.values()):

@@ -16,10 +16,9 @@ import errno
 import os
 from collections.abc import Sequence
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
+from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
-from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.walk import TreeWalker, skip_unreadable
@@ -27,11 +26,12 @@ from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, packed
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import Lookups, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
+from ..inspection import look
 from ..journal import pre_images_at
 from ..state import DefaultMirror
 
@@ -90,14 +90,20 @@ async def _lost_gfid(afr: DefaultMirror, child: Translator, loc: Loc) -> Gfid | 
     return gfid if await reports_loss(afr, child, Loc(gfid)) else None
 
 
+async def _unless_lost(afr: DefaultMirror, loc: Loc, outcomes: Lookups) -> dict[int, LookedUp]:
+    """Like `Lookups.definite`, but a pool that confirms the loss of the file has answered."""
+    found, _, unknown = outcomes.partition()
+    for child, error in unknown.items():
+        if not await reports_loss(afr, afr.children[child], loc):
+            raise error
+    return found
+
+
 async def _complete_copies(afr: DefaultMirror, child: Translator, loc: Loc) -> dict[int, Copy]:
     """Return the copies with contents on the replicas besides `child`. Raise if an online one may have another."""
     outcomes = await look(afr, afr.replicas.own_call(), loc)
     outcomes.pop(afr.replicas.index[child], None)
-    for each in outcomes.values():
-        if each.error is not None and each.errno not in ABSENT and not await reports_loss(afr, each.child, loc):
-            raise each.error
-    copies = copies_of(afr.replicas.keys, outcomes)
+    copies = copies_of(afr.replicas.keys, await _unless_lost(afr, loc, outcomes))
     arbiters = file_arbiters(copies)
     return {other: copy for other, copy in copies.items() if other not in arbiters and not any(copy.record.incomplete)}
 
@@ -115,11 +121,13 @@ def _require_online(afr: DefaultMirror, offline: set[int], at_stake: str) -> Non
 
 async def copies_elsewhere(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: Loc) -> dict[int, Iatt]:
     """See `Replicating.other_replicas`."""
-    call, others = afr.replicas.own_call(), [each for each in afr.replicas.children_up() if each is not child]
-    outcomes = await fan_out(others, Translator.lookup, call, entry)
-    if any(each.errno == errno.ENOTCONN for each in outcomes):
+    call = afr.replicas.own_call()
+    outcomes = await query(afr, call, entry, afr.replicas.up - {afr.replicas.index[child]})
+    try:
+        found = {other: reply.iatt for other, reply in (await _unless_lost(afr, entry, outcomes)).items()}
+    except OSError as error:  # that replica may have a newer version
+        log_ignored(log, error)
         return {}
-    found = {afr.replicas.index[each.child]: each.reply.iatt for each in outcomes if each.ok}
     missed = await pre_images_at(afr, call, entry.parent, entry.name)
     return {other: iatt for other, iatt in found.items() if iatt.gfid == gfid and missed.get(other, LACKED) == LACKED}
 
@@ -237,7 +245,8 @@ async def prepare_discard(
     # A file that the lost one replaced is now the last version. A heal does not remove a copy that blames the others.
     for holder, copy in predecessors.items():
         outcomes = await look(afr, call, Loc(copy.iatt.gfid))
-        lacking = [each for each, outcome in outcomes.items() if outcome.errno in ABSENT]
+        await _unless_lost(afr, Loc(copy.iatt.gfid), outcomes)
+        lacking = sorted(outcomes.partition().absent)
         if replicas.index[child] in lacking and not copy.iatt.is_dir:
             await replicas.keys.blame(lacking, [Kind.METADATA]).store(afr.children[holder], call, Loc(copy.iatt.gfid))
             _log_rollback(child, entry.path)

@@ -12,13 +12,13 @@ from contextlib import aclosing, suppress
 from volgraph.graph import Gfid, Loc, children_first
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealReport
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.query import (
+    DEFINITE,
     LOOKED_AT_MAX,
     copies_of,
     copies_with_counters,
-    look,
     nothing_is_pending,
 )
 from volgraph.translators.cluster.afr.mirror.quorum import direction, lacking
@@ -27,6 +27,7 @@ from volgraph.translators.common.missed_changes import (
     LACKED,
 )
 
+from ..inspection import look
 from ..journal import first_journal_page
 from ..read.lookup import disagree, lookup
 from ..state import DefaultMirror
@@ -76,13 +77,17 @@ async def remember_blamed_copy(afr: DefaultMirror) -> None:
 
     A client that has read the newer files must not get the older ones when the disks are swapped.
     """
-    with ignoring(log):
+    online = frozenset(afr.replicas.up)
+    try:
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
         async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
                 if offline := lacking(copies) - afr.replicas.up - copies.keys():
                     afr.outdated.missed(offline, frozenset(copies))
                     return
+    except OSError as error:  # the index is not empty, so the offline replica has probably missed something
+        log_ignored(log, error)
+        afr.outdated.missed(set(range(len(afr.children))) - online, online)
 
 
 def _all_blame_peers(afr: DefaultMirror) -> bool:
@@ -102,7 +107,7 @@ async def outdated_ignoring_conflicts(afr: DefaultMirror) -> set[int]:
     if len(marked) > LOOKED_AT_MAX:
         return set(afr.replicas.up)
     for gfid in marked:
-        copies = copies_of(afr.replicas.keys, await look(afr, afr.replicas.own_call(), Loc(gfid)))
+        copies = copies_of(afr.replicas.keys, (await look(afr, afr.replicas.own_call(), Loc(gfid))).definite(DEFINITE))
         if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
             continue
         are_joined = direction(copies, Kind.ENTRY, afr.replicas.quorum.majority).split
@@ -121,7 +126,11 @@ async def _outdated_in_directory(afr: DefaultMirror, directory: Gfid) -> set[int
     for name, parts in (await first_journal_page(afr, call, directory)).items():
         missing = {child for child, pre_image in parts.items() if pre_image != LACKED}
         place = Loc(parent=directory, name=name)
-        if name and not behind >= missing and disagree(await look(afr, call, place)):
+        if not name or behind >= missing:
+            continue
+        outcomes = await look(afr, call, place)
+        outcomes.definite(DEFINITE)
+        if disagree(outcomes):
             with suppress(ReplicasDiffer):
                 with suppress(FileNotFoundError):
                     await lookup(afr, call, place)
@@ -147,19 +156,25 @@ class OutdatedMarkers:
             afr.tasks.start_daemon(remember_blamed_copy(afr))
 
     async def _mark_both_outdated(self) -> None:
-        with ignoring(log):
-            for child in sorted(await outdated_ignoring_conflicts(self._afr)):
-                await self._mark_unless_only_damaged(child, frozenset(range(len(self._members))) - {child})
+        try:
+            behind = await outdated_ignoring_conflicts(self._afr)
+        except OSError as error:  # either may be outdated
+            log_ignored(log, error)
+            behind = set(self._members.online)
+        for child in sorted(behind):
+            await self._mark_unless_only_damaged(child, frozenset(range(len(self._members))) - {child})
 
     async def _mark_unless_only_damaged(self, child: int, newer: frozenset[int]) -> None:
-        with ignoring(log):
+        try:
             if await lacks_only_damaged(self._afr, child):
                 return
+        except OSError as error:  # it may lack anything
+            log_ignored(log, error)
         await self.mark_outdated(child, newer)
 
     async def mark_outdated(self, child: int, sources: Collection[int]) -> None:
         """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
-        with ignoring(log):
+        with best_effort(log):
             await self._markers.mark(
                 child, ResyncMarker(self._markers.names(sources), all_blamed=True, is_outdated=True)
             )
@@ -190,7 +205,7 @@ class OutdatedMarkers:
 
     async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""
-        with ignoring(log):
+        with best_effort(log):
             marker = (await self._afr.replicas.root(child).load("resync")).resync
             return marker if marker is not None and marker.is_outdated else None
         return None
@@ -231,6 +246,6 @@ async def watch(afr: DefaultMirror) -> None:
         # The counters of a change in flight may not be on disk yet.
         if not afr.protocol.in_flight and not afr.eager_locks.any_open and await nothing_is_pending(afr):
             afr.outdated.healed(behind, HealReport())
-            with ignoring(log):
+            with best_effort(log):
                 await afr.resync_markers.clear_outdated()
     afr.outdated.is_watched = False

@@ -19,7 +19,7 @@ from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
 from volgraph.translators.cluster.afr.mirror.heal.service import BLOCK_BYTES
 from volgraph.translators.cluster.afr.mirror.listing import entries_of
-from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, copies_of, copies_with_counters, look
+from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     conflict,
@@ -32,6 +32,7 @@ from volgraph.translators.cluster.afr.mirror.scan import path_of_directory, walk
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
+from ..inspection import look
 from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
 from ..read.lookup import has_abandoned_change
 from ..state import DefaultMirror
@@ -63,7 +64,10 @@ async def lacks_only_damaged(afr: DefaultMirror, child: int) -> bool:
         return False
     for gfid in sorted(marked):
         outcomes = await look(afr, call, Loc(gfid))
-        copies = copies_of(afr.replicas.keys, outcomes).values()
+        replies, _, unknown = outcomes.partition()
+        if unknown.keys() - {child}:
+            return False
+        copies = copies_of(afr.replicas.keys, replies).values()
         if child not in outcomes or not any(any(copy.record.pending[child]) for copy in copies):
             continue
         if outcomes[child].errno in ABSENT:
@@ -177,11 +181,11 @@ async def _has_name_in_conflict(afr: DefaultMirror, gfid: Gfid, copies: Mapping[
     if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
         return False
     call = afr.replicas.own_call()
-    with ignoring(log):
+    with ignoring(log, *UNAVAILABLE):
         for name, parts in islice((await first_journal_page(afr, call, gfid)).items(), NAMES_MAX):
             if name and len(parts) > 1 and all(pre_image == LACKED for pre_image in parts.values()):
-                found = copies_of(afr.replicas.keys, await look(afr, call, Loc(parent=gfid, name=name)))
-                if conflict([copy.iatt for copy in found.values()]):
+                found = (await look(afr, call, Loc(parent=gfid, name=name))).definite(UNAVAILABLE)
+                if conflict([reply.iatt for reply in found.values()]):
                     return True
     return False
 

@@ -25,17 +25,17 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Journal, Kind, Update, clear
 from volgraph.translators.cluster.afr.mirror.journal import read_journal
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
-from volgraph.translators.cluster.afr.mirror.query import copies_of
-from volgraph.translators.cluster.afr.mirror.scan import DEFINITE, MISSED, index_of, is_at, look_definite, path_on, walk
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of, query
+from volgraph.translators.cluster.afr.mirror.scan import MISSED, index_of, is_at, path_on, walk
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
-from ..inspection import lookup_move_counters, moved_copies
+from ..inspection import look, lookup_move_counters, moved_copies
 from ..journal import LONG, blame_contents, forget, merged_journal, missed_nothing_at, pre_images_at
 from ..state import DefaultMirror
 from .context import HealBlocked, HealContext
@@ -125,7 +125,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     others = [other for other in healing.members if other != child]
     if any([await is_at(healing.child(other), call, place, gfid) for other in others]):
         return False
-    copies = copies_of(afr.replicas.keys, await look_definite(afr, call, Loc(place.parent)))
+    copies = copies_of(afr.replicas.keys, (await look(afr, call, Loc(place.parent))).definite(DEFINITE))
     if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
         return False
     if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
@@ -161,7 +161,7 @@ def _is_local(child: Translator) -> bool:
 async def forget_relocated(afr: DefaultMirror, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.renames.misplaced.items()):
-        with ignoring(log):  # the location is checked again before it is used
+        with best_effort(log):  # the location is checked again before it is used
             if not await is_at(afr.children[child], afr.replicas.own_call(), place, gfid):
                 del run.renames.misplaced[child, gfid]
 
@@ -174,7 +174,7 @@ async def all_ancestors(afr: DefaultMirror, run: Run, objects: Iterable[tuple[in
 async def ancestors_on(afr: DefaultMirror, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
     call, ancestors = afr.replicas.own_call(), list[Gfid]()
-    with ignoring(log):  # the child lacks it, or the next heal retries
+    with best_effort(log):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
             gfid = (await run.renames.locator.find(afr.children[child], call, gfid)).parent
             ancestors.append(gfid)
@@ -227,8 +227,8 @@ async def _has_name(afr: DefaultMirror, run: Run, child: int, gfid: Gfid) -> boo
 
 
 async def _copies_of(afr: DefaultMirror, gfid: Gfid) -> dict[int, Iatt]:
-    outcomes = await look_definite(afr, afr.replicas.own_call(), Loc(gfid))
-    return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+    found = (await look(afr, afr.replicas.own_call(), Loc(gfid))).definite(DEFINITE)
+    return {child: reply.iatt for child, reply in found.items()}
 
 
 def _ranked(afr: DefaultMirror, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> list[int]:
@@ -284,13 +284,8 @@ async def clear_move_counters(
 
 async def _move_counters_of(afr: DefaultMirror, call: Call, gfid: Gfid) -> dict[int, Changelog]:
     """Return the move counters of an object on each child that has any."""
-    outcomes = await lookup_move_counters(afr, call, gfid)
-    for outcome in outcomes.values():
-        if outcome.error is not None and outcome.errno not in ABSENT:
-            raise outcome.error
-    return {
-        child: copy.record for child, copy in moved_copies(afr.replicas.keys, outcomes).items() if copy.record.marked
-    }
+    found = (await lookup_move_counters(afr, call, gfid)).definite()
+    return {child: copy.record for child, copy in moved_copies(afr.replicas.keys, found).items() if copy.record.marked}
 
 
 async def _subtract(afr: DefaultMirror, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
@@ -360,8 +355,8 @@ def _directories(names: Journal, copies: Collection[int]) -> list[tuple[Gfid, in
 
 
 async def _is_anywhere(healing: HealContext, gfid: Gfid) -> bool:
-    outcomes = await healing.on_each(healing.members, Translator.lookup, healing.call, Loc(gfid))
-    return any(outcome.errno not in ABSENT for outcome in outcomes.values())
+    found, _, unknown = (await query(healing.afr, healing.call, Loc(gfid), healing.members)).partition()
+    return bool(found or unknown)
 
 
 # --- archives: renamed and replaced objects ---------------------------------------------------------------------------
@@ -440,7 +435,7 @@ async def _archived(healing: HealContext, other: int, child: int, path: bytes) -
 
 async def _protect_data(healing: HealContext, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
-    copies = copies_of(afr.replicas.keys, await look_definite(afr, healing.call, Loc(gfid)))
+    copies = copies_of(afr.replicas.keys, (await look(afr, healing.call, Loc(gfid))).definite(DEFINITE))
     if child not in copies:
         return
     for other in sorted(copies.keys() & others):

@@ -20,7 +20,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.service import Faults, ignore
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
@@ -90,7 +90,7 @@ class CallerRepairs:
         healing.request_comparison(edited.gfid)
         healing.propagates_edit, healing.rules = True, edited.rules
         # The other copies are already blamed, so the next heal continues after a failure.
-        with suppress(HealDeferred, SplitBrain), ignoring(log), self.faults.as_errors(edited.gfid):
+        with suppress(HealDeferred, SplitBrain), best_effort(log), self.faults.as_errors(edited.gfid):
             await heal_object(healing, ignore)
 
     async def compare(self, gfid: Gfid) -> None:
@@ -116,7 +116,7 @@ class CallerRepairs:
         """Compare a file in the background, and heal it. A replica has reported corruption to a reader."""
 
         async def compare() -> None:
-            with ignoring(log):
+            with best_effort(log):
                 await self.compare(gfid)
                 self.afr.healer.wake()
             self._being_compared.discard(gfid)
@@ -152,7 +152,7 @@ class CallerRepairs:
             return
         healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         # The copies are already blamed, so the next heal continues after a failure.
-        with suppress(HealDeferred, SplitBrain), ignoring(log), self.faults.as_errors(gfid):
+        with suppress(HealDeferred, SplitBrain), best_effort(log), self.faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
                 await heal_object(healing, ignore)
@@ -192,7 +192,7 @@ class CallerRepairs:
     async def settle_ancestors(self, directory: Gfid) -> None:
         """Call `settle` for each component of the path to a directory that a replica lacks."""
         parent, call = ROOT_GFID, self.afr.replicas.own_call()
-        with ignoring(log):
+        with best_effort(log):
             for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
                 await self.settle(parent, name)
                 parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
@@ -203,7 +203,7 @@ class CallerRepairs:
         Unless `waits` is set, directories that other clients have locked are skipped.
         """
         run = Run()
-        with ignoring(log), self.faults.as_errors("an object that a client is waiting for"):
+        with best_effort(log), self.faults.as_errors("an object that a client is waiting for"):
             marked = {*directories, *(await self.afr.healer.marked([UNDER_CHANGE]) or ())}
             await settle_in_doubt(self.afr, run, marked, ignore, waits)
             for gfid, remarks in run.results.remarks.items():

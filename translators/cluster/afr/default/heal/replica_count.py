@@ -22,13 +22,13 @@ from contextlib import suppress
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, Update
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.heal.history import configured_rules, has_configured_copies
 from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN
-from volgraph.translators.cluster.afr.mirror.query import copies_of
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters, unblamed
 from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import walk
@@ -87,8 +87,8 @@ async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[i
     keys = healing.afr.replicas.keys
     if healing.afr.wanted_copies.everywhere:
         return {}
-    outcomes = await healing.on_each(holders, Translator.lookup, healing.call.with_xdata(dict(keys.asked)), Loc(gfid))
-    recorded = [copy.record.file_arbiters for copy in copies_of(keys, outcomes).values()]
+    outcomes = await query(healing.afr, healing.call.with_xdata(keys.asked), Loc(gfid), holders)
+    recorded = [copy.record.file_arbiters for copy in copies_of(keys, outcomes.definite(DEFINITE)).values()]
     return keys.arbiter_markers(frozenset.intersection(*recorded) - keys.arbiters) if recorded else {}
 
 
@@ -102,7 +102,7 @@ async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
     if healing.nonmembers or replicas.left_out or replicas.resyncing or healing.afr.suspects.children:
         return False
     asking = healing.call.with_xdata(dict(replicas.keys.asked))
-    having = copies_of(replicas.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
+    having = copies_of(replicas.keys, (await query(healing.afr, asking, Loc(gfid), healing.members)).definite())
     return having.keys() <= file_arbiters(having)
 
 
@@ -238,7 +238,7 @@ async def drop_unwanted_copies(afr: DefaultMirror, failed: Sequence[HealItem], c
     Called after a heal has failed for those files. Return whether any copy was dropped.
     """
     counts, any_dropped = ReplicaCounts(afr), False
-    with ignoring(log):  # the report already shows the error
+    with best_effort(log):  # the report already shows the error
         if afr.wanted_copies.everywhere or (await has_configured_copies(afr) and not compares):
             return False
         wrong = await counts.wrong()

@@ -25,13 +25,10 @@ from volgraph.graph import (
     Iatt,
     Loc,
     LookedUp,
-    Outcome,
     Translator,
     fail,
-    fan_out,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ABSENT
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
@@ -46,11 +43,12 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import list_directory
 from volgraph.translators.cluster.afr.mirror.membership.resync import trust_rebuilt
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, direction
 from volgraph.translators.cluster.afr.mirror.replicas import UNRECONCILED
 from volgraph.translators.cluster.afr.mirror.scan import visit_objects
 
+from ..inspection import look
 from ..state import DefaultMirror, has_default_protocol
 from .compare import keep_keys_from_above
 from .context import HealContext
@@ -65,10 +63,9 @@ async def before_full_heal(afr: DefaultMirror) -> None:
     error of a child that cannot be queried.
     """
     suspects, replicas = afr.suspects, afr.replicas
-    children = [replicas.children[child] for child in sorted(suspects.children & replicas.up)]
-    for outcome in await fan_out(children, Translator.lookup, replicas.own_call(), ROOT_LOC):
-        if outcome.value is not None:  # another client may have healed the child meanwhile
-            suspects.learn(replicas.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
+    roots = await query(afr, replicas.own_call(), ROOT_LOC, suspects.children & replicas.up)
+    for child, root in roots.partition().found.items():  # another client may have healed it; the others stay suspect
+        suspects.learn(child, bool((root.xdata or {}).get(SUSPECT_KEY)))
     if not replicas.all_online:
         return
     if len(suspects.children) == len(replicas.children):
@@ -119,11 +116,8 @@ async def _flag_if_different(afr: DefaultMirror, gfid: Gfid) -> None:
     A missing copy is noticed when its parent is compared.
     """
     asking = afr.replicas.own_call().with_xdata({**afr.replicas.keys.asked, "list-xattr": 1})
-    outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
-    found = {
-        afr.replicas.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
-    }
-    copies = {child: Copy(reply.iatt, Changelog.read(afr.replicas.keys, reply.xdata)) for child, reply in found.items()}
+    found = (await query(afr, asking, Loc(gfid), range(len(afr.children)))).definite()
+    copies = copies_of(afr.replicas.keys, found)
     if not copies:
         return
     different = await _differing_kinds(afr, gfid, found, copies)
@@ -163,13 +157,6 @@ async def _differing_kinds(
 
 def _nodes(afr: DefaultMirror, children: Iterable[int]) -> list[Translator]:
     return [afr.children[child] for child in sorted(children)]
-
-
-def _reply_of(outcome: Outcome[LookedUp]) -> LookedUp | None:
-    """Return the reply, or None if the child does not have the object. Other errors are raised."""
-    if outcome.error is not None and outcome.errno not in ABSENT:
-        raise outcome.error
-    return outcome.value
 
 
 def _differ(things: Sequence[object]) -> bool:
@@ -274,13 +261,11 @@ async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBr
     records: dict[int, list[Changelog]] = defaultdict(list)
     unsure: set[int] = set()  # a replica below did not reply, or lacks the object
     for child, node in _afrs_by_child(afr):
-        outcomes = await look(node, healing.call, healing.loc, afr.replicas.keys.asked)
-        copies = copies_of(node.replicas.keys, outcomes)
-        if len(node.children) not in (len(copies), sum(each.errno in ABSENT for each in outcomes.values())):
+        found, absent, _ = (await look(node, healing.call, healing.loc, afr.replicas.keys.asked)).partition()
+        copies = copies_of(node.replicas.keys, found)
+        if len(node.children) not in (len(found), len(absent)):
             unsure.add(child)
-        records[child] += [
-            Changelog.read(afr.replicas.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
-        ]
+        records[child] += [copy.record for copy in copies_of(afr.replicas.keys, found).values()]
         for kind in kinds:
             if copies and _is_split(node, copies, kind):
                 torn.nodes[kind].setdefault(child, []).append(node)

@@ -24,9 +24,10 @@ from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.afr.mirror.heal.throttle import OBJECT_BYTES
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import copies_of
 from volgraph.translators.cluster.afr.mirror.quorum import lacking
 
+from ..inspection import look
 from ..state import DefaultMirror
 from .batch import BYTES_MAX, LOCKED_MAX, can_batch_heal, is_small_file
 from .run import Run
@@ -170,9 +171,9 @@ class HealQueue:
         return small
 
     async def _size_of(self, gfid: Gfid) -> int | None:
-        """Return the bytes that fill a new object, `ALONE` for any other object, or None if a replica lacks it."""
+        """Return the bytes that fill a new object, `ALONE` for any other, or None if a replica may lack it."""
         afr, created_on = self._afr, self._run.findings.unfilled.get(gfid, set())
-        copies = copies_of(afr.replicas.keys, await look(afr, self._call, Loc(gfid)))
+        copies = copies_of(afr.replicas.keys, (await look(afr, self._call, Loc(gfid))).partition().found)
         if len(copies) < len(afr.children):
             return None
         sources = copies.keys() - created_on

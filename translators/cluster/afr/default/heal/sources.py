@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, clear, flag
@@ -41,10 +41,10 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import accusers, lacking, later_than_accusers, witnessed
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, SAME_TIME_NS
 from volgraph.translators.cluster.afr.mirror.report import difference
-from volgraph.translators.cluster.afr.mirror.scan import DEFINITE
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
@@ -124,7 +124,7 @@ async def matches_baseline(healing: HealContext, child: int) -> bool:
     """
     for witness in sorted(healing.copies.keys() - {child}):
         answers = await healing.on_each([witness], Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
-        with ignoring(log):  # without proof, the copy is saved as a conflict copy
+        with best_effort(log):  # without proof, the copy is saved as a conflict copy
             last = BaselineState.unpack(answers[witness].reply.values.get(BASELINE_KEY)).last
             file = {child: healing.copies[child].iatt}
             if last is not None and last.look.mtime_ns == healing.copies[witness].iatt.mtime_ns:

@@ -19,7 +19,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
@@ -201,7 +201,7 @@ class Sweep:
             await self._run_passes(ancestors | run.results.waiting)
 
     async def _choose_leaders(self, gfids: set[Gfid]) -> bool:
-        with ignoring(log):  # the objects stay pending
+        with best_effort(log):  # the objects stay pending
             return await choose_leaders(self.afr, self.run, gfids)
         return False
 

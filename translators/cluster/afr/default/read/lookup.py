@@ -10,7 +10,7 @@ import errno
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import TypeVar
 
 import attrs
 
@@ -24,11 +24,8 @@ from volgraph.graph import (
     Loc,
     LockType,
     LookedUp,
-    Outcome,
-    Translator,
     Xdata,
     fail,
-    wind,
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE, ReplicasDiffer
@@ -40,7 +37,7 @@ from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries, offer_gfid
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
-from volgraph.translators.cluster.afr.mirror.query import copies_of, look
+from volgraph.translators.cluster.afr.mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
     combined_error,
@@ -51,12 +48,12 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
     with_agreed_drift,
 )
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, Inspection
-from volgraph.translators.cluster.afr.mirror.scan import DEFINITE
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..inspection import (
     inspect,
     inspection_of,
+    look,
     raise_no_good_copy,
     reject_if_data_offline,
     reject_if_stale,
@@ -71,13 +68,6 @@ from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 
 log = get_logger("afr")
-
-Lookups: TypeAlias = dict[int, Outcome[LookedUp]]
-"""The outcomes of one lookup, by child index."""
-
-
-def _votes(outcomes: Lookups, voters: Collection[int]) -> Lookups:
-    return {child: outcomes[child] for child in voters if child in outcomes}
 
 
 def _objects(outcomes: Lookups) -> dict[int, Iatt]:
@@ -103,9 +93,9 @@ async def is_abandoned(afr: DefaultMirror, gfid: Gfid, kind: Kind = Kind.ENTRY) 
     This does not block on the lock.
     """
     call, loc = afr.replicas.own_call(), Loc(gfid)
-    with ignoring(log):
+    with ignoring(log, errno.EAGAIN, *UNAVAILABLE):
         async with held(afr, sorted(afr.replicas.up), call, _lock_for(kind, loc), afr.name, wait=False):
-            copies = copies_of(afr.replicas.keys, await look(afr, call, loc))
+            copies = copies_of(afr.replicas.keys, (await look(afr, call, loc)).definite(UNAVAILABLE))
             return any(copy.record.dirty[kind] for copy in copies.values())
     return False
 
@@ -175,7 +165,7 @@ async def _assign_locked(
     afr: DefaultMirror, call: Call, own: Call, loc: Loc, outcomes: Lookups, voters: Collection[int]
 ) -> Assignment | None:
     """Choose the gfid and offer it, while `own` holds the entry lock. Return None if that is left to a heal."""
-    votes = _votes(outcomes, voters)
+    votes = outcomes.of(voters)
     known = {iatt.gfid for iatt in _objects(votes).values()}
     without_gfid = _failed_with(outcomes, errno.ENODATA)
     current = [child for child in without_gfid if child in votes]
@@ -187,7 +177,7 @@ async def _assign_locked(
     wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
     if wanted is None:
         raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
-    witnesses = copies_of(afr.replicas.keys, votes)
+    witnesses = copies_of(afr.replicas.keys, votes.definite(UNAVAILABLE))
     for child in without_gfid:
         # If the child is blamed for the previous object, that old blame would make a heal overwrite the out-of-band
         # file. If it is resyncing, its disk may have come with old files.
@@ -201,7 +191,7 @@ async def _assign_locked(
 
 async def _offer(afr: DefaultMirror, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
     """Offer `gfid` to the objects that have none, and return the new outcomes."""
-    offered = dict(zip(outcomes, await offer_gfid(call, loc, gfid, outcomes.values()), strict=True))
+    offered = Lookups(zip(outcomes, await offer_gfid(call, loc, gfid, outcomes.values()), strict=True))
     found = [*_objects(offered).values()]
     if not found and (unusable := [each for each in offered.values() if each.errno in UNUSABLE]):
         raise fail(unusable[0].errno, loc.name)
@@ -251,7 +241,7 @@ LOCK_ATTEMPTS_MAX = 16
 """Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
 
 
-def disagree(outcomes: Lookups) -> bool:
+def disagree(outcomes: Mapping[int, Outcome[LookedUp]]) -> bool:
     """Return whether only some replicas have the name, or they have different objects there."""
     objects = {
         None if outcome.value is None else outcome.value.iatt.gfid
@@ -275,7 +265,7 @@ async def _locked_lookup(
     with afr.protocol.transactions.released((loc.parent,)):
         for _ in range(LOCK_ATTEMPTS_MAX):
             outcomes = await look(afr, call, loc, asked)
-            if not disagree(_votes(outcomes, voters)):
+            if not disagree(outcomes.of(voters)):
                 break
             try:
                 async with held(afr, holders, own, lock, afr.name, wait=False):
@@ -288,9 +278,6 @@ async def _locked_lookup(
 
 # --- entries that were changed out of band ----------------------------------------------------------------------------
 # No counter leads a heal to them, so a lookup that meets one has it healed or journaled.
-
-NOT_MOVED = (*DEFINITE, errno.ENOTCONN)
-"""The errors of a replica that has no copy which a write could reach. After any other, a heal has to decide."""
 
 
 async def _was_moved_out_with_parent(afr: DefaultMirror, call: Call, loc: Loc, outcomes: Lookups) -> bool:
@@ -391,7 +378,7 @@ async def _may_have_sibling_name(afr: DefaultMirror, gfid: Gfid, loc: Loc, child
             entries = await list_entries(afr.children[child], call, loc.parent, on_error=skip)
         except OSError as error:
             log_ignored(log, error)
-            if error.errno in NOT_MOVED:
+            if error.errno in UNAVAILABLE:
                 continue
             return True
         if any(entry.iatt is not None and entry.iatt.gfid == gfid for entry in entries):
@@ -416,9 +403,8 @@ def _record_lacking(
 
 async def _may_have_other_name(afr: DefaultMirror, gfid: Gfid, children: Collection[int]) -> bool:
     """Return whether one of these children, which lack a name, may have the object under another."""
-    nodes = [afr.children[child] for child in sorted(children)]
-    outcomes = await wind(nodes, Translator.lookup, afr.replicas.own_call(), Loc(gfid)).all()
-    return any(each.errno not in NOT_MOVED for each in outcomes)
+    found, _, unknown = (await query(afr, afr.replicas.own_call(), Loc(gfid), children)).partition()
+    return bool(found) or any(error.errno not in UNAVAILABLE for error in unknown.values())
 
 
 # --- lookup -----------------------------------------------------------------------------------------------------------
@@ -707,16 +693,16 @@ async def _reply(
 ) -> LookedUp:
     """Choose the copy that supplies the reply, given the replicas that rightly have the object at `loc`."""
     outcomes = replies.outcomes
-    copies = copies_of(afr.replicas.keys, outcomes)
-    gfid = copies[min(holders)].iatt.gfid
+    gfid = outcomes[min(holders)].reply.iatt.gfid
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
-    same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
-    if loc.named and len(same_object) < len(outcomes):
-        outcomes = outcomes | await _at_other_names(afr, call, gfid, asked, outcomes.keys() - same_object.keys())
-        copies = copies_of(afr.replicas.keys, outcomes)
-        same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
-    await reject_if_stale(afr, gfid, outcomes, same_object)
+    lacking = [child for child, each in outcomes.items() if each.value is None or each.value.iatt.gfid != gfid]
+    if loc.named and lacking:
+        outcomes = Lookups(outcomes | await _at_other_names(afr, call, gfid, asked, lacking))
+    found, _, unknown = outcomes.partition()
+    same_object = {child: copy for child, copy in copies_of(afr.replicas.keys, found).items() if copy.iatt.gfid == gfid}
+    if unknown:
+        await reject_if_stale(afr, gfid, unknown, same_object)
     inspection = inspection_of(afr, gfid, replies.epoch, replies.moment, same_object)
     inspection.stale_links = await stale_links(afr, gfid, same_object)
     afr.replicas.inodes[gfid].learn(inspection)
@@ -739,12 +725,12 @@ def _may_be_edited(afr: DefaultMirror, gfid: Gfid, inspection: Inspection) -> bo
 async def _at_other_names(
     afr: DefaultMirror, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
 ) -> Lookups:
-    """Return the replies of the `lacking` children that have the object under another name.
+    """Return the replies of the `lacking` children that have the object under another name, or may have it.
 
     A child that missed its rename may be the only one with its last write, and with the blame for that write.
     """
     outcomes = await look(afr, call, Loc(gfid), asked)
-    return {child: each for child, each in outcomes.items() if child in lacking and each.ok}
+    return outcomes.of(child for child in lacking if child in outcomes and outcomes[child].errno not in UNAVAILABLE)
 
 
 @frozen
@@ -780,10 +766,10 @@ async def _repeat_lookup(
         epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     differ = False
-    if loc.named and disagree(_votes(outcomes, voters)):
+    if loc.named and disagree(outcomes.of(voters)):
         epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes, locked = await _locked_lookup(afr, call, loc, asked, voters)
-        differ = locked and disagree(_votes(outcomes, voters))
+        differ = locked and disagree(outcomes.of(voters))
     require_quorum(afr, outcomes)
     return Replies(epoch, moment, outcomes, differ)
 
@@ -850,7 +836,7 @@ def _absent(afr: DefaultMirror, outcomes: Lookups, voters: Collection[int]) -> O
 
     It is ENOENT only if a quorum has replied, since an unreachable child may have the name.
     """
-    votes = _votes(outcomes, voters)
+    votes = outcomes.of(voters)
     reached = {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
     if len(reached) < len(votes) and not afr.replicas.quorum.met(reached):
         return fail(errno.ENOTCONN, f"{afr.name}: too few replicas reply")

@@ -33,7 +33,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY, FILE
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Journal, Kind
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN, PARKED_PREFIX, entries_of
@@ -223,8 +223,11 @@ class JoinedListing:
         candidates = set(afr.replicas.up if self.first in afr.choice.shared & afr.replicas.up else complete)
         self.ask_others(gfid)
         for child in sorted(await good_copies(afr, afr.replicas.own_call(), gfid) & candidates & self._asked.keys()):
-            with ignoring(log):
+            try:
                 await self._asked[child]
+            except OSError as error:  # the next replica may have a complete listing
+                log_ignored(log, error)
+            else:
                 return True
         return False
 

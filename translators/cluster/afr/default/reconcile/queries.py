@@ -9,16 +9,16 @@ from typing import Any, TypeVar
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import list_all
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, direction, with_entry_pre_op, witnessed
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection
-from volgraph.translators.cluster.afr.mirror.scan import DEFINITE, MISSED, find_on, gfid_at, index_of, path_on, probe
+from volgraph.translators.cluster.afr.mirror.scan import MISSED, find_on, gfid_at, index_of, path_on, probe
 
 from ..inspection import inspect, lookup_move_counters, placing_copies
 from ..journal import holds_pre_image, merged_journal, pre_images_at, was_removed
@@ -161,9 +161,7 @@ class Prober:
 
     async def _move_counters(self, gfid: Gfid) -> Mapping[int, Copy]:
         outcomes = await lookup_move_counters(self.afr, self.call, gfid)
-        for child, outcome in outcomes.items():
-            if outcome.error is not None and outcome.errno not in ABSENT and child in self.directory.members:
-                raise outcome.error
+        outcomes.of(sorted(self.directory.members)).definite()
         return placing_copies(self.afr.replicas.keys, outcomes)
 
     async def _locate(self, child: int, gfid: Gfid) -> Loc | None:

@@ -46,7 +46,6 @@ from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Keys, Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
-from volgraph.translators.cluster.afr.mirror.query import look
 from volgraph.translators.cluster.afr.mirror.replicas import NO_EPOCH
 from volgraph.translators.common.missed_changes import (
     LACKED,
@@ -61,7 +60,7 @@ from volgraph.translators.common.missed_changes import (
     unpack,
 )
 
-from ..inspection import inspect, readable_for
+from ..inspection import inspect, look, readable_for
 from ..journal import merged_journal, pre_images_at
 from ..read.inode_read import read
 from ..read.lookup import disagree, lookup

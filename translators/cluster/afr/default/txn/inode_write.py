@@ -35,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, ZEROS, Kind, is_dirty_key, settling, unpacked
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
@@ -51,6 +52,8 @@ from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .fast_paths import FastTransaction, is_healthy, may_defer_lock, may_use_compound
 from .runner import Outcomes, Phases
 from .transaction import InDoubt
+
+log = get_logger("afr")
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -405,7 +408,7 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
     outcomes = await fan_out(afr.children, _fop(target), call, target, ADD, values)
     for child, outcome in enumerate(outcomes):
         if outcome.errno == errno.EOVERFLOW:
-            with suppress(OSError):
+            with best_effort(log):
                 outcomes[child] = Outcome(outcome.child, await _add_down_to_zero(outcome.child, call, target, values))
     if (error := symmetric_error(outcomes)) is not None:
         raise error

@@ -485,7 +485,7 @@ class Transaction:
         Inspecting them again is safe only on a majority, which includes a replica that stores any blame.
         """
         quorum = self.afr.replicas.quorum
-        if self.settled or self.kind is Kind.ENTRY or not (quorum.overlaps and quorum.met(self.participants.live)):
+        if self.settled or self.kind is Kind.ENTRY or not quorum.is_decisive(self.participants.live):
             return False
         return bool(self.participants.current_on_disk)
 

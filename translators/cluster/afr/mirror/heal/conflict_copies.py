@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import is_conflict_copy, version_of
 
 from ..listing import entries_of
@@ -46,9 +46,9 @@ async def prune_conflict_copies(afr: ReplicaSet) -> None:
 
     Call this only at the end of a heal. During one, some do not have their name yet.
     """
-    known = await _places(afr)
-    if len(await _still_there(afr, known)) < len(known):
-        with ignoring(log):  # a replica has just gone offline; the next heal retries
+    with best_effort(log):  # the next heal retries
+        known = await _places(afr)
+        if len(await _still_there(afr, known)) < len(known):
             await _change(afr, forget=True)
 
 
@@ -65,7 +65,7 @@ async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: boo
         known = await _still_there(afr, known) if forget else known
         copies = tuple(dict.fromkeys((*new, *known)))
         for root in afr.replicas.online_roots():
-            with ignoring(log):  # a full disk misses the update
+            with best_effort(log):  # a full disk misses the update
                 await root.store(conflict_copies=copies)
 
 
@@ -76,14 +76,11 @@ async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
 
 
 async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
-    """Return the list of each online replica. One that cannot be read counts as empty."""
+    """Return the list of each online replica. Raise the error of one that cannot be read."""
     found = list[Sequence[ConflictCopy]]()
     for root in afr.replicas.online_roots():
-        try:
+        with ignoring(log, errno.ENOTCONN):
             found.append((await root.load("conflict_copies")).conflict_copies)
-        except OSError as error:
-            log_ignored(log, error)
-            found.append(())
     return found
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 
 from volgraph.graph import Call, Gfid, children_first
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..replica_set import ReplicaSet
 from ..superblock import History, Root
@@ -19,10 +20,13 @@ log = get_logger("afr")
 
 
 async def history_of(afr: ReplicaSet) -> History:
-    """Return the merged history of the online replicas, each of which may have missed updates."""
+    """Return the merged history of the online replicas, each of which may have missed updates.
+
+    Raise the error of one that cannot be read: it may have the only record of a conflict.
+    """
     found = [History()]
     for root in afr.replicas.online_roots():
-        with ignoring(log):
+        with ignoring(log, errno.ENOTCONN):
             found.append((await root.load("history")).history)
     latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
     return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
@@ -30,8 +34,12 @@ async def history_of(afr: ReplicaSet) -> History:
 
 async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid]) -> None:
     """Record that a volume-wide heal has just ended. `undecided` is used only if all files were `compared`."""
-    now, before = afr.seams.clock.time_ns() // 10**9, await history_of(afr)
-    await _store(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
+    now = afr.seams.clock.time_ns() // 10**9
+    if compared:
+        await _store(afr, History(now, now, tuple(undecided)))
+        return
+    with best_effort(log):  # only the time would change
+        await _store(afr, attrs.evolve(await history_of(afr), healed_at=now))
 
 
 async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Collection[Gfid] = ()) -> None:
@@ -44,7 +52,7 @@ async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Col
 
 async def _store(afr: ReplicaSet, history: History) -> None:
     for root in afr.replicas.online_roots():
-        with ignoring(log):  # a full or read-only disk misses the update
+        with best_effort(log):  # a full or read-only disk misses the update
             await root.store(history=history)
 
 
@@ -54,7 +62,7 @@ async def stored_leaves(afr: ReplicaSet) -> dict[str, int]:
     if not clients:
         return {}
     for root in afr.replicas.online_roots():
-        with ignoring(log):
+        with ignoring(log, errno.ENOTCONN):
             found |= (await root.load("leaves")).leaves
     return {name: count for name, count in found.items() if name in clients}
 
@@ -63,7 +71,7 @@ async def store_leaves(afr: ReplicaSet, counts: Mapping[str, int]) -> None:
     """Update the recorded numbers on each online replica. A mirror of plain bricks never gets a record."""
     leaves = {name: count for name, count in {**await stored_leaves(afr), **counts}.items() if count > 1}
     for root in afr.replicas.online_roots():
-        with ignoring(log):  # a full or read-only disk misses the update
+        with best_effort(log):  # a full or read-only disk misses the update
             if (await root.load("leaves")).leaves != leaves:
                 await root.store(leaves=leaves)
 
@@ -103,7 +111,7 @@ class ScrubCursor:
     async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
         """Sort the objects, starting with those that the last scrub did not reach."""
         order, last = sorted(gfids), b""
-        with ignoring(log):
+        with best_effort(log):
             last = (await self._root.load("scrub_cursor")).scrub_cursor
         rest = [gfid for gfid in order if gfid > last]
         return rest + order[: len(order) - len(rest)]
@@ -113,12 +121,12 @@ class ScrubCursor:
         now = self._afr.seams.clock.monotonic()
         if now - self._stored_at >= CURSOR_SECONDS:
             self._stored_at = now
-            with ignoring(log):
+            with best_effort(log):
                 await self._root.store(scrub_cursor=gfid)
 
     async def ended(self) -> None:
         """Remove the cursor at the end of a scrub."""
-        with ignoring(log):
+        with best_effort(log):
             await self._root.erase("scrub_cursor")
 
     @property

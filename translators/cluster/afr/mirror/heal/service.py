@@ -21,7 +21,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 
 from ..policy import Policy
 from ..replica_set import ReplicaSet
@@ -203,7 +203,7 @@ class HealService(ABC):
     async def rest(self) -> None:
         """Wait until no background heal is running."""
         while self._running is not None:
-            with ignoring(log):
+            with best_effort(log):
                 await self._running
 
     def progress(self) -> healing.HealProgress | None:

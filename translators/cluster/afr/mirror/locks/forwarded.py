@@ -22,6 +22,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..lock_types import EntryLock, FcntlLock, InodeLock, Lock
@@ -29,6 +30,8 @@ from ..quorum import combined_error
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from .held import unlock, wait_for_unlocks
+
+log = get_logger("afr")
 
 
 @define
@@ -325,7 +328,7 @@ class CallerLocks:
             if isinstance(lock, FcntlLock):
                 mirror.replicas.lock_granted()
         if wait and not afr.replicas.known_readable(gfid):
-            with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
+            with best_effort(log):  # the lock is valid regardless, and the holder's next read meets the same error
                 await self._settle(gfid)
 
     async def unlock(self, call: Call, lock: Lock, domain: str) -> Any:

@@ -20,7 +20,7 @@ from pathlib import Path
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
 from volgraph.graph.status import Code, Remedy, one_line, refusal
@@ -31,6 +31,7 @@ from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..changelog import NO_REPLICAS
 from ..lock_types import InodeLock
+from ..query import query
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity
 
@@ -170,8 +171,7 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
         return ()
     keys = {replica: DOMAIN_PREFIX + _domain(afr, replica) for replica in sorted(afr.replicas.up)}
     asking = afr.replicas.own_call().with_xdata(dict.fromkeys(keys.values(), 0))
-    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
-    counts = [outcome.value.xdata or {} for outcome in outcomes if outcome.value is not None]
+    counts = [root.xdata or {} for root in (await query(afr, asking, ROOT_LOC)).definite([errno.ENOTCONN]).values()]
     return tuple(
         afr.replicas.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts)
     )
@@ -190,7 +190,7 @@ async def missing_clients(afr: ReplicaSet) -> list[str]:
         key = KNOWING_KEY + afr.replicas.keys.pending[afr.replicas.index[server]]
         counts = dict[Translator, int | None]()
         for node in servers:
-            with ignoring(log):  # the status reports a failing server by itself
+            with ignoring(log, errno.ENOTCONN):  # the status reports an offline server by itself
                 counts[node] = await _number(afr, node, key)
         own = counts.get(server)
         return own is not None and any(own < (count or 0) for count in counts.values())
@@ -280,7 +280,10 @@ class StaleMarkers:
         serving = members.may_serve(members.admitted)
         at_risk = serving if len(serving) < len(members) and not self.withdrawn else NO_REPLICAS
         for member in members:
-            member.reported_newer = self._newer(member.identity, serving) if member.index in at_risk else ()
+            try:
+                member.reported_newer = self._newer(member.identity, serving) if member.index in at_risk else ()
+            except OSError as error:  # what the markers last reported still counts
+                log_ignored(log, error)
 
     def close(self) -> None:
         self.withdrawn = True
@@ -293,13 +296,13 @@ class StaleMarkers:
         children = () if self.withdrawn else behind.children & self._disks.keys()
         wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
         for child, newer, ending in wanted - self._own.keys():
-            with ignoring(log):  # without the directory, each client knows only of its own changes
+            with best_effort(log):  # without the directory, each client knows only of its own changes
                 self._own[child, newer, ending] = _create_marker(
                     self._disks[child], [keys[other] for other in newer], ending
                 )
         for outdated in self._own.keys() - wanted:
             marker, lock = self._own.pop(outdated)
-            with ignoring(log):
+            with best_effort(log):
                 marker.unlink()
             os.close(lock)
 
@@ -337,7 +340,7 @@ def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) ->
 def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
     for marker in Path(runtime_dir_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
-        with ignoring(log), marker.open("rb") as file:
+        with ignoring(log, errno.ENOENT, errno.EACCES), marker.open("rb") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 continue
             try:
@@ -351,6 +354,6 @@ def _read_markers(disk: bytes) -> Iterator[list[str]]:
 def _writer_runs(marker: Path) -> bool:
     """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
     pid = marker.name.split(".")[1].partition("-")[0]
-    with ignoring(log):
+    with ignoring(log, errno.ENOENT, errno.ESRCH, errno.EACCES, errno.EPERM):
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
     return False

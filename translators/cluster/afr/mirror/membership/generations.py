@@ -32,7 +32,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 from volgraph.graph import Call, XattropKind, children_first, fail
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from ..journal import Support, journal_support
@@ -221,7 +221,7 @@ class Generations:
 
     async def _advance_later(self, seconds: float) -> None:
         await self._afr.seams.clock.sleep(seconds)
-        with ignoring(log):  # ENOTCONN: an asyncio application has cancelled all its tasks
+        with ignoring(log, errno.ENOTCONN):  # an asyncio application has cancelled all its tasks
             await self._afr.tasks.start(self._advance_once())
         for child in sorted(self._members.online):  # an old disk may have been swapped in while this client runs
             self._monitor.probe(child)
@@ -237,10 +237,10 @@ class Generations:
         is_alone = len(up) == 1 and len(self._monitor.members_on(up[0])) > 1
         step = 0 if is_alone else 1
         for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
-            with ignoring(log):  # the number may not be durable, so the others must not record it
+            with best_effort(log):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
         for recording in [afr.tasks.start(self._record(child, passed)) for child in children]:
-            with ignoring(log):
+            with best_effort(log):
                 await recording
 
     async def _supports_generations(self, child: int) -> bool:
@@ -274,7 +274,7 @@ class Generations:
             await root.store(last_used_ns=await self._time_on(child))
         await synced(root.node)
         if offline and step:  # after the sync, so that a power loss cannot leave a run without its number
-            with ignoring(log):
+            with best_effort(log):
                 await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
         return number
 

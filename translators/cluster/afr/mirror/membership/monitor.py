@@ -27,12 +27,11 @@ from volgraph.graph import (
     Translator,
     Xdata,
     children_first,
-    fan_out,
 )
 from volgraph.graph import State as Link
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import with_errno
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
@@ -42,6 +41,7 @@ from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker
 from .. import superblock
 from ..changelog import Keys
 from ..members import FAULTS, Admission, Event, IdentityWrite, Member, Reject, Rejection, State
+from ..query import query
 from ..replica_set import ReplicaSet
 from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, known_keys
 from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
@@ -616,10 +616,9 @@ class MembershipMonitor:
         """Reread the member lists on the roots. Call before a write that depends on their order."""
         afr = self._afr
         call = Call(pid=INTERNAL_PID, xdata=superblock.request(afr.name, ["members"]))
-        for outcome in await fan_out(afr.replicas.children_up(), Translator.lookup, call, ROOT_LOC):
-            if outcome.value is not None:
-                channel = self._channels[afr.replicas.index[outcome.child]]
-                channel.member_list = superblock.decode(afr.name, outcome.value.xdata).members
+        roots = await query(afr, call, ROOT_LOC, afr.replicas.up)
+        for child, root in roots.partition().found.items():  # the others keep the list of their last probe
+            self._channels[child].member_list = superblock.decode(afr.name, root.xdata).members
         self._detect_removed()
 
     async def write_member_lists(self) -> None:
@@ -630,7 +629,7 @@ class MembershipMonitor:
         for child in sorted(replicas.up):
             member_list = self._order_on(child).in_stored_order(replicas.keys.pending)
             if self._channels[child].member_list != member_list:
-                with ignoring(log):
+                with best_effort(log):
                     await replicas.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
                     self._channels[child].member_list = member_list
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 
 from volgraph.graph import ROOT_LOC, Acknowledged, Call, Translator, fail
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
 
@@ -62,7 +62,7 @@ class ResyncMarkers:
         A replica that cannot store the marker is rejected only while the others are present.
         """
         try:
-            with ignoring(log):
+            with best_effort(log):
                 root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
                 marker = ResyncMarker(self.names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
                 await self.mark(child, marker, os.XATTR_CREATE)
