@@ -24,6 +24,7 @@ from volgraph.graph import (
     Loc,
     LockType,
     LookedUp,
+    Outcome,
     Xdata,
     fail,
 )
