@@ -4,7 +4,6 @@ import errno
 from contextlib import asynccontextmanager
 
 import anyio
-import attrs
 import pytest
 
 import volgraph
@@ -64,19 +63,6 @@ async def test_two_replicas_are_refused_and_half_is_no_quorum():
 async def test_only_transparent_wrappers_are_allowed(wrapper, options, allowed):
     replica = Trace("outer", [wrapper("wrapper", bricks("c"), **options)])
     assert bool(refused_options(Afr("mirror", [*bricks("ab"), replica], strict_writes=True))) != allowed
-
-
-async def test_subclass_is_refused_only_if_it_overrides_a_fop():
-    @attrs.define(eq=False)
-    class Plain(Afr):
-        pass
-
-    class Guarded(Plain):
-        async def unlink(self, call, loc, xflags=0):
-            raise PermissionError
-
-    assert not refused_options(Plain("mirror", bricks(), strict_writes=True))
-    assert refused_options(Guarded("mirror", bricks(), strict_writes=True)) == {"strict-writes"}
 
 
 @asynccontextmanager

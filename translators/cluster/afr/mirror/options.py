@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from itertools import takewhile
 from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import FOPS, Capability, Translator, all_capabilities, children_first, option
+from volgraph.graph import Capability, Translator, all_capabilities, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import RULE_FORMS
@@ -268,7 +267,7 @@ class AfrSettings(Translator, ModeUser):
         return found
 
     def _strict_problems(self) -> Iterator[tuple[str | None, str, str]]:
-        """Yield what `strict-writes` cannot work with: children, other options, and the fops of a subclass."""
+        """Yield what `strict-writes` cannot work with: children and other options."""
         count = len(self.children)
         if count < STRICT_REPLICAS_MIN:
             problem = (
@@ -297,10 +296,6 @@ class AfrSettings(Translator, ModeUser):
         ):
             if is_set:
                 yield key, f"conflicts with strict-writes, which {reason}", f"remove option {key}"
-        for subclass in takewhile(lambda each: not each.__module__.startswith(f"{__package__}."), type(self).__mro__):
-            if fops := ", ".join(sorted(FOPS.keys() & vars(subclass))):
-                problem = f"strict-writes would bypass the fops that {subclass.__name__} overrides: {fops}"
-                yield "strict-writes", problem, "override them in a separate translator above the mirror"
 
     def _arbiter_problems(self) -> Iterator[tuple[str | None, str, str]]:
         """Yield the problems with the arbiter options, `arbiter-count` and `replicate`."""
