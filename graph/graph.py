@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -21,6 +21,7 @@ from ._attrs import define, field, frozen
 from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
 from .fops import FOPS
+from .logs import best_effort, get_logger
 from .reply_checks import checked_fops
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
@@ -29,6 +30,8 @@ from .translator import FopTable, GraphServices, OpenOptions, ParentDown, Parent
 
 if TYPE_CHECKING:
     from volgraph.volspec import Spec
+
+log = get_logger()
 
 # --- replaceable subtrees ---------------------------------------------------------------------------------------------
 
@@ -547,7 +550,7 @@ class Graph(RetiredOptions):
         for each in reversed(branch.nodes):
             if each in self._started:
                 self._started.remove(each)
-                with suppress(OSError):
+                with best_effort(log):
                     await each.stop()
 
     def relink(self) -> None:

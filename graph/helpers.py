@@ -11,19 +11,22 @@ import stat
 import struct
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
 from .errors import fail
 from .features import LISTING_BYTES
 from .fops import FOPS, FopKind
 from .graph import children_first, copies_below
+from .logs import best_effort, get_logger, log_ignored
 from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import checkpoint
 from .translator import ChangesWanted, ObjectsChanged, Translator
 from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Iatt, Loc, NewAttributes
 from .xdata import CLOCKS_KEY, MISSED_KEY
+
+log = get_logger()
 
 
 async def read_in_full(node: Translator, call: Call, fd: Fd, size: int, offset: int) -> Buffer:
@@ -316,17 +319,19 @@ async def clocks_below(node: Translator) -> frozenset[int]:
     found = set[int]()
     for disk in copies_below(node):
         before = node.seams.clock.time_ns()
-        with suppress(OSError):
+        try:
             times = await _times_on(disk)
             after = node.seams.clock.time_ns()
             found.update(_ahead(time_ns, before, after) for time_ns in times)
+        except OSError as error:
+            log_ignored(log, error)
     return frozenset(found)
 
 
 async def _times_on(disk: Translator) -> list[int]:
     call = Call(pid=INTERNAL_PID)
     if any(each.remote for each in children_first(disk)):
-        with suppress(OSError):  # the server may not support the key
+        with best_effort(log):  # the server may not support the key; the query below is the fallback
             value = bytes((await disk.getxattr(call, ROOT_LOC, CLOCKS_KEY)).values[CLOCKS_KEY])
             return [time_ns for (time_ns,) in TIME.iter_unpack(value[: len(value) // TIME.size * TIME.size])]
     # Set an attribute to its current value. The ctime in the reply is the disk's current time.

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from traceback import walk_tb
@@ -22,9 +21,12 @@ import attrs
 from . import replies
 from .class_checks import is_plugin, plugin_classes
 from .fops import FOPS, Fops
+from .logs import get_logger, log_ignored
 from .runtime.futures import ReadyReply
 from .translator import Translator
 from .types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
+
+log = get_logger()
 
 # --- error messages ---------------------------------------------------------------------------------------------------
 
@@ -67,7 +69,7 @@ async def release_leaked_lock(
     Try the node first, since it may lock something else below, and its children if that hits a bug too. Never raise:
     the caller is about to get the original exception.
     """
-    with suppress(Exception):
+    try:
         unlock = _unlock(name, args, kwargs)
         try:
             await method(*unlock)
@@ -75,8 +77,12 @@ async def release_leaked_lock(
             return  # it was not held
         except Exception:
             for child in node.below:
-                with suppress(Exception):
+                try:
                     await getattr(child, name)(*unlock)
+                except Exception as error:
+                    log_ignored(log, error)
+    except Exception as error:
+        log_ignored(log, error)
 
 
 def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:

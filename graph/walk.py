@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from functools import partial
 
 from ._attrs import define, field
+from .errors import DAMAGED, UNUSABLE
 from .features import LISTING_BYTES
 from .graph import copies_below
 from .healing import HealReport, NamedPath
@@ -166,15 +169,31 @@ def skip_unreadable(directory: Directory, error: OSError) -> None:
 # These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds,
 # and fails where replicas have different objects under one name.
 
+_NO_ATTRIBUTES = frozenset((errno.ENOENT, errno.ESTALE, errno.ENODATA, errno.EROFS, *DAMAGED, *UNUSABLE))
+"""EROFS is the reply for an entry that a read-only brick would have to repair first."""
 
-async def listing(node: Translator, call: Call, directory: Gfid) -> dict[bytes, Iatt]:
-    """List a directory with attributes. Entries without any, such as those added out of band, are omitted."""
+
+async def listing(
+    node: Translator, call: Call, directory: Gfid, on_error: Callable[[OSError], object] | None = None
+) -> dict[bytes, Iatt]:
+    """List a directory with attributes.
+
+    Entries without any are omitted: those that were added out of band, are damaged, or cannot be used by their brick.
+    If the lookup of an entry fails for another reason, the error is raised, or passed to `on_error` if that is given.
+    """
     found = dict[bytes, Iatt]()
     for entry in await entries_of(node, call, directory, attributes=True):
         if entry.iatt is None:
             await checkpoint()
-        with suppress(OSError):
+        try:
             found[entry.name] = entry.iatt or (await node.lookup(call, Loc(parent=directory, name=entry.name))).iatt
+        except OSError as error:
+            if error.errno in _NO_ATTRIBUTES:
+                log_ignored(log, error)
+            elif on_error is None:
+                raise
+            else:
+                on_error(error)
     return found
 
 
@@ -183,8 +202,10 @@ async def entries_below(node: Translator, directory: Gfid) -> dict[bytes, Iatt]:
     found = dict[bytes, Iatt]()
     for replica in copies_below(node):
         if replica.state is State.UP:
-            with suppress(OSError):
-                found = await listing(replica, Call(), directory) | found
+            try:
+                found = await listing(replica, Call(), directory, partial(log_ignored, log)) | found
+            except OSError as error:
+                log_ignored(log, error)
     return found
 
 

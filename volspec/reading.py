@@ -6,7 +6,7 @@ import gc
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Literal
 
 from .assembly import Assembly
@@ -133,12 +133,13 @@ def _beside(filename: str) -> str:
     from difflib import get_close_matches
 
     directory, name = os.path.split(filename)
-    with suppress(OSError):
+    try:
         specs = [each for each in os.listdir(directory or ".") if each.endswith((".vol", *YAML_SUFFIXES))]
-        beside = {os.path.splitext(each)[0]: each for each in sorted(specs)}
-        for each in get_close_matches(os.path.splitext(name)[0], beside, 1, cutoff=0.7):
-            return os.path.join(directory, beside[each])
-    return ""
+    except OSError:  # the suggestion is optional
+        return ""
+    beside = {os.path.splitext(each)[0]: each for each in sorted(specs)}
+    similar = get_close_matches(os.path.splitext(name)[0], beside, 1, cutoff=0.7)
+    return os.path.join(directory, beside[similar[0]]) if similar else ""
 
 
 def load(

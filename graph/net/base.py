@@ -6,6 +6,7 @@ frame be answered within the call that delivered it.
 
 from __future__ import annotations
 
+import errno
 import pwd
 import socket
 from collections.abc import Callable, Sequence
@@ -14,7 +15,10 @@ from struct import Struct
 from typing import Protocol, runtime_checkable
 
 from .._attrs import frozen
+from ..logs import get_logger, ignoring
 from ..types import Buffer
+
+log = get_logger("network")
 
 # --- peer credentials -------------------------------------------------------------------------------------------------
 # The kernel reports who is at the other end of a unix socket, so a process cannot claim to be another user.
@@ -52,7 +56,8 @@ def peer_of(connection: HasOptions) -> Peer | None:
         return None
     pid, uid, gid = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
     groups = b""
-    with suppress(OSError):  # ERANGE: too many; ENOPROTOOPT: a kernel before 4.13
+    # ERANGE means too many groups. The others mean that the kernel lacks the option, as before Linux 4.13.
+    with ignoring(log, errno.ERANGE, errno.ENOPROTOOPT, errno.EOPNOTSUPP, errno.EINVAL, errno.ENODATA):
         groups = connection.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, GROUPS_BYTES_MAX)
     return Peer(pid, uid, gid, Struct(f"{len(groups) // GROUP_BYTES}I").unpack(groups))
 

@@ -9,8 +9,11 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from contextlib import suppress
 from typing import Any, Protocol
+
+from ..logs import best_effort, get_logger
+
+log = get_logger("network")
 
 OPTIONS = (
     (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
@@ -31,7 +34,7 @@ def keep_alive(connection: HasOptions) -> None:
     for level, name, value in OPTIONS:
         option = getattr(socket, name, None)
         if option is not None:
-            with suppress(OSError):
+            with best_effort(log):
                 connection.setsockopt(level, option, value)
 
 
@@ -89,8 +92,8 @@ def _in_forked_child() -> None:
         try:
             if os.fstat(fd).st_ino == inode:
                 os.dup2(nothing, fd, inheritable=False)
-        except OSError:  # closed meanwhile
-            pass
+        except OSError:  # closed meanwhile; not logged, since another thread may have held a handler's lock at the fork
+            continue
     os.close(nothing)
     _ours.clear()
 

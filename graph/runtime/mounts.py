@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-from contextlib import suppress
 
 from .syscalls import Disk
 
@@ -37,9 +36,10 @@ def may_hang(disk: Disk, directory: str) -> bool:
 
 def kind_of(disk: Disk, directory: str) -> str:
     """Return the type of a directory's file system as the mount table names it, or "" if unknown."""
-    with suppress(OSError):
+    try:
         return _met(disk, os.fsencode(directory), types_by_mount_point(disk.mounts()))[-1]
-    return ""
+    except OSError:
+        return ""
 
 
 def splits_hard_links(disk: Disk, directory: str) -> bool:
