@@ -10,7 +10,6 @@ import re
 import stat
 import struct
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 
@@ -35,10 +34,13 @@ from volgraph.graph import (
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.helpers import read_in_full
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import PATH_KEY, REMEMBERED_KEY, SYNC_DIR_ONLY_KEY
 
 from .missed_changes import ALIKE_NS
+
+log = get_logger()
 
 FIPS_KEY = "fips-mode-rchecksum"
 """The xdata key that marks a reply's checksum as SHA-256."""
@@ -382,7 +384,7 @@ async def _path(child: Translator, loc: Loc) -> str:
     path = b"/"
     if gfid != ROOT_GFID:
         path = f"<gfid:{gfid.text}>".encode()
-        with suppress(OSError):
+        with best_effort(log):
             reply = await child.getxattr(Call(pid=-1), Loc(gfid), PATH_KEY)
             path = bytes(reply.values.get(PATH_KEY, b"")).rstrip(b"\0") or path
     return os.fsdecode(os.path.join(path, loc.name) if loc.named else path)

@@ -10,10 +10,13 @@ from contextlib import suppress
 
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import types_by_mount_point, unescaped
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
+
+log = get_logger()
 
 # --- unmounted disks --------------------------------------------------------------------------------------------------
 # The mount point of an unmounted disk is in /etc/fstab but not in the mount table. A new brick there would write its
@@ -22,11 +25,14 @@ from volgraph.graph.status import SPEC, Code, Remedy, refusal
 FSTAB = "/etc/fstab"
 FSTAB_BYTES_MAX = 1 << 20
 
+NO_TABLE = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ESPIPE, errno.EACCES, errno.EPERM)
+"""The errors by which a system, such as a container, shows that it offers no `/etc/fstab` or no `/proc`."""
+
 
 def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
     """Raise ENODEV if the open directory is at or below a mount point whose disk is not mounted."""
     point = ""
-    with suppress(OSError):
+    with ignoring(log, *NO_TABLE, errno.ENAMETOOLONG):
         here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # with symlinks resolved, as in the mount table
         point = missing_by_fstab(disk, os.fsdecode(here))
     if point:
@@ -46,14 +52,16 @@ def may_create(disk: Disk, directory: str) -> bool:
     nothing mounted on it, or is at or below an unmounted fstab entry.
     """
     above = os.path.dirname(os.path.abspath(directory))
-    with suppress(OSError):
+    try:
         fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
         try:
             check_mounted(disk, directory, fd)
             return bool(disk.listdir(fd)) or os.fsencode(above) in types_by_mount_point(disk.mounts())
         finally:
             disk.close(fd)
-    return False
+    except OSError as error:
+        log_ignored(log, error)
+        return False
 
 
 def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
@@ -70,8 +78,8 @@ def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
 
 
 def missing_by_fstab(disk: Disk, directory: str) -> str:
-    """Like `missing_mount`, using this system's tables. Also returns "" if they are unavailable."""
-    with suppress(OSError):  # no /etc/fstab, or no mount table
+    """Like `missing_mount`, using this system's tables. Also returns "" if the system has none."""
+    with ignoring(log, *NO_TABLE):
         return os.fsdecode(missing_mount(os.fsencode(directory), _fstab(disk), disk.mounts()))
     return ""
 
@@ -157,8 +165,9 @@ def diagnose_missing(disk: Disk, directory: str) -> tuple[Code, tuple[Remedy, ..
         return Code.UNMOUNTED, (mount_here,)
     if gap.has_empty_disk:
         return Code.BLANK, (Remedy(f"the disk at {gap.above} is empty: if it is the wrong one, mount the right one"),)
-    if point := missing_by_fstab(disk, gap.path):
-        return Code.UNMOUNTED, (_mount(point),)
+    with best_effort(log):  # it only refines the remedy
+        if point := missing_by_fstab(disk, gap.path):
+            return Code.UNMOUNTED, (_mount(point),)
     if point := _desktop_mount(gap.path):
         return Code.UNMOUNTED, (_mount_at(point, gap.path), IF_MOVED)
     if gap.is_empty:

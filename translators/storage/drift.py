@@ -12,13 +12,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from volgraph.graph import Call, Gfid
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.xdata import BYPASS_KEY, CHANGED, OUT_OF_BAND, UNCHANGED
 
 from .changelog import AFR_PREFIX
+
+log = get_logger()
 
 WINDOW_NS = 100_000_000
 """How long the stamp of an open file also covers further writes, so that streaming writes cost no extra system call."""
@@ -122,6 +125,15 @@ class Stamps(ABC, Generic[F, S]):
             return None
         return None if stamp is None else UNCHANGED if stamp.covers(state) else CHANGED
 
+    def may_be_edited(self, gfid: Gfid, state: S) -> bool:
+        """Return whether the file differs from its stamp, or the stamp is unreadable and may therefore show an edit."""
+        try:
+            stamp = self._load(gfid, state)
+        except OSError as error:
+            log_ignored(log, error)
+            return True
+        return stamp is not None and not stamp.covers(state)
+
     def begin_write(self, call: Call, gfid: Gfid, file: F) -> bool:
         """Prepare for a change of a file's contents. Return whether `end_write` must follow it.
 
@@ -173,7 +185,7 @@ class Stamps(ABC, Generic[F, S]):
 
     def accept(self, call: Call, gfid: Gfid, state: S) -> None:
         """Stamp a file that a mirror has just created, or has found equal on all replicas."""
-        if self._mirrors.made(call) or (call.client in self._mirrors and self.drift(gfid, state) != CHANGED):
+        if self._mirrors.made(call) or (call.client in self._mirrors and not self.may_be_edited(gfid, state)):
             self.put(gfid, state, may_stay_open=True)
 
     def put(self, gfid: Gfid, state: S, *, may_stay_open: bool = False) -> None:
@@ -195,7 +207,7 @@ class Stamps(ABC, Generic[F, S]):
     def seal(self, gfid: Gfid, file: F) -> None:
         """Replace the file's open stamp, if it has one, with an exact one."""
         if (stamp := self._open_stamps.pop(gfid, None)) is not None:
-            with suppress(OSError):
+            with best_effort(log):
                 if stamp.covers(state := self._stat(file)):
                     self.put(gfid, state)
 

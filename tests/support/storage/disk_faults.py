@@ -1,18 +1,20 @@
 """Helpers for tests of bricks on failing, slow and hanging disks."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+import errno
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
 import anyio
 import anyio.to_thread
 
-from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.clock import jump
 from tests.support.waiting import HANG_SECONDS
 from tests.support.waiting import until as until
-from volgraph.graph import ReplyFuture, Seams, State, Translator
+from volgraph.graph import ReplyFuture, Seams, State, Translator, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 
@@ -27,6 +29,28 @@ def seams_with(disk: Disk) -> Seams:
     seams = Seams()
     seams.blocking.disk = disk
     return seams
+
+
+class SelectiveDisk(InterceptingDisk):
+    """A disk that fails chosen system calls with EIO."""
+
+    def __init__(self) -> None:
+        self._names: tuple[str, ...] = ()
+        self._path = b""
+
+    @contextmanager
+    def failing(self, *names: str, path: bytes = b"") -> Iterator[None]:
+        """Fail the named calls. With `path`, fail only those whose first argument contains it."""
+        self._names, self._path = names, path
+        try:
+            yield
+        finally:
+            self._names = ()
+
+    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        if name in self._names and self._path in (b"" if isinstance(args[0], int) else os.fsencode(args[0])):
+            raise fail(errno.EIO)
+        return call(*args, **kwargs)
 
 
 class SlowPool(Pool):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from stat import S_IMODE, S_ISGID, S_ISREG
 
 from volgraph.graph import Gfid, Iatt, Loc, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.storage.base import Leaf
 from volgraph.translators.storage.changelog import INDEXES, XATTROP
 from volgraph.translators.storage.direct_copy import CopySession, StoredFile
@@ -18,6 +18,8 @@ from volgraph.translators.storage.locks import Lock
 from .disk.brick import Brick
 from .disk.handles import handle_name
 from .disk.paths import READ_FILE, is_at, where
+
+log = get_logger("posix")
 
 NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
 NO_COUNTS = bytes(12)
@@ -129,7 +131,7 @@ class PosixCopySession(CopySession):
     def _discard(self, gfid: Gfid) -> None:
         """Remove a staged file unless it has a name. If this fails, the next `mknod` of its gfid removes it."""
         brick = self._brick
-        with suppress(OSError):
+        with best_effort(log):
             if brick.find_nameless(gfid) is not None:
                 brick.handles.remove(gfid)
                 brick.metadata.forget(gfid)

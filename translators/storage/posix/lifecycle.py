@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
@@ -31,7 +31,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable, LocalDisk
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
@@ -588,7 +588,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         If it fails or the brick goes down, it restarts the next time the brick comes up.
         """
         slices = sweep(brick)
-        with suppress(OSError):
+        with best_effort(log):
             while self._opened is brick and not self.fault and not brick.owner.swept:
                 if self._on_worker:
                     await self._worker.run(next, slices, None)
@@ -630,7 +630,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 await self._reopen_brick(str(error.strerror), RESTORED)
                 return
             if self.fault and not self._worker.busy:
-                with suppress(OSError):
+                with best_effort(log):
                     await self._run(self._release_if_gone)
                 self.graph.node_changed()
             raise
@@ -693,7 +693,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             is_there = False  # the mount is dead, or the directory is missing
         if unplugged or not is_there:
             self._unplugged = unplugged or self._has_failed
-            with suppress(OSError):
+            with best_effort(log):
                 self._close_brick(not self._unplugged and not self._on_worker)  # in worker mode a sync may hang
 
     # --- rescuing files from a read-only disk ------------------------------------------------------------------------
@@ -716,7 +716,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             await self._worker.idle()
             if not self.fault:
                 raise refusal(errno.EAGAIN, f"{self.name} is writable again", Remedy("run the command again"))
-            with suppress(OSError):
+            with best_effort(log):
                 await self._run_anyway(self._close_brick, False)
             async with Graph(attrs.evolve(self), self.seams) as graph:
                 yield graph.top
@@ -743,7 +743,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         was_up = not self.fault
         self.check_failed(self._ejected_error())
         try:
-            with suppress(OSError):  # the directory is already missing
+            with best_effort(log):  # the directory is already missing
                 await self._run_anyway(ejected.begin, self.directory)
             if was_up:
                 await self._synced()
@@ -870,7 +870,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         """
         brick = self._opened
         assert brick is not None
-        with suppress(OSError):
+        try:
             synced = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
             if isinstance(synced, ReadyReply):  # a seam without threads has already run it
                 return True
@@ -878,6 +878,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 await synced
                 await self._worker.idle()
                 return True
+        except OSError as error:
+            log_ignored(log, error)
         return False
 
     def _close_brick(self, clean: bool) -> None:
@@ -942,13 +944,13 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             if descriptor >= 0:
                 brick.stamps.seal(slot.gfid, descriptor)
                 self._real_disk.close(descriptor)
-        except OSError:
-            pass
+        except OSError as error:  # not `best_effort`, which costs calls on this hot path
+            log_ignored(log, error)
         try:
             if isinstance(slot, OpenFile):
                 brick.closed(slot.gfid)
-        except OSError:
-            pass
+        except OSError as error:
+            log_ignored(log, error)
 
 
 def _add_brick_path(error: OSError, directory: str) -> None:

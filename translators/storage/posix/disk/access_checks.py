@@ -7,6 +7,7 @@ check is skipped for callers that are never refused (`permissions.exempt`).
 
 from __future__ import annotations
 
+import errno
 import os
 import stat as mode_bits
 from collections.abc import Callable, Iterable, Iterator
@@ -16,11 +17,14 @@ from typing import Any, TypeVar, cast
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, NewAttributes
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import get_logger
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage import permissions as acls
 
 from .brick import Brick
 from .paths import READ_DIRECTORY, Found, Where, itself
+
+log = get_logger("posix")
 
 
 @define
@@ -287,10 +291,17 @@ def _lend(brick: Brick, gfid: Gfid) -> bool:
 
 
 def restore_mode(brick: Brick, gfid: Gfid) -> None:
-    """Restore the original mode, unless the object is gone or its mode has changed since."""
+    """Restore the original mode, unless the object is gone or its mode has changed since.
+
+    After an error the record is kept, so that the next start tries again.
+    """
     mode, wider = brick.metadata.lent()[gfid]
-    with suppress(OSError):
+    try:
         found = brick.find(gfid)
         if mode_bits.S_IMODE(found.st.st_mode) == wider:
             brick.chmod(found.dir_fd, found.name, mode)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ESTALE):
+            log.warning("cannot restore mode %o of %s until the next start: %s", mode, gfid.text, error)
+            return
     brick.metadata.taken_back(gfid)

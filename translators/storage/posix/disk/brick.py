@@ -18,6 +18,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
@@ -34,6 +35,8 @@ from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_a
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
 from .set_aside import SetAside
 from .space import Ballast, Reserve
+
+log = get_logger("posix")
 
 # --- search for directories that were moved out of band ---------------------------------------------------------------
 # The handle of a moved directory dangles until its new name is looked up. If the brick reported it as gone in the
@@ -100,7 +103,7 @@ class MovedDirectories:
             if self._until is None or time.monotonic() > self._until or len(components) == DEPTH_MAX:
                 return
             if components or name != RESERVED_IN_ROOT:
-                with suppress(OSError):  # no permission, or another process is changing the directory
+                with best_effort(log):  # no permission, or another process is changing the directory
                     self._enter(fd, gfid, (*components, name))
 
     def _enter(self, above: int, parent: Gfid, components: tuple[bytes, ...]) -> None:
@@ -155,6 +158,9 @@ UNCLEANED_MAX = 1 << 10
 LINK_REFUSED = frozenset((errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
 _OF_A_MOUNT = frozenset((errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EACCES))
 """What stat returns for a mount whose server is gone, or for another user's FUSE mount."""
+_NOT_THERE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
+"""The errors for a path that leads to no object of this brick."""
+_UNREACHABLE = (*_NOT_THERE, errno.EACCES)
 _NO_ACL = frozenset((errno.ENODATA, errno.EOPNOTSUPP))
 
 
@@ -267,7 +273,7 @@ class Brick:
         fd = self.directories.known(gfid)
         if fd is None or gfid == ROOT_GFID:
             return
-        with suppress(OSError):  # readlink fails for paths over 4096 bytes, and `_must_evict` may raise ENOENT
+        with ignoring(log, errno.ENAMETOOLONG, *_UNREACHABLE):  # readlink fails for paths over 4096 bytes
             now = self.disk.readlink(link_to(fd))
             if now != self.directories.paths.get(gfid):
                 if self._must_evict(gfid, fd, now):
@@ -413,9 +419,11 @@ class Brick:
 
     def _is_mount_point(self, dir_fd: int, name: bytes) -> bool:
         """Consult the mount table, for an entry that cannot be examined itself."""
-        with suppress(OSError):
+        try:
             return os.path.join(self.disk.readlink(link_to(dir_fd)), name) in types_by_mount_point(self.disk.mounts())
-        return False
+        except OSError as error:  # the caller raises the entry's own error
+            log_ignored(log, error)
+            return False
 
     def _object_error(self, error: OSError, subject: str) -> OSError:
         """Translate an error from accessing one object: EIO becomes EUCLEAN.
@@ -461,7 +469,7 @@ class Brick:
         The sidecar records only one of an object's names.
         """
         for parent, name in self.metadata.locations_of(gfid):
-            with suppress(OSError):
+            with ignoring(log, *_UNREACHABLE):
                 other = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
                 if (other.st_ino, other.st_dev) == (st.st_ino, st.st_dev):
                     return True
@@ -484,7 +492,7 @@ class Brick:
             self.directories.mark_verified(gfid, place, found.st)
             return True
         known: os.stat_result | None = None
-        with suppress(OSError):
+        with ignoring(log, *_NOT_THERE):
             known = self.disk.fstat(self._without_search(gfid))
         if known is not None and known.st_ino != found.st.st_ino:
             return False
@@ -582,7 +590,7 @@ class Brick:
             )
         except OSError:
             if staged is not None:
-                with suppress(OSError):
+                with best_effort(log):
                     self.disk.unlink(staged, dir_fd=self.fd)
             self.metadata.rename_failed(source)
             raise
@@ -633,7 +641,7 @@ class Brick:
 
     def _clean_up_left(self) -> None:
         for gfid, found in list(self._uncleaned.items()):
-            with suppress(OSError):
+            with best_effort(log):
                 self._clean_up(gfid, found)
                 del self._uncleaned[gfid]
 

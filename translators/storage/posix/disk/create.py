@@ -21,6 +21,7 @@ from stat import S_IFDIR, S_IFLNK, S_IMODE, S_ISGID, S_IWUSR
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import InlineFile
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import requested_gfid, requested_xattrs
@@ -29,6 +30,8 @@ from volgraph.translators.storage.drift import MirrorClients
 
 from .brick import LANDFILL, Brick, staging_name
 from .paths import Found, Where, attempt, is_at, is_gone, where
+
+log = get_logger("posix")
 
 Build = Callable[[int, bytes, int], int]
 """Creates the bare object from (directory descriptor, name, mode). Returns an open descriptor for it, or -1."""
@@ -174,7 +177,7 @@ class Creation:
         except (FileNotFoundError, FileExistsError):
             raise
         except OSError:
-            with suppress(OSError):
+            with best_effort(log):
                 self._remove(name, dir_fd=self.brick.fd)
             raise
 
@@ -265,11 +268,11 @@ class Creation:
         return self.brick.disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
 
     def _undo(self, dir_fd: int, name: bytes) -> None:
-        with suppress(OSError):
+        with best_effort(log):
             self._remove(name, dir_fd=dir_fd)
-        with suppress(OSError):
+        with best_effort(log):
             self.brick.metadata.forget(self.gfid)
-        with suppress(OSError):
+        with best_effort(log):
             self.brick.index.drop(INDEXES, self.gfid)
 
 

@@ -12,12 +12,13 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
 
 from volgraph.graph import ROOT_GFID
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, remedies_of
@@ -25,6 +26,8 @@ from volgraph.translators.common.mountpoints import check_mounted, diagnose_miss
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .handles import handle_name
+
+log = get_logger("posix")
 
 SUBDIRECTORIES_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
@@ -49,7 +52,7 @@ def problem_of(error: OSError, node: str, directory: str, disk: Disk | None) -> 
         message = f"{directory} not found" if error.filename == directory else message
         code, remedies = Code.UNMOUNTED, (Remedy(f"mount the disk at {directory}"),)
         if disk is not None:
-            with suppress(OSError):
+            with best_effort(log):
                 code, remedies = diagnose_missing(disk, directory)
     elif error.errno == errno.EROFS:
         code, remedies = Code.READ_ONLY, _remount(disk, directory)
@@ -64,7 +67,7 @@ def _remount(disk: Disk | None, directory: str) -> tuple[Remedy, ...]:
     """Return the remedies for a read-only disk. The kernel remounts one with errors, and may refuse to undo that."""
     point = directory
     if disk is not None:
-        with suppress(OSError):
+        with best_effort(log):
             point = mount_point_of(disk, directory)
     return (
         Remedy("to make the disk writable", ("mount", "-o", "remount,rw", point)),
@@ -93,7 +96,7 @@ def _subdirectories(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
     names = path.strip("/").split("/")
     for start in range(len(names) - 1, 0, -1):
         yield "/".join(names[start:])
-    with suppress(OSError):
+    with best_effort(log):
         yield from disk.listdir(root_fd)
 
 

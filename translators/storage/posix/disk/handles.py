@@ -19,10 +19,13 @@ from weakref import WeakSet
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import check_name
 
 from .paths import READ_DIRECTORY, Place
+
+log = get_logger("posix")
 
 NEW = b"volgraph.new"
 """The staging directory for objects under construction. The next start removes anything left by a crash."""
@@ -88,7 +91,7 @@ class Handles:
         That ctime is used to tell which files on a restored disk were edited afterwards, and the repair would overwrite
         it.
         """
-        with suppress(OSError):
+        with ignoring(log, errno.ENODATA):
             self._before_repair[gfid[:2]] = self.handle_dir_ctime_ns(gfid)
 
     def place(self, gfid: Gfid) -> Place | None:

@@ -16,9 +16,12 @@ from contextlib import contextmanager, suppress
 
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
+
+log = get_logger("posix")
 
 FILE_NAME = b"volgraph.owner"
 STARTED_FOR_CLIENTS = " keep --until-idle "
@@ -122,7 +125,7 @@ class BrickOwner:
         try:
             yield
         finally:
-            with suppress(OSError):
+            with best_effort(log):
                 spare.abandon()
 
     def begin(self) -> None:
@@ -204,9 +207,9 @@ def lock_new(disk: Disk, directory: str) -> int:
 
 def unlock_new(disk: Disk, fd: int) -> None:
     """Release the lock from `lock_new`. Errors are ignored, because nothing was written through the descriptor."""
-    with suppress(OSError):
+    with best_effort(log):
         disk.flock(fd, fcntl.LOCK_UN)
-    with suppress(OSError):
+    with best_effort(log):
         disk.close(fd)
 
 

@@ -9,16 +9,19 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_internal_xattr, is_visible_xattr
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_SUFFIX, index_of
 
 from .paths import NOWHERE, Found, Place, Where, itself
+
+log = get_logger("posix")
 
 try:
     import xxhash
@@ -252,7 +255,7 @@ class InodeMetadata:
         try:
             yield
         finally:
-            with suppress(OSError):
+            with best_effort(log):
                 self._remove(at, PADDING_KEY)
 
     def together(self) -> AbstractContextManager[None]:
@@ -291,14 +294,17 @@ class InodeMetadata:
 
     def _exceeds_limit(self, at: Where, key: str, value: bytes) -> bool:
         """Return whether ENOSPC meant the limit for one object. ext4 and Btrfs use the same errno for a full disk."""
-        with suppress(OSError), ExitStack() as opened:
-            present = {each: self._get(at, each) or b"" for each in InodeMetadata.keys(self, Gfid(), at)}
-            if stored_size(present | {key: value}) > SMALL_XATTRS:
-                if not isinstance(at, int):
-                    at = self.disk.open(at, os.O_PATH | os.O_NOFOLLOW)
-                    opened.callback(self.disk.close, at)
-                space = self.disk.fstatvfs(at)
-                return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN
+        try:
+            with ExitStack() as opened:
+                present = {each: self._get(at, each) or b"" for each in InodeMetadata.keys(self, Gfid(), at)}
+                if stored_size(present | {key: value}) > SMALL_XATTRS:
+                    if not isinstance(at, int):
+                        at = self.disk.open(at, os.O_PATH | os.O_NOFOLLOW)
+                        opened.callback(self.disk.close, at)
+                    space = self.disk.fstatvfs(at)
+                    return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN
+        except OSError as error:  # the caller raises the original error
+            log_ignored(log, error)
         return False
 
     def _remove(self, at: Where, key: str) -> None:
@@ -328,7 +334,7 @@ def trusted_allowed(disk: Disk, at: Where, new: bool = False) -> bool:
             return False
         raise
     listed = not new or GFID_KEY in metadata.keys(Gfid(), at)
-    with suppress(OSError):
+    with best_effort(log):
         metadata.remove(Gfid(), at, GFID_KEY)
     return listed
 

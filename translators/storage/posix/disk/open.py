@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
@@ -389,7 +389,7 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
     except OSError as error:
         if error.errno not in NO_SYMLINKS:
             raise
-        with suppress(OSError):  # fails if an earlier version of volgraph left files in it
+        with best_effort(log):  # fails if an earlier version of volgraph left files in it
             disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
         raise _no_symlinks(disk, directory) from None
     disk.unlink(probe, dir_fd=fd)
@@ -403,7 +403,7 @@ def check_file_system(disk: Disk, directory: str) -> None:
     """
     if kind_of(disk, directory) in WITH_SYMLINKS:
         return
-    with suppress(OSError):
+    with best_effort(log):
         disk.stat(os.path.join(os.fsencode(directory), RESERVED_IN_ROOT, handle_name(ROOT_GFID)), follow_symlinks=False)
         return
     for place in (directory, os.path.dirname(directory)):
@@ -418,7 +418,7 @@ def check_file_system(disk: Disk, directory: str) -> None:
                 raise _no_symlinks(disk, directory) from None
         else:
             disk.unlink(probe)
-            with suppress(OSError):
+            with best_effort(log):
                 disk.utime(place, ns=(before.st_atime_ns, before.st_mtime_ns))
         return
 
@@ -487,7 +487,7 @@ def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
     directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
     try:
         one_link = disk.fstat(directory).st_nlink == 1
-        with suppress(OSError):
+        with ignoring(log, errno.EINVAL, errno.ESPIPE, errno.EISDIR, errno.EOPNOTSUPP, errno.ENOSYS):
             disk.lseek(directory, 0, os.SEEK_END)
             return one_link, False
         return one_link, True

@@ -20,6 +20,7 @@ from typing import Protocol
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.parking import PARKING_GFID, CopyState, parked_name, parse_parked_name
 
@@ -28,6 +29,8 @@ from .lockfile import BrickOwner
 from .metadata import InodeMetadata
 from .paths import READ_DIRECTORY, Found, Place, is_at, is_gone
 from .space import Ballast
+
+log = get_logger("posix")
 
 DIRECTORY = b"volgraph.parked"
 REPLACED = b".replaced"
@@ -75,7 +78,7 @@ class Parking:
                 DIRECTORY, READ_DIRECTORY, dir_fd=self.brick.fd
             )
             for name in map(os.fsencode, disk.listdir(fd)):
-                with suppress(OSError):  # not a name that the brick has made
+                with ignoring(log, errno.EINVAL):  # not a name that the brick has made
                     self.names[parse_parked_name(name)[0]] = name
 
     @property
@@ -215,5 +218,5 @@ class Parking:
         has_name = not found.is_dir and found.st.st_nlink > 2
         if has_name or found.gfid == NULL_GFID:  # without a gfid, its creation was never durable
             del self.names[gfid]
-            with suppress(OSError):  # a directory that has entries stays
+            with best_effort(log):  # a directory that has entries stays
                 (brick.disk.rmdir if found.is_dir else brick.disk.unlink)(found.name, dir_fd=found.dir_fd)

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.baseline import Baseline
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, TAG_LENGTH, UNKNOWN, PreImage, is_replica_tag
@@ -151,7 +151,7 @@ class DiskChangeJournal(ChangeJournal):
         try:
             self.disk.symlink(text, entry, dir_fd=self.fd)
         except OSError:
-            with suppress(OSError):
+            with best_effort(log):
                 self.disk.rmdir(directory, dir_fd=self.fd)  # GlusterFS reads an empty directory as "no name changed"
             raise
 
@@ -255,7 +255,7 @@ class DiskBaselineTable(BaselineTable):
         if self._database is None and not self._is_there():
             return None
         found = self._do("SELECT row FROM files WHERE gfid = ?", gfid)
-        with suppress(OSError):  # written by a later version of volgraph
+        with ignoring(log, errno.EINVAL):  # written by a later version of volgraph
             return Baseline.unpack(found[0][0]) if found else None
         return None
 
@@ -328,7 +328,7 @@ class DiskBaselineTable(BaselineTable):
         self._unusable = True
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
             for name in (FILE_NAME, FILE_NAME + "-wal"):
-                with suppress(OSError):
+                with best_effort(log):
                     self.disk.unlink(name, dir_fd=self.fd)
 
     def close(self) -> None:
@@ -417,5 +417,5 @@ class StampTable(Stamps[Where, os.stat_result]):
     def close(self) -> None:
         self._fd = -1
         while self._segments:
-            with suppress(OSError):
+            with best_effort(log):
                 self._disk.close(self._segments.popitem()[1])

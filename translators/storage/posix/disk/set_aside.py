@@ -14,8 +14,7 @@ from typing import Protocol
 
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger
-from volgraph.graph.xdata import CHANGED
+from volgraph.graph.logs import get_logger, log_ignored
 
 from .handles import sync_directory
 from .parking import Parking, ParkingBrick
@@ -47,9 +46,13 @@ class SetAside:
     count: int = field(init=False, default=0)
 
     def recount(self) -> None:
-        self.count = 0
-        with suppress(OSError):  # usually, there is no such directory
+        """Update `count`. If the directory cannot be read, keep the last one, so that its notice stays."""
+        try:
             self.count = len(self._list(DIRECTORY))
+        except (FileNotFoundError, NotADirectoryError):
+            self.count = 0
+        except OSError as error:
+            log_ignored(log, error)
 
     def _list(self, path: bytes) -> list[bytes]:
         disk = self.brick.disk
@@ -60,9 +63,9 @@ class SetAside:
             disk.close(fd)
 
     def is_edited(self, found: Found) -> bool:
-        """Return whether a file has drifted. A power loss may drop its stamp, so that proves nothing afterwards."""
+        """Return whether a file may have drifted. After a power loss, which may drop stamps, they prove nothing."""
         brick, gfid = self.brick, found.gfid
-        return found.is_file and not brick.parking.is_unverified(gfid) and brick.stamps.drift(gfid, found.st) == CHANGED
+        return found.is_file and not brick.parking.is_unverified(gfid) and brick.stamps.may_be_edited(gfid, found.st)
 
     def added(self, found: Found, parent: Gfid) -> None:
         """Move away an entry that has no gfid."""

@@ -15,9 +15,12 @@ from typing import TypeVar
 
 from volgraph.graph import Call, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
+
+log = get_logger("posix")
 
 # --- the ballast file -------------------------------------------------------------------------------------------------
 # A heal also writes counters on its source. If that disk is too full for them, nothing can be copied from it, and a new
@@ -61,7 +64,7 @@ class Ballast:
         self._wanted = min(max(wanted, min(total // SMALL_SHARE, SMALL_BYTES)), BYTES_MAX) if wanted else 0
         if free >= max(total // SCARCE_SHARE, 4 * BYTES_MAX) or not self._wanted:
             return
-        with suppress(OSError):  # for example, the file system cannot preallocate
+        with best_effort(log):  # for example, the file system cannot preallocate
             self.held = self.held or self._size()
             if self.held < self._wanted and free > 2 * self._wanted:
                 self._resize(self._wanted)
@@ -89,10 +92,12 @@ class Ballast:
         least = self._wanted // 2 if is_new else 0
         if self.held <= least:
             return False
-        with suppress(OSError):
+        try:
             self._resize(max(self.held - max(self._wanted // PIECES, 1), least))
             return True
-        return False
+        except OSError as error:
+            log_ignored(log, error)
+            return False
 
     def _size(self) -> int:
         with suppress(FileNotFoundError):
@@ -155,7 +160,7 @@ class Reserve:
         if not self.wanted.of(1 << 62):
             self._credit = math.inf
             return
-        with suppress(OSError):  # a failing disk is detected by the first fop or the health check
+        with best_effort(log):  # a failing disk is detected by the first fop or the health check
             self._refresh()
 
     @property

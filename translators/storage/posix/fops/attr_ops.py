@@ -6,7 +6,7 @@ import errno
 import os
 import stat as mode_bits
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TypeVar
 
 from volgraph.graph import (
@@ -28,6 +28,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
 from volgraph.graph.xdata import BASELINE_KEY
 from volgraph.translators.storage import permissions
@@ -39,6 +40,8 @@ from ..disk.paths import Found, Where
 from ..fds import O_SYNC, WRITING, OpenDirectory, OpenFile
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
+
+log = get_logger("posix")
 
 # --- size and allocation ----------------------------------------------------------------------------------------------
 
@@ -136,7 +139,7 @@ class SpaceFops:
 
         def finish() -> None:
             stamp()
-            with suppress(OSError):
+            with best_effort(log):
                 disk.close(descriptor)
 
         answer: Awaitable[R] | None = None

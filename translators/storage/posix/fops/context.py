@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import lru_cache
 from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdata, fail
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
 from volgraph.translators.storage.base import (
@@ -30,6 +31,8 @@ from ..disk.brick import unlinked_name
 from ..disk.paths import READ_DIRECTORY, READ_FILE, Found, Place, Where
 from ..fds import OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
+
+log = get_logger("posix")
 
 OPEN_AGAIN = Call(pid=-1)
 """The internal call that reopens a file. Permissions were checked at the first open, and the mode may have changed."""
@@ -297,7 +300,7 @@ class XdataReplies:
 
     def _content(self, iatt: Iatt, at: Where) -> bytes:
         if isinstance(at, int):
-            with suppress(OSError):  # the descriptor may be write-only
+            with ignoring(log, errno.EBADF, errno.EINVAL):  # the descriptor may be write-only
                 return self.node.disk.pread(at, iatt.size, 0)
         with self.objects.anonymous(Call(), Fd(iatt.gfid), os.O_RDONLY) as slot:
             return self.node.disk.pread(slot.fd, iatt.size, 0)

@@ -14,7 +14,6 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from sys import getrefcount
 from typing import Any, TypeVar
@@ -40,6 +39,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import APPEND_KEY, BATCH_FSYNC_KEY, SYNC_DIR_ONLY_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.parking import PARKING_GFID
@@ -53,6 +53,8 @@ from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 from .durability import Durability
+
+log = get_logger("posix")
 
 # --- reusable read buffers --------------------------------------------------------------------------------------------
 
@@ -127,7 +129,7 @@ class SyncBatcher:
 
         async def run() -> R:
             if earlier is not None:
-                with suppress(OSError):  # its own caller gets the error
+                with best_effort(log):  # its own caller gets the error
                     await earlier
             return await sync()
 

@@ -11,7 +11,6 @@ import errno
 import os
 import struct
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -33,13 +32,17 @@ from volgraph.graph import (
     ReplyFuture,
 )
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import MAKERS, OF_OBJECT, OF_PARENTS, PARENT_SHIFT, Stamp
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.types import STAT_FIELDS, Stat, StatLike
 
 from ..disk.brick import INODES_MAX, Brick, unlinked_name
 from ..disk.paths import Where, where
 from ..lifecycle import Dispatch, PosixLifecycle
 from .context import ObjectResolver
+
+log = get_logger("posix")
 
 # --- storing timestamps -----------------------------------------------------------------------------------------------
 
@@ -103,6 +106,10 @@ class Times:
         return Iatt(iatt.gfid, Stat(**values), iatt.links_hidden)
 
 
+_UNREACHABLE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.EINVAL, errno.EXDEV, errno.EACCES, errno.EROFS)
+"""The errors for an object that is gone, has no gfid, is out of the brick's reach, or needs a repair first."""
+
+
 @define(eq=False)
 class TimestampStore:
     """The client timestamps of one brick. Recent ones are cached, which is safe because only this brick writes them."""
@@ -126,7 +133,12 @@ class TimestampStore:
             return self._remember(gfid, None if value is None else Times.unpacked(value))
 
     def shown(self, iatt: Iatt) -> Iatt:
-        times = self.of(iatt.gfid)
+        try:
+            times = self.of(iatt.gfid)
+        except OSError as error:
+            if error.errno not in DAMAGED:  # one damaged object must not fail a listing
+                raise
+            return iatt
         return iatt if times is None else times.over(iatt)
 
     def forget(self, gfid: Gfid) -> None:
@@ -171,7 +183,7 @@ class TimestampStore:
     def _at(self, gfid: Gfid) -> tuple[Where, os.stat_result] | None:
         """Return an object's xattr target and stat result, or None if it is gone. Also finds unlinked open files."""
         brick = self.brick
-        with suppress(OSError):
+        with ignoring(log, *_UNREACHABLE):
             if gfid in brick.unlinked:
                 name = unlinked_name(gfid)
                 return where(brick.fd, name), brick.disk.stat(name, dir_fd=brick.fd, follow_symlinks=False)

@@ -13,6 +13,7 @@ import anyio
 import pytest
 
 from tests.support.storage.bricks import AS_ROOT, fails, running
+from tests.support.storage.disk_faults import SelectiveDisk, seams_with
 from tests.support.storage.unprivileged import USER, as_user, user_directory
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes, XattropKind
 
@@ -115,6 +116,21 @@ def test_startup_restores_mode_left_widened_by_killed_process(directory: Path) -
             for gfid, mode in ((file, 0o444), (changed, 0o600)):
                 assert stat.S_IMODE((await bench.brick.stat(Call(), Loc(gfid))).iatt.mode) == mode
             assert bench.brick.brick.metadata.lent() == {}
+
+    as_user("asyncio", scenario, directory)
+
+
+def test_widened_mode_is_restored_at_next_start_after_failed_chmod(directory: Path) -> None:
+    async def scenario(directory: Path) -> None:
+        async with running(directory) as bench:
+            bench.brick.brick.metadata.lend(await bench.file(b"f", mode=0o444), 0o444, 0o644)
+        os.chmod(directory / "f", 0o644)
+        disk = SelectiveDisk()
+        with disk.failing("chmod", "fchmod"):
+            async with running(directory, seams=seams_with(disk)):
+                assert stat.S_IMODE(os.stat(directory / "f").st_mode) == 0o644
+        async with running(directory):
+            assert stat.S_IMODE(os.stat(directory / "f").st_mode) == 0o444
 
     as_user("asyncio", scenario, directory)
 
