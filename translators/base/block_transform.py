@@ -12,7 +12,6 @@ import io
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 
@@ -51,9 +50,12 @@ from volgraph.graph import (
     write_in_full,
 )
 from volgraph.graph.features import PathQuery, Resolved, Resolver
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import APPEND_KEY, BASELINE_KEY, CONTENT_KEY, ENCODED_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, MissedChange, pack, unpack
+
+log = get_logger()
 
 R = TypeVar("R")
 
@@ -181,7 +183,7 @@ class BlockTransform(Translator):
         added: dict[str, Any] = {ENCODED_KEY: 1} if call.internal else {}
         limit = call.asked(CONTENT_KEY)
         if isinstance(limit, int) and reply.iatt.size <= min(limit, READ_MAX):
-            with suppress(OSError):  # the key is optional, and a read will report the error
+            with best_effort(log):  # the key is optional, and a read will report the error
                 read = await self.readv(call.with_xdata(None), Fd(reply.iatt.gfid), reply.iatt.size, 0)
                 added |= {CONTENT_KEY: read.data} if read.end else {}
         return attrs.evolve(reply, xdata={**(reply.xdata or {}), **added}) if added else reply
@@ -291,7 +293,7 @@ class BlockTransform(Translator):
                     raise fail(errno.EISDIR if iatt.is_dir else errno.EINVAL, iatt.gfid)
                 return await work(_StoredFile(self, call, handle, self._plain_iatt(iatt)))
             finally:
-                with suppress(OSError):  # also after a failed request, whose reply may have been lost
+                with best_effort(log):  # also after a failed request, whose reply may have been lost
                     await lock(LockCommand.SET, Flock(LockType.UNLOCK))
 
         return self.tasks.start(run())
@@ -589,7 +591,7 @@ class _StoredFile:
             await self._store(index, plain, flags, is_end=end >= size)
         except OSError as error:
             if end > size and error.errno != errno.ENOTCONN:  # a lost connection has also lost the lock
-                with suppress(OSError):
+                with best_effort(log):
                     await self._cut(size, kept)
             raise
         self.size = max(size, end)

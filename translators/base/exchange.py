@@ -15,7 +15,6 @@ import errno
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from types import CoroutineType
 from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
@@ -54,9 +53,12 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.helpers import subscribe_changes
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, WITHDRAW_KEY
 
 from ..storage.fd_locks import FdLocks
+
+log = get_logger()
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -370,13 +372,20 @@ class Exchange(Translator):
         return {fd: self._fds[fd][1] for fd in stale if not fd.is_dir}
 
     async def linked_files(self) -> set[Fd]:
-        """Return the open files that still have a name, so that they can be reopened."""
-        linked = set[Fd]()
-        for fd in [each for each in self._fds if not each.is_dir and each not in self._lost]:
-            with suppress(OSError):
-                if (await self.child.stat(_own_call(), Loc(fd.gfid))).iatt.st.st_nlink:
-                    linked.add(fd)
-        return linked
+        """Return the open files that still have a name, so that they can be reopened.
+
+        Files that are offline or fail repeatedly are left out. They are unusable already, and a reload may be the fix.
+        """
+        opened = [each for each in self._fds if not each.is_dir and each not in self._lost]
+        return {fd for fd in opened if await self._is_linked(fd)}
+
+    async def _is_linked(self, fd: Fd) -> bool:
+        for _ in range(2):
+            try:
+                return (await self.child.stat(_own_call(), Loc(fd.gfid))).iatt.st.st_nlink > 0
+            except OSError as error:
+                log_ignored(log, error)
+        return False
 
     def close_files(self, node: Translator) -> None:
         """Release all fds, locks and lock requests on a node that is about to stop."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, ClassVar, TypeVar
 
@@ -46,7 +45,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable, Healable
 from volgraph.graph.healing import HealItem, HealReport, HealRequest
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted, path
 from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
@@ -374,7 +373,7 @@ class _KeyStore:
             if not self.is_saved:
                 await self._save(*await self.load())
         finally:
-            with suppress(OSError):
+            with best_effort(log):
                 await lock(LockCommand.SET, Flock(LockType.UNLOCK))
 
     async def repair(self) -> bool:
@@ -395,7 +394,7 @@ class _KeyStore:
             await self._write_copies(record, file, xattr)
             self.key, self._record = key, record
         elif not offline:  # otherwise the missing copy may be on that node
-            with suppress(OSError):  # one copy is enough, as on a read-only or full child
+            with best_effort(log):  # one copy is enough, as on a read-only or full child
                 await self._write_copies(self._record, file, xattr)
         self.is_saved = True
 
@@ -429,7 +428,7 @@ class _KeyStore:
                 await files.write_bytes(RECORD_PATH, record)
             await files.fsync(RECORD_PATH)
         if not xattr:
-            with suppress(OSError):  # the child may lack xattrs
+            with best_effort(log):  # the child may lack xattrs
                 await self.node.child.setxattr(Call(), ROOT_LOC, {RECORD_XATTR: record})
         await files.fsync("/")
 

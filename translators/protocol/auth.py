@@ -24,9 +24,12 @@ import attrs
 
 from volgraph.graph import fail
 from volgraph.graph._attrs import frozen
+from volgraph.graph.logs import get_logger, log_ignored
 
 if TYPE_CHECKING:
     import ssl
+
+log = get_logger()
 
 Patterns = str | Sequence[str]
 
@@ -249,8 +252,8 @@ def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
             os.stat(path)
         except FileNotFoundError:
             found.append(f"{path} does not exist on this machine: correct transport.socket.{option}")
-        except OSError:
-            pass  # the user who checks the spec may not be the one who opens it
+        except OSError as error:  # the user who checks the spec may not be the one who opens it
+            log_ignored(log, error)
     return found
 
 

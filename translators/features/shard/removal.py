@@ -14,9 +14,12 @@ from contextlib import suppress
 from volgraph.graph import Call, Fd, Gfid, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import best_effort, get_logger
 
 from .blocks import GONE, REMOVED, Blocks, internal_call
 from .sizes import ASKED, SIZE_KEY, Size, block_size_in, xattrs_of
+
+log = get_logger("shard")
 
 FIRST_SECONDS = 10.0
 """Delay before the first scan for markers that other clients left. A command that finishes sooner does not scan."""
@@ -38,7 +41,7 @@ class Removal:
 
     async def withdraw(self, call: Call, gfid: Gfid) -> None:
         """Remove the marker of a file that was not unlinked after all."""
-        with suppress(OSError):
+        with best_effort(log):
             await self.blocks.shard.child.unlink(internal_call(call, "unlink"), marker_of(gfid))
 
     async def finish(self, call: Call, gfid: Gfid, length: int) -> None:
@@ -47,7 +50,7 @@ class Removal:
         `length` is needed because the file may have grown beyond the size in the marker.
         """
         for _ in range(ATTEMPTS):
-            with suppress(OSError):  # a later scan will find the marker
+            with best_effort(log):  # a later scan will find the marker
                 if gfid in self.open_here or await self._removed(call, gfid, length):
                     return
             await self.blocks.shard.seams.clock.sleep(AGAIN_SECONDS)
@@ -96,9 +99,9 @@ class Removal:
         await shard.seams.clock.sleep(FIRST_SECONDS)
         while True:
             call = Call(attributes=False)
-            with suppress(OSError):
+            with best_effort(log):
                 for entry in await entries_of(shard.child, call, REMOVED):
-                    with suppress(ValueError, OSError):
+                    with best_effort(log), suppress(ValueError):
                         gfid = Gfid.from_text(entry.name.decode("ascii", "replace"))
                         if gfid not in self.open_here:
                             await self._removed(call, gfid)

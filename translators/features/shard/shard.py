@@ -8,7 +8,7 @@ import os
 import stat
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -63,7 +63,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import read_in_full
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
@@ -397,8 +397,10 @@ class Shard(Translator, Placed):
 
         async def serialized() -> R:
             for change in earlier:
-                with suppress(Exception):  # reported to its own caller
+                try:
                     await change
+                except Exception as error:  # reported to its own caller
+                    log_ignored(log, error)
             now = await self._stat_if_sharded(call, loc) if earlier or there.nlink > 1 else there
             return await (fop() if now is None or now.nlink > 1 else self._remove_with_blocks(call, now.gfid, fop))
 

@@ -9,13 +9,13 @@ import errno
 import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from itertools import groupby
 
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Share, Space, Translator
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import listing
 from volgraph.graph.xdata import HOLDER_KEY
 
@@ -116,7 +116,7 @@ class Expiry:
             async for each in objects:
                 if not each.iatt.is_file:
                     continue
-                with suppress(OSError):  # its disk may be offline
+                with best_effort(log):  # its disk may be offline
                     disk, space = await self._disk_of(each.iatt.gfid)
                     if not disk:
                         return False
@@ -187,11 +187,15 @@ class Expiry:
     async def _entries_of(self, directory: Iatt) -> dict[bytes, Iatt]:
         """List a directory. Another client may have removed it, and a brick that is not root may not enter it."""
         try:
-            return await listing(self.node.child, ROOT, directory.gfid) if directory.is_dir else {}
+            return await listing(self.node.child, ROOT, directory.gfid, self._skip) if directory.is_dir else {}
         except OSError as error:
             if error.errno not in (*GONE, errno.EACCES):
                 raise
             return {}
+
+    def _skip(self, error: OSError) -> None:
+        """Leave an unreadable entry to a later expiry. The rmdir of its directory fails until then."""
+        log.debug("%s: an entry cannot expire yet: %s", self.node.name, error)
 
     # --- removing -----------------------------------------------------------------------------------------------------
 
@@ -231,10 +235,13 @@ class Expiry:
         for path in sorted(paths):
             parent, _, name = path.rpartition("/")
             if parent in found:
-                with suppress(OSError):  # usually ENOENT; no error here may stop the expiry
+                try:
                     iatt = (await child.lookup(ROOT, Loc(parent=found[parent], name=os.fsencode(name)))).iatt
                     if iatt.is_dir:
                         found[path] = iatt.gfid
                         await child.setxattr(
                             ROOT, Loc(iatt.gfid), {EXPIRED_KEY: b"%d %b" % (VERSION, expired.loc.name)}
                         )
+                except OSError as error:  # usually ENOENT; no error here may stop the expiry
+                    if error.errno not in (*GONE, errno.EOPNOTSUPP):
+                        log.warning("%s: cannot flag %r as partly expired: %s", self.node.name, path, error)

@@ -7,7 +7,7 @@ import logging
 import os
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, ClassVar, TypeAlias, TypeVar, cast
@@ -43,7 +43,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import members_of
 from volgraph.graph.helpers import copy_attributes
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
@@ -82,6 +82,8 @@ CLEANED_MAX = 16  # per directory; they must fit into its record
 FULL = (errno.ENOSPC, errno.EDQUOT)
 REFUSED = (errno.EACCES, errno.EPERM, errno.EBADF, errno.EROFS)
 """The errors after which a file's contents are certainly unchanged."""
+CANNOT_SYNC = (errno.ENOTCONN, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, *FULL, *REFUSED)
+"""The errors of a child that cannot sync a directory at all, such as a pool with an offline disk."""
 NO_HARD_LINK = (errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
 ALLOCATING_FOPS = ("create", "mknod", "mkdir", "symlink", "link", "writev", "fallocate", "zerofill", "copy_file_range")
 TRUNCATING_FOPS = ("open", "create", "truncate", "ftruncate", "setattr", "fsetattr")
@@ -526,7 +528,7 @@ class Trash(ChangeHook, Placed):
         if previous is None:
             return
         batch = previous.batch
-        with suppress(OSError):  # it has been restored or has expired, or its directory holds other items
+        with best_effort(log):  # it has been restored or has expired, or its directory holds other items
             if (await self._as_root.iatt(batch.path + previous.path)).gfid != previous.loc.gfid:
                 return
             await self.child.unlink(ROOT, previous.loc)
@@ -552,13 +554,13 @@ class Trash(ChangeHook, Placed):
 
     async def _withdraw(self, item: Loc, old: Iatt) -> None:
         """Remove the item of a refused change, unless it has become the file's last link."""
-        with suppress(OSError):
+        with best_effort(log):
             if item.gfid != old.gfid or (await self.child.stat(ROOT, Loc(old.gfid))).iatt.nlink > 1:
                 await self.child.unlink(ROOT, item)
 
     async def _replace_by_copy(self, home: Gfid, old: Iatt, item: Loc) -> Gfid:
         try:
-            return await self._copy(old, home, item)
+            return await self._copy(old, home, item, replaces=True)
         except (OSError, _CannotKeep) as error:
             log.warning("%s: edits of %r on an offline replica will go to the trash: %s", self.name, item.name, error)
             return old.gfid
@@ -589,8 +591,11 @@ class Trash(ChangeHook, Placed):
             raise _CannotKeep("it cannot be linked")
         return await self._copy(old, home, place)
 
-    async def _copy(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
-        """Copy a file with its attributes. The copy is made in `home`, and appears at `place` only when durable."""
+    async def _copy(self, old: Iatt, home: Gfid, place: Loc, *, replaces: bool = False) -> Gfid:
+        """Copy a file with its attributes. The copy is made in `home`, and appears at `place` only when durable.
+
+        If it `replaces` an item, the new entry need not be durable, because a power loss would bring that item back.
+        """
         space = await self.child.statfs(ROOT, ROOT_LOC)
         if space.blocks and min(old.size, old.blocks * 512) > space.room:
             raise fail(errno.ENOSPC, self.name)
@@ -602,13 +607,16 @@ class Trash(ChangeHook, Placed):
                 await self._fill(source, fd, old)
                 await self.child.rename(ROOT, temporary, place)
             except (OSError, _CannotKeep):
-                with suppress(OSError):
+                with best_effort(log):
                     await self.child.unlink(ROOT, temporary)
                 raise
             finally:
                 self.child.release(fd)
-        with suppress(OSError):  # a pool with an offline disk cannot sync directories
+        try:
             await self._sync_directory(place.parent)
+        except OSError as error:
+            if error.errno not in CANNOT_SYNC and not replaces:
+                raise
         return fd.gfid
 
     async def _sync_directory(self, gfid: Gfid) -> None:
@@ -840,7 +848,7 @@ class Trash(ChangeHook, Placed):
                     raise
 
     async def _check_space(self, needed: int) -> None:
-        with suppress(OSError):
+        with best_effort(log):
             space = await self.child.statfs(ROOT, ROOT_LOC)
             self._unchecked_bytes = min(spare_bytes(space) - needed, RESERVE_BYTES) if space.blocks else RESERVE_BYTES
             if self._unchecked_bytes < 0:
@@ -849,7 +857,7 @@ class Trash(ChangeHook, Placed):
 
     async def _make_space(self, fd: Fd | None, needed: int, expiries: int | None = None) -> None:
         """Expire items after ENOSPC, unless another task has done so since `_expiries` had the given value."""
-        with suppress(OSError):
+        with best_effort(log):
             async with self.locked("expiry"):
                 if expiries not in (None, self._expiries):
                     return

@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
 import anyio
 
 from volgraph.graph import ProtocolError, State, fail
 from volgraph.graph._attrs import frozen
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
 from volgraph.graph.runtime.seams import Clock, Seams
@@ -25,6 +25,8 @@ from .connection import Calls, Endpoint, Failure
 
 if TYPE_CHECKING:
     from ssl import SSLContext
+
+log = get_logger()
 
 FETCH_SECONDS = 30.0
 VOLUMES_LISTED_MAX = 20
@@ -126,8 +128,8 @@ async def _port_without_tls(network: Network, host: str, volume: str, calls: Cal
             return await _brick_port(calls, volume)
     except FileNotFoundError:
         raise
-    except (OSError, ProtocolError):
-        pass  # the server may accept only TLS
+    except (OSError, ProtocolError) as error:  # the server may accept only TLS
+        log_ignored(log, error)
     finally:
         calls.end("this connection was for the port map only")
     return handshake.PORT
@@ -312,7 +314,7 @@ def note_silence(client: Client, silent: bool) -> None:
     """
     if _is_simulated(client):
         return
-    with suppress(OSError):
+    with best_effort(log):
         if silent:
             runtime_dir()
             with open(_marker_path(client), "w"):  # updates the mtime if the file exists

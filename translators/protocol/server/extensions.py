@@ -38,7 +38,7 @@ from volgraph.graph.admin import Checkable, Following, Healable, find_all
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.net.base import Connection
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
@@ -257,8 +257,8 @@ def _resolve_now(serving: ResolveOwner, call: Call, paths: Sequence[PathQuery]) 
         if serving.supports_resolve and isinstance(answer := resolve(serving.volume, call, paths), ReadyReply):
             results: Resolved = answer.value
             return results
-    except OSError:
-        pass
+    except OSError as error:
+        log_ignored(log, error)
     except Exception as error:
         log.error("%s: resolve: %s", serving.volume.name, describe_fault(error), exc_info=error)
     return [None] * len(paths)

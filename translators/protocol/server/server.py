@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -33,7 +32,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Listening
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.options import Converted
 from volgraph.graph.redaction import secret_options
@@ -285,8 +284,10 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         addresses: dict[str, Sequence[str]] = {}
 
         async def resolve(name: str) -> None:
-            with suppress(OSError):
+            try:
                 addresses[name] = await network.resolve(name)
+            except OSError as error:  # the name gets a warning below
+                log_ignored(log, error)
 
         with anyio.move_on_after(RESOLVE_SECONDS):
             async with anyio.create_task_group() as group:
@@ -517,12 +518,15 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     def _published_secrets(self) -> Iterator[str]:
         """Yield a warning for each client spec that contains a secret."""
         for filename in dict.fromkeys(filter(None, (self.volume_filename, *self.volume_filenames.values()))):
-            with suppress(OSError):  # the file may exist only on the machine that runs the server
+            try:
                 if Path(filename).is_file() and _inspect(_read_spec(filename))[0]:
                     yield (
                         f"{SECURITY}: volume-filename {Path(filename).name} contains a password, and clients can"
                         " fetch it without a login: write ${password} there, and give clients --set password=VALUE"
                     )
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.EACCES):  # it may be meant for another machine or user
+                    yield f"volume-filename {Path(filename).name} cannot be checked for passwords ({error.strerror})"
 
 
 def _read_spec(filename: str) -> str:
