@@ -40,7 +40,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
@@ -489,7 +489,7 @@ class ReloadableGraph(Graph):
     async def _keep_restarting(self) -> None:
         while self._is_offline:
             await self.seams.clock.sleep(RETRY_SECONDS)
-            with suppress(OSError, SpecError):  # a command is running, or a plugin cannot be loaded
+            with best_effort(log), suppress(SpecError):  # a command is running, or a plugin cannot be loaded
                 await self.tasks.start(self._restart())
 
     async def _restart(self) -> None:
@@ -557,26 +557,38 @@ async def _some_files(part: Translator) -> set[bytes]:
 
     with anyio.move_on_after(SAMPLE_SECONDS):
         await visit_tree(part, visit)
+        if not paths:  # the walk skips a directory that it fails to list, which must not pass for an empty part
+            await visit_tree(part, visit)
     return paths
 
 
 async def _reachable(samples: Sequence[_Sample], volume_of: Callable[[_Sample], Translator]) -> list[_Sample]:
-    """Return the samples that can be read. A lookup would not do, because a pool also finds a file without data."""
+    """Return the samples that can be read. Each gets two attempts, so that one failed call decides nothing."""
     found = []
     with anyio.move_on_after(SAMPLE_SECONDS):
         for sample in samples:
-            volume, gfid = volume_of(sample), ROOT_GFID
-            with suppress(OSError):
-                for name in sample.path.split(b"/")[1:]:
-                    gfid = (await volume.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
-                fd = Fd(gfid)
-                await volume.open(Call(), Loc(gfid), os.O_RDONLY, fd)
-                try:
-                    await volume.readv(Call(), fd, 1, 0)  # an open may be deferred
-                finally:
-                    volume.release(fd)
+            volume = volume_of(sample)
+            if await _can_read(volume, sample.path) or await _can_read(volume, sample.path):
                 found.append(sample)
     return found
+
+
+async def _can_read(volume: Translator, path: bytes) -> bool:
+    """Try to read a file. A lookup would not do, because a pool also finds a file without data."""
+    gfid = ROOT_GFID
+    try:
+        for name in path.split(b"/")[1:]:
+            gfid = (await volume.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
+        fd = Fd(gfid)
+        await volume.open(Call(), Loc(gfid), os.O_RDONLY, fd)
+        try:
+            await volume.readv(Call(), fd, 1, 0)  # an open may be deferred
+        finally:
+            volume.release(fd)
+    except OSError as error:
+        log_ignored(log, error)
+        return False
+    return True
 
 
 async def _refuse_missing(samples: Sequence[_Sample]) -> None:

@@ -17,7 +17,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from datetime import date, datetime, timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ import anyio
 
 from volgraph.graph import Graph, Translator, all_that_is_wrong, load_class
 from volgraph.graph._attrs import frozen
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.options import duration, size
 from volgraph.graph.registry import type_name
@@ -51,6 +52,8 @@ from . import COMMAND_ALIASES, COMMANDS, JOBS, SERVICES, startup
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport
+
+log = get_logger()
 
 
 class EndedBySignal(Exception):
@@ -598,7 +601,7 @@ def polling(graph: Graph, show: Callable[[], Awaitable[None]]) -> Iterator[None]
         while True:
             await anyio.sleep(POLL_SECONDS * (1 + 10 * took))  # each query slows an owner down
             began = time.monotonic()
-            with suppress(OSError):  # the owner of the bricks has exited, which the job reports
+            with best_effort(log):  # the owner of the bricks has exited, which the job reports
                 await show()
             took = time.monotonic() - began
 
@@ -750,7 +753,7 @@ def foreign_owner_hints(graph: Graph, report: HealReport) -> Iterator[str]:
         found = dict[str, int]()
         for path in paths:
             place = directory + os.fsdecode(path)
-            with suppress(OSError):
+            with best_effort(log):
                 found[place] = os.lstat(place).st_uid
         strange = [place for place, uid in found.items() if uid != os.geteuid()]
         if strange:

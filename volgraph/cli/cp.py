@@ -9,7 +9,7 @@ import stat as mode_bits
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio.lowlevel
@@ -17,6 +17,7 @@ import anyio.lowlevel
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, find_all
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.reading import YAML_SUFFIXES
@@ -55,6 +56,8 @@ from .common import (
 )
 from .files import is_directory, last_name
 
+log = get_logger()
+
 # --- --copy: reading one replica --------------------------------------------------------------------------------------
 # The replica is read without its mirror, which would refuse an incomplete file.
 
@@ -85,19 +88,22 @@ class OneCopy(VolumeTree):
                 fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"
                 error = OSError(errno.ENODATA, fact, self.named(path))
                 raise with_remedies(error, [Remedy(f"read it with --copy {place}")])
-            if self.mirrors and await self._is_part(reader.file._fd.gfid):
+            if self.mirrors and await self._may_be_part(reader.file._fd.gfid):
                 self.parts += 1
                 fact = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
                 report(fact, [Remedy("check it, or read it from another replica")])
             yield reader
 
-    async def _is_part(self, gfid: Gfid) -> bool:
-        with suppress(OSError):  # the reads will report any error
+    async def _may_be_part(self, gfid: Gfid) -> bool:
+        """Return whether a mirror has flagged the file as incomplete, or its flag cannot be read."""
+        try:
             tests = {mirror.partial_file_key(): mirror.is_partial_file for mirror in self.mirrors}
             found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(tests, 1)), Loc(gfid))
             xdata = found.xdata or {}
             return any(isinstance(xdata.get(key), bytes) and test(xdata[key]) for key, test in tests.items())
-        return False
+        except OSError as error:
+            log_ignored(log, error)
+            return True
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
@@ -290,10 +296,8 @@ def _may_be_there(path: str) -> bool:
     """Return False only if the path definitely does not exist."""
     try:
         os.stat(path)
-    except FileNotFoundError:
-        return False
-    except OSError:
-        pass
+    except OSError as error:
+        return error.errno != errno.ENOENT
     return True
 
 
@@ -323,7 +327,7 @@ async def _total_bytes(tree: Tree, path: str, st: os.stat_result) -> int:
         while todo:
             path, st = todo.pop()
             if mode_bits.S_ISDIR(st.st_mode):
-                with suppress(OSError):  # the copy reports it
+                with best_effort(log):  # the copy reports it
                     todo += [(os.path.join(path, name), each) async for name, each in tree.entries(path)]
                 await anyio.lowlevel.checkpoint()
             elif mode_bits.S_ISREG(st.st_mode) and identity_of(st) not in linked_files:

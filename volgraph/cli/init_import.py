@@ -10,7 +10,6 @@ import errno
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import count
 
 import attrs
@@ -18,7 +17,9 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators import Posix
@@ -30,6 +31,8 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
 from ..admin.dry_run import as_dry_run
 from ..opening import graph_of, started
 from .init_specs import IDLE, STRICT, Member, Specs
+
+log = get_logger()
 
 # --- reading bricks ---------------------------------------------------------------------------------------------------
 
@@ -74,6 +77,12 @@ def labels_in(xattrs: Mapping[str, bytes]) -> dict[str, Label]:
     return {**mirror_labels(xattrs), **pool_labels(xattrs)}
 
 
+NO_LABELS = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.EOPNOTSUPP, errno.ENODATA)
+"""The errors for a directory that has no xattrs, or that the checks of a new member will refuse."""
+BAD_OBJECT = (errno.ENOENT, errno.ESTALE, errno.ENODATA, errno.EIO, errno.EROFS, *DAMAGED, *filter(None, UNUSABLE))
+"""The errors that concern one object, so that others are sampled instead. EROFS: it needs a repair, as on a clone."""
+
+
 async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
     """Return the members on this machine that are bricks."""
     bricks = []
@@ -83,7 +92,7 @@ async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
             async with started(graph, wait, brief=True) as running:
                 bricks.append(await _read_brick(member, running.top))
             continue
-        with suppress(OSError):  # a pool knows its disk by the xattrs alone; the checks of a new member report errors
+        with ignoring(log, *NO_LABELS):  # a pool knows its disk by the xattrs alone
             xattrs = {key: os.getxattr(member.directory, key) for key in os.listxattr(member.directory)}
             if pool_labels(xattrs):
                 bricks.append(Brick(member, xattrs, labels_in(xattrs), os.listdir(os.fsencode(member.directory))))
@@ -102,7 +111,7 @@ async def _read_brick(member: Member, node: Translator) -> Brick:
         if not (top_level or below):
             break
         loc = (top_level or below).pop()
-        with suppress(OSError):  # a damaged object must not prevent the import
+        with ignoring(log, *BAD_OBJECT):  # a damaged object must not prevent the import
             reply = await node.lookup(ALL_XATTRS, loc)
             found = reply.xdata or {}
             brick.shard_bytes = brick.shard_bytes or int.from_bytes(found.get(SHARD_KEY, b""), "big")

@@ -9,14 +9,14 @@ import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import anyio
 
 from volgraph.graph import Graph, Types
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
 from volgraph.volspec import SpecError
@@ -166,10 +166,12 @@ async def _acquire(args: argparse.Namespace, graph: Graph, monitor: Monitor) -> 
         has_owner.set()
 
     async def relink() -> Graph | None:
-        with suppress(OSError, SpecError):
+        try:
             if args.spec != "-":
                 prepare_sharing(new := await linked(args, args.spec))
                 return new
+        except (OSError, SpecError) as error:
+            log_ignored(log, error)
         return None
 
     async def watch() -> None:

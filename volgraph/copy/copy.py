@@ -19,7 +19,6 @@ import os
 import stat as mode_bits
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
 
@@ -27,10 +26,13 @@ import anyio
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, Budget, open_window, run_concurrently
 
 from ..vfs.dirs import ENTRIES_IN_FLIGHT, traverse
-from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
+from .trees import CLEAN_UP_SECONDS, NO_TARGET, Identity, Reader, Tree, Writer, bytes_in, identity_of
+
+log = get_logger()
 
 Choose = Callable[[str], bool]
 """Receives a source path, and returns whether to copy it."""
@@ -226,7 +228,7 @@ class Copy:
             return 0 if item.is_top else 1 + item.there.count("/")
 
         async def finish(item: _Item) -> None:
-            with suppress(OSError):
+            with best_effort(log):
                 if mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
                     await self._finish(item)
 
@@ -342,25 +344,39 @@ class Copy:
 
         A repeated copy cannot write to the read-only files that it created earlier, and does not need to.
         """
-        with suppress(OSError):
+        try:
             st, there = item.st, await self.target.stat(item.there, item.is_top)
             is_alike = (there.st_mode, there.st_mtime_ns) == (st.st_mode, st.st_mtime_ns)
             return is_alike and await self._has_same_bytes(item, reader)
-        return False
+        except OSError as error:
+            log_ignored(log, error)
+            return False
 
     async def _has_same_bytes(self, item: _Item, reader: Reader) -> bool:
-        with suppress(OSError):
+        """Compare the target with the source. An unreadable target counts as different, since a copy replaces it.
+
+        An error of the source is raised. Otherwise the target would be truncated for data that cannot be read.
+        """
+        is_reading_source = False
+        try:
             st, there = item.st, await self.target.stat(item.there, item.is_top)
             if not mode_bits.S_ISREG(there.st_mode) or there.st_size != st.st_size:
                 return False
             async with self.target.reading(item.there, item.is_top) as other:
                 offset = 0
                 while data := await other.read(COMPARED_BYTES, offset):
-                    if data != await reader.read(len(data), offset):
+                    is_reading_source = True
+                    wanted = await reader.read(len(data), offset)
+                    is_reading_source = False
+                    if data != wanted:
                         return False
                     offset += len(data)
-            return offset == st.st_size
-        return False
+        except OSError as error:
+            if is_reading_source:
+                raise
+            log_ignored(log, error)
+            return False
+        return offset == st.st_size
 
     async def _create_inline(self, item: _Item, reader: Reader) -> bool:
         """Create a small file atomically if the target supports that. Return whether it was created."""
@@ -408,13 +424,16 @@ class Copy:
 
         One remains if it existed before the copy, or if the target is no longer reachable.
         """
-        with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
-            there = await _found(self.target, item.there, item.is_top and made is None)
-            if made is None:
-                return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is not left incomplete
-            if there is not None and identity_of(there) == made:
-                await self.target.unlink(item.there)
-            return False
+        with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
+            try:
+                there = await _found(self.target, item.there, item.is_top and made is None)
+                if made is None:
+                    return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is not left incomplete
+                if there is not None and identity_of(there) == made:
+                    await self.target.unlink(item.there)
+                return False
+            except OSError as error:
+                log_ignored(log, error)
         return True
 
     def _report_incomplete(self, item: _Item, error: BaseException) -> None:
@@ -524,7 +543,7 @@ class Copy:
         if there is None:
             return
         own = {identity_of(link.st)}
-        with suppress(OSError):  # a dangling symlink
+        with ignoring(log, *NO_TARGET):  # a dangling symlink
             own.add(identity_of(await self.source.stat(link.here, True)))
         if identity_of(there) in own:
             raise self._itself(link)

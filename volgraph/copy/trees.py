@@ -22,6 +22,7 @@ import anyio
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph._attrs import define
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
 
@@ -34,6 +35,8 @@ from ..vfs.file_ops import VolumeFiles
 if TYPE_CHECKING:
     from volgraph.graph import Space
     from volgraph.graph.status.tree import NodeStatus
+
+log = get_logger()
 
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
@@ -193,6 +196,10 @@ NO_HOLES = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
 """Errors that mean the source cannot report the holes of a file."""
 NO_XATTRS = frozenset((errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
 """Errors that mean the source or target refuses an xattr. The xattr is then skipped, as `cp -a` does."""
+NO_TARGET = frozenset((errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES))
+"""Errors that mean a path leads to no object that this user can reach."""
+NO_STATFS = frozenset((errno.EOPNOTSUPP, errno.ENOSYS))
+"""Errors that mean the target does not report its free space."""
 
 PRIVATE = 0o600
 """The permissions of a file until its copy is complete."""
@@ -420,7 +427,9 @@ def require_free_space(path: str, follow: bool, needs: int) -> None:
     try:
         old = os.stat(path, follow_symlinks=follow)
         lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0
-    except OSError:  # unknown, so try the copy
+    except OSError as error:
+        if error.errno not in NO_TARGET | NO_STATFS:
+            raise
         return
     if lacking > 0:
         raise no_space_error(path, lacking)
@@ -445,7 +454,7 @@ def _xattrs(where: str | int, follow: bool = True) -> dict[str, bytes]:
     found = {}
     with ignoring_refused_xattrs():
         for name in os.listxattr(where, follow_symlinks=follow):
-            with suppress(OSError):  # removed meanwhile, or this process may not read it
+            with ignoring(log, errno.ENODATA, *NO_XATTRS):  # removed meanwhile, or this process may not read it
                 found[name] = os.getxattr(where, name, follow_symlinks=follow)
     return found
 
@@ -523,8 +532,10 @@ class VolumeTree:
     def bricks(self) -> frozenset[Identity]:
         found = set()
         for directory in bricks_of(self.volume.graph).values():
-            with suppress(OSError):
+            try:
                 found.add(identity_of(os.stat(directory)))
+            except OSError as error:  # the brick is offline, and a copy must work without it
+                log_ignored(log, error)
         return frozenset(found)
 
     @property
@@ -558,7 +569,7 @@ class VolumeTree:
 
         top, counters = self.volume.graph.top, b""
         key = f"trusted.afr.{top.name}"
-        with suppress(OSError):  # the xattr is absent unless a mirror wrote it
+        with ignoring(log, errno.ENODATA, errno.ERANGE, *NO_XATTRS):  # the xattr is absent unless a mirror wrote it
             counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
         if is_arbiter_marker(counters):
             raise OSError(errno.ENODATA, f"{top.name} is an arbiter for this file: other replicas hold its contents")
@@ -583,7 +594,7 @@ class VolumeTree:
             raise
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
-                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
+                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), best_effort(log):
                     file, made = await opening
                     file.drop()
                     begun(made)
@@ -599,7 +610,7 @@ class VolumeTree:
 
         Other files are not preallocated, since that would turn off compression on Btrfs.
         """
-        with suppress(OSError):  # if the file does not fit anywhere, a write reports that
+        with best_effort(log):  # if the file does not fit anywhere, a write reports that
             space = await self._space_for(Loc(file._fd.gfid))
             if HOLDER_KEY in (space.xdata or ()) and space.room < needs:
                 await file.allocate(0, needs, keep_size=True)
@@ -628,7 +639,7 @@ class VolumeTree:
 
     async def _space_shortfall(self, path: str, follow: bool, needs: int) -> float:
         """Return how many bytes are known to be lacking to replace this file; zero or less if none."""
-        with suppress(OSError):
+        with ignoring(log, *NO_TARGET, *NO_STATFS):
             old = await self.stat(path, follow)
             more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
             if more > 0:
@@ -667,7 +678,7 @@ class VolumeTree:
             await making
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
-                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
+                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), best_effort(log):
                     await making
             raise
 

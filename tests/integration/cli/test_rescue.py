@@ -5,7 +5,10 @@ import os
 
 import volgraph
 from tests.support.sharing.client_processes import write_mirror_spec
+from volgraph.cli.cp import mirrors_above
 from volgraph.command import main
+from volgraph.graph import ROOT_GFID
+from volgraph.translators import Posix
 
 
 def test_cp_from_one_replica_warns_about_partial_file(tmp_path, monkeypatch, capsys):
@@ -33,3 +36,20 @@ def test_cp_from_one_replica_warns_about_partial_file(tmp_path, monkeypatch, cap
     assert f"{spec}:/video: b may have only a part of this file" in warning
     assert hint.startswith("hint: ")
     assert sorted(os.listdir(tmp_path / "saved")) == ["video", "whole"]
+
+
+def test_cp_from_one_replica_warns_if_partial_flag_is_unreadable(tmp_path, monkeypatch):
+    spec, lookup = write_mirror_spec(tmp_path), Posix.lookup
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/f", b"data")
+        key = mirrors_above(vol.graph, "b")[0].partial_file_key()
+
+    def failing(self, call, loc):
+        if [*(call.xdata or ())] == [key] and loc.gfid != ROOT_GFID:
+            raise OSError(errno.EIO, "the disk")
+        return lookup(self, call, loc)
+
+    monkeypatch.setattr(Posix, "lookup", failing)
+
+    assert main(["cp", "-r", "--copy", "b", f"{spec}:/", str(tmp_path / "saved")]) == 1
+    assert (tmp_path / "saved/f").read_bytes() == b"data"

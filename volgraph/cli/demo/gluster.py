@@ -23,7 +23,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from xml.etree import ElementTree
 
+from volgraph.graph.logs import best_effort, get_logger, ignoring
+
 from .mirror import NAMES_SHOWN, Verdicts, say, step
+
+log = get_logger()
 
 PORT = 24007
 """glusterd's standard port. Bricks cannot find it on any other."""
@@ -119,13 +123,13 @@ def running_cluster(workdir: Path) -> Iterator[Cluster]:
         wait_until(lambda: answers(workdir / "cli.sock"), "glusterd replies")
         yield cluster
     finally:
-        with suppress(OSError):
+        with best_effort(log):
             for name in cluster.gluster("volume", "list").split():
                 cluster.gluster("volume", "stop", name, "force")  # stops the bricks
         daemon.terminate()
         daemon.wait(PATIENCE)
-        for log in LOGS.glob(str(workdir).strip("/").replace("/", "-") + "*"):
-            log.unlink()
+        for file in LOGS.glob(str(workdir).strip("/").replace("/", "-") + "*"):
+            file.unlink()
 
 
 class Scenes:
@@ -222,7 +226,7 @@ def typed(command: Sequence[str | Path], workdir: Path) -> str:
 
 
 def answers(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+    with socket.socket(socket.AF_UNIX) as probe, suppress(FileNotFoundError, ConnectionError):
         probe.connect(str(path))
         return True
     return False
@@ -232,7 +236,7 @@ def free_address() -> str:
     """Return a loopback address on which glusterd's port is free. glusterd refuses bricks on 127.0.0.1."""
     for _ in range(100):
         host = f"127.{random.randint(64, 127)}.{random.randint(1, 254)}.{random.randint(1, 254)}"
-        with socket.socket() as probe, suppress(OSError):
+        with socket.socket() as probe, ignoring(log, errno.EADDRINUSE, errno.EADDRNOTAVAIL):
             probe.bind((host, PORT))
             return host
     raise OSError(errno.EADDRINUSE, f"no loopback address has port {PORT} free")
