@@ -7,11 +7,11 @@ keeps through the same layers, in the same order. It may add clusters, and add o
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import anyio
@@ -48,10 +48,13 @@ def secrets_of(top: Translator) -> dict[str, Sequence[SecretFile[Any]]]:
 def _exposed_secrets(top: Translator) -> Iterator[str]:
     for name, secrets in secrets_of(top).items():
         for secret in secrets:
-            with suppress(OSError):  # the spec may be meant for another machine or user
+            try:
                 if os.stat(secret.path).st_mode & stat.S_IROTH:
                     fix = shlex.join(("chmod", "o-rwx", secret.path))
                     yield f"volume {name}: its secret is world-readable; run: {fix}"
+            except OSError as error:  # the spec may be meant for another machine or user
+                if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES):
+                    yield f"volume {name}: the mode of its secret cannot be checked ({error.strerror})"
 
 
 async def _unknown_hosts(graph: Graph) -> list[str]:

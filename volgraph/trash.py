@@ -22,6 +22,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.translators.features.trash import (
@@ -45,6 +46,8 @@ from volgraph.translators.features.trash import (
 from .errors import StrPath, at_path
 from .vfs.dirs import with_attributes
 from .vfs.file_ops import VolumeFiles
+
+log = get_logger()
 
 PAUSE_SECONDS = 60.0
 """A longer pause before a batch separates the removal of a directory from earlier removals in it."""
@@ -114,7 +117,7 @@ async def restore(
     scan = await _scan(volume, path, user)
     if not scan.entries:
         missing, backup = OSError(errno.ENOENT, "Not in the trash", volume._caller.named(scan.top)), f"{scan.top}~"
-        with suppress(OSError):  # the name may be too long
+        with best_effort(log):  # the name may be too long
             if await list_items(volume, backup, None, user):  # vim renames a file before it removes it
                 argv = "volgraph", "trash", "restore", SPEC, backup
                 with_remedies(missing, [Remedy("to restore an editor's backup of it", argv)])
@@ -312,7 +315,7 @@ class _Scan:
                         raise
             parents |= {each: call for each in prefixes(location) if each in self._directories}
         for location in sorted(parents.keys() - self._records, reverse=True):
-            with suppress(OSError):  # it holds other items
+            with best_effort(log):  # it holds other items
                 await caller.wind(caller.top.rmdir, parents[location], self._directories[location])
 
 
@@ -768,7 +771,7 @@ class _Restorer:
         try:
             await self._top.rename(call, temporary, place)
         except OSError:
-            with suppress(OSError):  # otherwise it expires
+            with best_effort(log):  # otherwise it expires
                 await self._top.unlink(self._own, temporary)
             raise
         if (trashed := self._trashed_files.pop(gfid, None)) is not None:

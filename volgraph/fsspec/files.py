@@ -14,6 +14,8 @@ from functools import cache
 from types import TracebackType
 from typing import Any, BinaryIO, Protocol
 
+from volgraph.graph.logs import best_effort, get_logger
+
 from ..copy.trees import require_free_space
 from ..sync.file import BUFFER_BYTES, Writer, buffered, layers_above
 from ..sync.volume import VolumeSync
@@ -22,6 +24,8 @@ from ..vfs.portal import await_on
 from ..vfs.resolver import SYMLINKS_MAX
 from ..volume import Volume
 from .volumes import SharedVolume
+
+log = get_logger()
 
 
 class FileSystem(Protocol):
@@ -157,7 +161,7 @@ class PendingWrite:
     def discard(self) -> None:
         was_made, self.is_whole = self.is_whole, False
         if self.file is not None:
-            with suppress(OSError, ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
+            with best_effort(log), suppress(ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
                 self.file.close()
         try:
             if not self._is_gone:
@@ -214,14 +218,14 @@ async def create_or_clean_up(volume: Volume, making: Coroutine[Any, Any, File], 
 
 
 async def _removed(volume: Volume, coming: Awaitable[File], path: str) -> None:
-    with suppress(OSError):
+    with best_effort(log):
         async with await coming as file:
             await remove_if_same(volume, file, path)
 
 
 async def remove_if_same(volume: Volume, file: File, path: str) -> None:
     """Remove a partly written file, unless another file has replaced it."""
-    with suppress(OSError):
+    with best_effort(log):
         if (await volume.lstat(path)).st_ino == file._fd.gfid.ino:
             await volume.unlink(path)
 
@@ -270,7 +274,7 @@ def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
     except BaseException as error:
         if not is_new:
             error.add_note(f"{path} is left incomplete")
-        with suppress(OSError):
+        with best_effort(log):
             if is_new and os.path.samestat(made, os.lstat(path)):  # not replaced meanwhile
                 os.unlink(path)
         raise

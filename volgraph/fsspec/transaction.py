@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 from fsspec.transaction import Transaction
 
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.logs import get_logger, warn_lines
+from volgraph.graph.logs import best_effort, get_logger, warn_lines
 
 from ..sync.volume import VolumeSync
 from .files import PendingWrite, close_all_layers, hidden_sibling
@@ -91,7 +91,7 @@ class Removed:
         elif S_ISDIR(before.st_mode) and S_ISDIR(now.st_mode):
             for name in self.volume.listdir(old):
                 self._put_back(os.path.join(old, name), os.path.join(new, name))
-            with suppress(OSError):
+            with best_effort(log):
                 self.volume.rmdir(old)
         else:
             self.displaced[old] = new
@@ -390,7 +390,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
 
     def _begin(self, function: FrameType | None) -> None:
         while (outer := transaction_of(self.fs)) is not None and outer._is_abandoned(function):
-            with suppress(OSError):  # it is logged
+            with best_effort(log):  # it is logged
                 outer._end(commit=False)
             outer.state = State.IDLE
         self._outer, self.pending = outer, Pending() if outer is None else outer.pending

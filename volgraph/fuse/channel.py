@@ -14,14 +14,13 @@ import os
 import select
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from sys import getrefcount
 from typing import Any, TypeAlias
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
 from volgraph.graph.stalls import StallGuard
@@ -360,7 +359,7 @@ class Device:
     async def _release(self, kind: int, who: tuple[int, int, int], number: int) -> None:
         """Release a file that an abandoned request has opened."""
         release = self._answering[Request.RELEASEDIR if kind == Request.OPENDIR else Request.RELEASE]
-        with suppress(OSError):
+        with best_effort(log):
             node = self.session.nodes.file(number).node
             await release(self.session.callers.of(who), node, abi.RELEASE.pack(number, 0, 0, 0))
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import suppress
 
 import attrs
 
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
@@ -88,7 +87,7 @@ class Locks:
         """
         earlier = self._held.kept(call.client, call.lk_owner, file.fd.gfid, flock)
         unlock = attrs.evolve(flock, type=LockType.UNLOCK)
-        with suppress(OSError):
+        with best_effort(log):
             for _ in range(2):
                 await self._change(call, file, LockCommand.SET, unlock)
         try:
@@ -110,7 +109,7 @@ class Locks:
     async def release_flock(self, caller: Caller, file: OpenFile, owner: int) -> None:
         call = self._owned(caller, owner, b"flock")
         self._held.unlocked(call.client, call.lk_owner, file.fd.gfid)
-        with suppress(OSError):  # releasing the fd also releases the lock
+        with best_effort(log):  # releasing the fd also releases the lock
             await self.session.top.lk(call, file.fd, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
 
     def _asked(self, caller: Caller, body: bytes) -> tuple[OpenFile, Call, Flock]:

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from queue import SimpleQueue
 
@@ -27,7 +27,7 @@ import anyio.to_thread
 from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged, ReplyFuture
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.seams import Pool
@@ -311,10 +311,13 @@ async def _ensure_unmounted(device: Device, point: MountPoint) -> None:
     """
     if mounted_at(point.directory) != point:
         return
-    with suppress(OSError):
+    with best_effort(log):
         await anyio.to_thread.run_sync(lambda: unmount(point.directory, detach=True))
-    with anyio.move_on_after(CLOSING_SECONDS) as limit, suppress(Exception):
-        await device.ended
+    with anyio.move_on_after(CLOSING_SECONDS) as limit:
+        try:
+            await device.ended
+        except Exception as error:  # only its end matters here
+            log_ignored(log, error)
     if limit.cancelled_caught:
         log.warning("%s: unmounted while in use; open files were disconnected", point.directory)
 

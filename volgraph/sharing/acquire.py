@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakSet
 
 import anyio
@@ -13,7 +13,7 @@ import anyio
 from volgraph.graph import Graph
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import remedies_of, with_remedies
 
@@ -240,5 +240,5 @@ async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[Dis
 async def _ask_successor_to_exit(graph: Graph) -> None:
     from .rpc import ask
 
-    with suppress(OSError):  # the owner has just exited, or is an older version
+    with best_effort(log):  # the owner has just exited, or is an older version
         await ask(graph.seams, list(bricks_of(graph).values()), "make_way")

@@ -43,9 +43,9 @@ from volgraph.graph import (
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
-from volgraph.graph.logs import get_logger, warn_lines
+from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import SPEC, Problem, Remedy, refusal
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
 from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
@@ -276,9 +276,13 @@ class FailoverClient(Translator, Attached):
         return f"{self.name} is a part of {whole}, which {owner} has open: write to {whole}, with its own spec"
 
     async def absences(self) -> Sequence[Problem]:
-        with suppress(OSError):  # the volume is usable without this report
+        try:
             return await RemoteAdmin(self, self.client.ask).absences()
-        return ()
+        except OSError as error:  # the volume is usable without this report
+            if error.errno in (errno.ENOTCONN, errno.ECONNREFUSED, errno.EPROTO):
+                return ()  # the owner has exited, and the next one is asked; or it is an older version
+            message = f"cannot check whether all replicas of {self.name} are online ({error.strerror})"
+            return [Problem(Code.UNCHECKED, self.name, message)]
 
     # --- failover ----------------------------------------------------------------------------------------------------
 
@@ -430,7 +434,7 @@ class FailoverClient(Translator, Attached):
 
     async def _owner_error(self) -> OSError | None:
         """Return ENOTCONN with the owner's reasons, or None if it gives none. Older versions give none."""
-        with anyio.move_on_after(REASON_SECONDS), suppress(OSError):
+        with anyio.move_on_after(REASON_SECONDS), best_effort(log):
             if self.client.has_owner and (reasons := await self.client.ask("down")):
                 return with_detail(fail(errno.ENOTCONN), str(reasons))
         return None
@@ -503,7 +507,7 @@ class AttachedGraph(Graph):
 
     async def _read_again(self) -> None:
         """Adopt this process's own spec file if it matches the owner's. No spec is taken from a peer."""
-        with suppress(OSError, SpecError):
+        with best_effort(log), suppress(SpecError):
             if (origin := self.origin) is not None:
                 spec = await origin.read(origin.source or origin.spec)
                 new = await self.seams.blocking.run(origin.link, spec, None)

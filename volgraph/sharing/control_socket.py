@@ -15,7 +15,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.base import Connection, Listener, Receiver
 from volgraph.graph.runtime.syscalls import runtime_dir
 
@@ -44,7 +44,7 @@ class ControlSocket:
 
     def close(self) -> None:
         self.listener.close()
-        with suppress(OSError):
+        with best_effort(log):
             if _inode(self.path) == self.inode:  # otherwise another disk is mounted there now
                 os.unlink(self.path)
 
@@ -88,7 +88,7 @@ class ControlSockets:
         if not any(disk.was_interrupted for disk in find_all(self._graph.nodes, LocalDisk).values()):
             return
         for mirror in find_all(self._graph.nodes, Handover).values():
-            with suppress(OSError):  # the healer retries while clients are served
+            with best_effort(log):  # the healer retries while clients are served
                 await mirror.recover()
 
     async def _open_missing(self) -> None:
@@ -144,7 +144,7 @@ class ControlSockets:
         with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
             listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, sessions))
         if os.geteuid() == 0 and parent.st_uid:  # let the brick's user connect too
-            with suppress(OSError):
+            with best_effort(log):
                 os.chown(path, parent.st_uid, parent.st_gid)
         return ControlSocket(path, listener, _inode(path), sessions)
 

@@ -128,9 +128,11 @@ def _text(node: Translator, declared: Option, value: object) -> str | None:
     """Return text that the option's type parses into `value`, or None."""
     given = vars(node)["_made_with"][1].get(declared.field)
     for text in chain([given] if isinstance(given, str) else [], _spellings(value)):
-        with suppress(Exception):  # a plugin's parser may reject a spelling with any error
+        try:
             if not forbidden(text) and _comparable(declared.type.read(text)) == _comparable(value):
                 return text
+        except Exception:  # a plugin's parser may reject a spelling with any error
+            continue
     return None
 
 

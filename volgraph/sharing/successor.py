@@ -21,7 +21,7 @@ from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.registry import installed_name
 from volgraph.volspec import Problem, Spec, SpecError
 
@@ -92,10 +92,12 @@ class Successor:
         """Open the lock file on the first available brick. Return its directory and descriptor, or -1 for none."""
         for directory in self.directories:
             state_dir = os.path.join(directory, STATE_DIRECTORY)
-            with suppress(OSError):
+            try:
                 return state_dir, os.open(
                     os.path.join(state_dir, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
                 )
+            except OSError as error:
+                log_ignored(log, error)
         return "", -1
 
     def _start(self, spec: Spec, lock: int, state_dir: os.stat_result) -> None:

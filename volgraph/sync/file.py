@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias,
 from weakref import ref
 
 from volgraph.graph._attrs import frozen
+from volgraph.graph.logs import best_effort, get_logger
 
 from ..errors import StrPath, Unpicklable
 from ..vfs.file import IO_BYTES_MAX, File, octets
@@ -22,6 +23,8 @@ from ..vfs.portal import Blocking, blocking
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
+
+log = get_logger()
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -187,7 +190,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             finally:
                 self._flush_layers()
         except BaseException:
-            with suppress(OSError):  # the error from the `with` body takes precedence
+            with best_effort(log):  # the error from the `with` body takes precedence
                 self._wait(lock.__aexit__, None, None, None)
             raise
         self._wait(lock.__aexit__, None, None, None)

@@ -7,15 +7,16 @@ results and errors are the same.
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status.tree import NodeStatus
 
@@ -203,7 +204,7 @@ class VolumeSync(Unpicklable, Blocking):
 
         async def current() -> NodeStatus:
             if self.graph.top.state is State.UP:
-                with suppress(OSError):  # the owner has just exited
+                with ignoring(log, errno.ENOTCONN, errno.ECONNREFUSED):  # the owner has just exited
                     return await self._wrapped.admin.current()
             return self._wrapped.status()
 

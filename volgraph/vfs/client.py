@@ -21,6 +21,7 @@ from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Tran
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
@@ -29,6 +30,8 @@ from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..errors import OTHER_LOOP, StrPath, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
+
+log = get_logger()
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -240,7 +243,7 @@ class Caller:
         self.locking.discard(fd)
         try:
             await self.changes_ended()
-            with suppress(OSError):
+            with best_effort(log):
                 await self.top.flush(call, fd)
         finally:
             self.top.release(fd)
@@ -252,7 +255,7 @@ def process_umask() -> int:
     It is read from /proc if possible, because `os.umask` has to set another value, which other threads would use in the
     meantime.
     """
-    with suppress(OSError, ValueError), open("/proc/self/status", "rb") as status:
+    with best_effort(log), suppress(ValueError), open("/proc/self/status", "rb") as status:
         for line in status:
             if line.startswith(b"Umask:"):
                 return int(line.split()[1], 8)

@@ -6,11 +6,12 @@ import errno
 import os
 import stat as mode_bits
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from operator import index
 from typing import AnyStr
 
 from volgraph.graph import ROOT_GFID, Iatt, fail
+from volgraph.graph.logs import best_effort, get_logger
 
 from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
 from . import dirs
@@ -18,6 +19,8 @@ from .attr_ops import VolumeAttributes
 from .client import is_mode
 from .dirs import DirEntry
 from .resolver import ENCODING, ERRORS, as_bytes, as_given
+
+log = get_logger()
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """The errors that mean a path does not resolve to anything."""
@@ -291,7 +294,7 @@ class VolumeEntries(VolumeAttributes):
         """
         await self.rmdir(path)
         above = os.fsencode(path).rstrip(b"/")
-        with suppress(OSError):
+        with best_effort(log):
             while above := os.path.dirname(above).rstrip(b"/"):
                 await self.rmdir(above)
 

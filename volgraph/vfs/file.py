@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
-from contextlib import suppress
 from functools import lru_cache, partial
 from operator import index
 from types import TracebackType
@@ -29,6 +28,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.features import features_of
+from volgraph.graph.logs import best_effort, get_logger
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
@@ -36,6 +36,8 @@ from .dirs import stat_result
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
+
+log = get_logger()
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -451,7 +453,7 @@ class Locking:
         The first unlock releases a lock that was granted in the meantime, or an earlier overlapping one. The second
         finds no lock, and so cancels the request that is still waiting.
         """
-        with suppress(OSError):
+        with best_effort(log):
             for _ in range(2):
                 await self._file._change_lock(LockCommand.SET, self._unlock)
 

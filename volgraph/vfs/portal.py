@@ -20,9 +20,12 @@ import anyio
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import EagerLocking, Remote, find_all
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import CLOSED, FORKED, OWN_CALLBACK
+
+log = get_logger()
 
 # --- releasing eager locks before an event loop blocks ----------------------------------------------------------------
 # A mirror of servers keeps a directory locked for a second after a change, and unlocks when another client asks. It
@@ -131,12 +134,12 @@ class OtherLoop:
             while not ended.acquire(timeout=POLL_SECONDS):
                 if self.loop.is_closed():
                     raise OSError(errno.ENOTCONN, CLOSED)
-        except BaseException:
+        except BaseException:  # an interrupt; a signal handler may raise any exception
             if self.loop.is_closed():
                 for task in tasks:  # created during the loop's last iteration, so it will never run
                     task.get_coro().close()
             elif os.getpid() == self.process and running_loop() is not self.loop:
-                with suppress(OSError):  # an interrupt; a signal handler may raise any exception
+                with ignoring(log, errno.ENOTCONN):  # the loop has just closed
                     self._soon(cancel)
             raise
         if errors:
@@ -191,7 +194,7 @@ class LoopThread(OtherLoop):
     def stop(self) -> None:
         """Stop the loop and cancel its remaining tasks. In a forked child this does nothing."""
         if os.getpid() == self.process:
-            with suppress(OSError):
+            with ignoring(log, errno.ENOTCONN):
                 self._soon(self._stop.set)
             self._thread.join()
 

@@ -6,7 +6,6 @@ import errno
 import hashlib
 import os
 import zlib
-from contextlib import suppress
 from functools import partial
 from itertools import product
 
@@ -24,10 +23,13 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph.helpers import read_in_full, write_in_full
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, OUT_OF_BAND, UNCHANGED
 from volgraph.translators.storage.memory import PAGE, Memory
 
 from .harness import Chapter, FopBench, Refusal, at, half_written, holds, same
+
+log = get_logger()
 
 contents = Chapter()
 
@@ -100,11 +102,13 @@ async def write_to_full_disk_is_stored_or_fails(bench: FopBench) -> None:
     for brick in limits:
         brick.size_limit = max(1, brick.store.pages) * PAGE
     acknowledged = b""
-    with suppress(OSError):
+    try:
         count = (await bench.top.writev(bench.call(), fd, bench.large, len(DIGITS))).count
         await bench.top.fsync(bench.call(), fd, 0)
         await bench.top.flush(bench.call(), fd)
         acknowledged = bench.large[:count]
+    except OSError as error:
+        log_ignored(log, error)
     for brick, limit in limits.items():
         brick.size_limit = limit
     if acknowledged:
@@ -488,7 +492,7 @@ DATA = b"0123456789ABCDEF" * 512
 @drift()
 async def out_of_band_edit_is_never_reported_as_unchanged(bench: FopBench) -> None:
     """The edit goes to the file itself, and then to another piece if the translator stores one file as several."""
-    with suppress(OSError):
+    with best_effort(log):
         await bench.top.lookup(bench.asking("trusted.afr.dirty"), ROOT_LOC)  # as a mirror identifies itself
     bricks = [node for node in children_first(bench.top) if not node.below]
     gfid = await bench.file(b"first", DATA)
@@ -519,10 +523,12 @@ async def _drift_replies(bench: FopBench, gfid: Gfid, name: bytes) -> list[objec
         partial(top.fstat, call, Fd(gfid)),
         partial(top.lookup, call, at(ROOT_GFID, name)),
     ):
-        with suppress(OSError):
+        try:
             answer = ((await fop()).xdata or {}).get(DRIFT_KEY)
             holds(answer in (None, UNCHANGED, CHANGED), f"{DRIFT_KEY}: found {answer!r}, wanted b'no' or b'yes'")
             answers.append(answer)
+        except OSError as error:
+            log_ignored(log, error)
     return answers
 
 

@@ -44,6 +44,7 @@ from volgraph.graph.features import fast_paths
 from volgraph.graph.fops import FOPS
 from volgraph.graph.graph import intercept
 from volgraph.graph.helpers import read_in_full, write_in_full
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import FopTable, is_exclusive
 from volgraph.graph.types import Buffer
@@ -52,6 +53,8 @@ from .._common import innermost, line_of
 from ..payloads import excerpts, mixed_payload
 from ..restart import rebuilt
 from .compat import RELEASED_NAMES
+
+log = get_logger()
 
 # --- disk fault injection ---------------------------------------------------------------------------------------------
 # Faults are injected temporarily into all bricks of a graph, regardless of the translators above them.
@@ -115,10 +118,12 @@ class FailingDisks:
         The block ends silently on an `OSError` or after `FAULT_SECONDS_MAX`, since neither is a wrong result.
         Assertions about its results must therefore be inside the block.
         """
-        with anyio.move_on_after(FAULT_SECONDS_MAX) as timeout, suppress(OSError):
+        with anyio.move_on_after(FAULT_SECONDS_MAX) as timeout:
             self._faults, self._timeout = faults, timeout
             try:
                 yield
+            except OSError as error:
+                log_ignored(log, error)
             finally:
                 self._timeout = None
 

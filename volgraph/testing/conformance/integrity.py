@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import write_in_full
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.translator import is_exclusive
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
 from volgraph.translators.storage.memory import Memory
@@ -20,6 +20,8 @@ from ..restart import rebuilt
 from .contents import DIGITS, read
 from .harness import DATA_FOPS, Broken, Chapter, Fop, FopBench, NotApplicable, holds, reply_lost, same
 from .replicas import error_of
+
+log = get_logger()
 
 # --- large files and many files ---------------------------------------------------------------------------------------
 
@@ -154,8 +156,10 @@ async def repeated_read_reflects_change_whose_reply_was_lost(bench: FopBench) ->
             except OSError:
                 has_failed = True
         if has_failed:
-            with suppress(OSError):  # an error is no stale result
+            try:
                 observed[fop] = await _observe(bench, reader)
+            except OSError as error:  # an error is no stale result
+                log_ignored(log, error)
 
     async def after_restart(bench: FopBench) -> None:
         for fop, found in observed.items():

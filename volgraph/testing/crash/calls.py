@@ -8,14 +8,18 @@ import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from traceback import walk_stack
 from typing import Any, NamedTuple, TypeAlias
 
 import attrs
 
+from volgraph.graph.logs import best_effort, get_logger
+
 from .._common import innermost, line_of
 from .model import Log
+
+log = get_logger()
 
 # --- detecting unobserved changes -------------------------------------------------------------------------------------
 # mtimes reveal changes that the recorder did not observe, even if the contents end up the same.
@@ -171,7 +175,7 @@ class WatchedDirectory:
         with self._lock:
             self.check_stamp(self._display_name(obj), found(path, dir_fd, follow_symlinks=True))
             yield
-            with suppress(OSError):  # another process removed the file
+            with best_effort(log):  # for example, another process removed the file
                 self._stamps.stamp(path, dir_fd, keep_mtime)
 
     def check_stamp(self, name: str, st: os.stat_result | None) -> None:

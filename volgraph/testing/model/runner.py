@@ -25,6 +25,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import seed as seeded
 
 from volgraph.graph import Translator
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.opening import open as open_volume
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.vfs.resolver import components
@@ -61,6 +62,8 @@ from .steps import (
     plans,
 )
 from .subject import StackedDirectory
+
+log = get_logger()
 
 # --- running a step on both sides and comparing the results -----------------------------------------------------------
 
@@ -539,7 +542,7 @@ def _removed(root: str | os.PathLike[str]) -> Iterator[str | os.PathLike[str]]:
     finally:
         for above, directories, _ in os.walk(root):  # top-down, so each is made accessible before it is entered
             for name in directories:
-                with suppress(OSError):
+                with best_effort(log):
                     os.chmod(os.path.join(above, name), 0o700)
         shutil.rmtree(root, ignore_errors=True)
 

@@ -10,7 +10,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
 from types import MappingProxyType
@@ -23,6 +23,7 @@ import attrs
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.sharing.address import socket_of
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
@@ -39,6 +40,8 @@ from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
 from .history import BrickState
 from .plan import Fault, Go, Tree, build
+
+log = get_logger()
 
 PORT = 24007
 DISK_BYTES = 1 << 30
@@ -433,7 +436,7 @@ class OwnerProcess:
                 task_status.started()
                 await graph.up(UP_SECONDS)
                 for mirror in find_all(graph.nodes, Handover).values():
-                    with suppress(OSError):
+                    with best_effort(log):
                         await mirror.recover()
                 server = ControlServer.above(graph)
                 with socket_of(self.directory) as path:

@@ -6,7 +6,7 @@ import errno
 import os
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from posixpath import dirname, join, split
 from typing import Any, NamedTuple
 
@@ -16,11 +16,14 @@ import attrs
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
+from volgraph.graph.logs import best_effort, get_logger
 
 from ..payloads import payload
 from ..runtime.transcript import note
 from .filesystem import MISSING, MODE, FopRecord, Key
 from .plan import BLOCK_BYTES, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step, Tree, Workload
+
+log = get_logger()
 
 # --- random plans -----------------------------------------------------------------------------------------------------
 # A plan consists of periods. Each begins with a new set of outages. Then the clients run a few steps at nearly the same
@@ -155,7 +158,7 @@ class PathWorker:
         """What each path led to when this process last used it."""
 
     async def make(self, step: Step) -> None:
-        with suppress(OSError):  # the record has the error
+        with best_effort(log):  # the record has the error
             changed = await self._execute(step)
             if step.sync or step.do is Do.SYNC:
                 for gfid in dict.fromkeys(changed):
@@ -163,7 +166,7 @@ class PathWorker:
 
     async def read_tree(self, directory: Gfid = ROOT_GFID, ancestors: tuple[Gfid, ...] = ()) -> None:
         """Read every entry, mode and block below a directory."""
-        with suppress(OSError):
+        with best_effort(log):
             for name in await self._list(directory):
                 gfid = await self._lookup((directory, name))
                 if not self._is_dir(gfid):

@@ -14,7 +14,6 @@ import errno
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 from zlib import crc32
@@ -25,6 +24,7 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
+from volgraph.graph.logs import best_effort, get_logger
 
 from .. import _common, _options
 from .._common import CheckFailed, innermost_error, quiet, replay_call
@@ -62,6 +62,8 @@ from .plan import (
     draw_faults,
     draw_workload,
 )
+
+log = get_logger()
 
 CONNECT_SECONDS = 60.0
 GIVE_UP_SECONDS = 10 * SECONDS_MAX
@@ -220,7 +222,7 @@ async def _path_client(cluster: Cluster, history: History, name: str, steps: Seq
 
     while left:
         async with cluster.process(name) as graph, anyio.create_task_group() as tasks:
-            with suppress(OSError):  # the steps record that the volume is down
+            with best_effort(log):  # the steps record that the volume is down
                 await graph.up(CONNECT_SECONDS)
             worker = PathWorker(name, graph, history.fops)
             for _ in range(TASKS_PER_CLIENT):
