@@ -63,7 +63,10 @@ class Diagnosable(ABC):
         """Return the problems that the node already knows of, without I/O. A node that is down includes the reason."""
 
     async def investigate(self) -> Sequence[Problem]:
-        """Return further problems, which take I/O to find. This changes nothing, and may be cancelled."""
+        """Return further problems, which take I/O to find. This changes nothing, and may be cancelled.
+
+        Raise OSError if a query fails. The call is then repeated once, and the node is reported as `UNCHECKED`.
+        """
         return ()
 
 
@@ -82,7 +85,10 @@ class Healable(ABC):
 
     @abstractmethod
     async def pending(self) -> HealReport:
-        """Report the objects that need a heal, as `pending` or `split_brain`. This changes nothing."""
+        """Report the objects that need a heal, as `pending` or `split_brain`. This changes nothing.
+
+        Raise OSError if a query fails, and never leave out an object whose state is unknown.
+        """
 
     @abstractmethod
     async def heal(self, request: HealRequest) -> HealReport:
@@ -270,7 +276,8 @@ class Membership(ABC):
     async def prepare_eject(self, name: str) -> None:
         """Finish the work in flight on a child whose disk is about to be released.
 
-        Raise a `status.refusal` with EBUSY if the cluster cannot do without the child.
+        Raise a `status.refusal` with EBUSY if the cluster cannot do without the child. Any other OSError means that
+        this is unknown. The call is then repeated once, as are `check_accept` and `remaining_without`.
         """
 
     def members(self) -> Sequence[MemberInfo]:

@@ -1,16 +1,21 @@
-"""Collecting the problems of running nodes."""
+"""Collecting the problems of running nodes.
+
+A query returns found, absent or unknown. One that raises is unknown: it is retried once, and then becomes an
+`UNCHECKED` problem, so that a failure never passes for the absence of problems.
+"""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TypeVar
 
 import anyio
 
 from ..admin import Attached, Diagnosable, Remote, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
+from ..logs import get_logger, log_ignored
 from ..placement import misplaced_nodes
 from ..translator import State, Translator, implementation_of
 from ..types import ROOT_GFID, Call
@@ -18,6 +23,11 @@ from .compat import problems_from_hooks
 from .problems import STALE_READS, Code, Impact, Problem, Remedy
 from .text import SpecWords, refusal
 
+log = get_logger("status")
+
+R = TypeVar("R")
+
+CHECK_AGAIN = Remedy.run("to check again", "status")
 PROBE_SECONDS = 5.0
 """The time limit for the I/O of a status query, so that a node that hangs cannot hide the state of the others."""
 
@@ -69,12 +79,46 @@ def remedies_in(problems: Iterable[Problem]) -> tuple[Remedy, ...]:
     return tuple(sorted(remedies, key=lambda remedy: not remedy.urgent))
 
 
+# --- queries ----------------------------------------------------------------------------------------------------------
+
+
+async def retried(query: Callable[[], Awaitable[R]]) -> R:
+    """Return the result of a query, running it a second time if it fails. Raise the second error."""
+    try:
+        return await query()
+    except OSError as error:
+        log_ignored(log, error)
+    return await query()
+
+
+async def checked(node: Translator, what: str, query: Callable[[], Awaitable[R]], problems: list[Problem]) -> R | None:
+    """Return the result of a `retried` query about a node. If it is unknown, add that to `problems` and return None.
+
+    `what` continues "cannot". Nothing is added if an offline node explains the error, since that is a problem already.
+    """
+    try:
+        return await retried(query)
+    except OSError as error:
+        if error.errno != errno.ENOTCONN or all(each.state is State.UP for each in children_first(node)):
+            problems.append(unchecked(node.name, f"cannot {what}: {error.strerror or error}"))
+        return None
+
+
+def unchecked(name: str, fact: str) -> Problem:
+    """Return the problem of a node whose state is partly unknown. It makes the volume degraded."""
+    return Problem(Code.UNCHECKED, name, fact, (CHECK_AGAIN,))
+
+
+def no_reply(node: Translator) -> tuple[Problem, ...]:
+    """Return the problem of a node whose queries have not finished. One that is not up is reported as that."""
+    return (unchecked(node.name, f"{node.name} has not reported its status"),) if node.state is State.UP else ()
+
+
 async def investigate(node: Translator) -> Sequence[Problem]:
-    """Return the problems that a node finds with I/O, or none if that fails."""
-    if (source := implementation_of(node, Diagnosable)) is not None:
-        with suppress(OSError):
-            return await source.investigate()
-    return ()
+    """Return the problems that a node finds with I/O, or the problem that this has failed."""
+    source, failures = implementation_of(node, Diagnosable), list[Problem]()
+    found = None if source is None else await checked(node, f"check {node.name}", source.investigate, failures)
+    return found or failures
 
 
 async def needs_decision(nodes: Sequence[Translator]) -> list[Problem]:
@@ -82,6 +126,7 @@ async def needs_decision(nodes: Sequence[Translator]) -> list[Problem]:
     found = dict[Translator, Sequence[Problem]]()
 
     async def ask(node: Translator) -> None:
+        found[node] = no_reply(node)
         found[node] = await investigate(node)
 
     with anyio.move_on_after(PROBE_SECONDS):
@@ -112,7 +157,7 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
     if found:
         for cluster in running:
-            found += [problem for problem in await investigate(cluster) if problem.code in STALE_READS]
+            found += [each for each in await investigate(cluster) if each.code in (*STALE_READS, Code.UNCHECKED)]
     for attached in find_all(nodes, Attached).values():
         found += await attached.absences()
     return found + misplaced_nodes(nodes[-1])
@@ -161,7 +206,9 @@ async def blank_clusters(nodes: Sequence[Translator]) -> list[Problem]:
     if not new:
         return []
     for brick in copies_below(nodes[-1]):  # the volume does not list files added out of band yet
-        with suppress(OSError):
+        try:
             if {entry.name for entry in await entries_of(brick, Call(), ROOT_GFID)} - NO_FILES:
                 return []
+        except OSError as error:  # only a file that was seen dispels the warning
+            log_ignored(log, error)
     return new

@@ -6,27 +6,34 @@ problems of the nodes. All of them know a node only by the protocols of `volgrap
 
 from __future__ import annotations
 
+import errno
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 
 import anyio
 import attrs
 
 from .._attrs import frozen
 from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, members_of, mirrors_in
+from ..errors import fail
 from ..features import features_of
 from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
+from ..logs import get_logger, ignoring
 from ..placement import placement_of
 from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
 from . import diagnosis
+from .diagnosis import checked
 from .problems import FLAGS, STALE_READS, Code, Impact, Problem, Remedy
 from .text import advice, counted, missed, one_line
 from .tree import NodeStatus, node_from_json
+
+log = get_logger("status")
+
+UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP)
 
 
 @frozen
@@ -56,26 +63,26 @@ async def backlogs(nodes: Iterable[Translator]) -> dict[str, Backlog]:
     for node, mirror in mirrors_in(nodes).items():
         if node.state is State.UP:
             try:
-                found[node.name] = await mirror.backlog()
+                found[node.name] = await diagnosis.retried(mirror.backlog)
             except OSError as error:
                 found[node.name] = Backlog(failure=str(error.strerror or error))
     return found
 
 
 async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
-    """Probe all nodes concurrently. Return the results by node name, with a notice for each that is late or failed."""
+    """Probe all nodes concurrently. Return the results by node name, with a problem for each that is late or failed."""
     found = dict[str, Probe]()
 
     async def ask(node: Translator) -> None:
-        found[node.name] = Probe(_no_reply(node))
-        problems = tuple(await diagnosis.investigate(node))
-        found[node.name] = Probe(problems if node.below else problems + _no_reply(node))
-        with suppress(OSError):
-            if (healer := implementation_of(node, Healable)) is not None:
-                history, copies = await healer.history(), await healer.conflict_copies()
-                found[node.name] = Probe(problems, history=history, conflict_copies=copies)
-            elif node.state is State.UP and not node.below:
-                found[node.name] = await _probe_leaf(node, problems)
+        found.update(unprobed([node]))
+        problems = list(await diagnosis.investigate(node))
+        found[node.name] = Probe((*problems, *diagnosis.no_reply(node)))
+        probed = Probe()
+        if (healer := implementation_of(node, Healable)) is not None:
+            probed = await _probe_healer(node, healer, problems)
+        elif node.state is State.UP and not node.below:
+            probed = await _probe_leaf(node, problems)
+        found[node.name] = attrs.evolve(probed, problems=tuple(problems))
 
     with anyio.move_on_after(diagnosis.PROBE_SECONDS):
         async with anyio.create_task_group() as tasks:
@@ -84,33 +91,55 @@ async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
     return found
 
 
-def _no_reply(node: Translator) -> tuple[Problem, ...]:
-    """Return the notice for a node that is up, and may have problems that it has not reported."""
-    notice = Problem(Code.UNCHECKED, node.name, f"{node.name} has not reported its status", impact=Impact.NOTICE)
-    return (notice,) if node.state is State.UP else ()
+def unprobed(nodes: Iterable[Translator]) -> dict[str, Probe]:
+    """Return what stands for the result of `probe` until that is known."""
+    return {node.name: Probe(diagnosis.no_reply(node)) for node in nodes}
 
 
-async def _probe_leaf(leaf: Translator, problems: tuple[Problem, ...]) -> Probe:
-    clock = leaf.seams.clock
+async def _probe_healer(node: Translator, healer: Healable, problems: list[Problem]) -> Probe:
+    """Return what a cluster has stored about its heals. Add what is unknown to `problems`."""
+    history = await checked(node, f"read the heal history of {node.name}", healer.history, problems)
+    copies = await checked(node, f"count the conflict copies of {node.name}", healer.conflict_copies, problems)
+    return Probe(history=history, conflict_copies=copies or 0)
+
+
+async def _probe_leaf(leaf: Translator, problems: list[Problem]) -> Probe:
+    """Measure a leaf, and fetch the status behind it. Add what is wrong or unknown to `problems`."""
+    name, clock = leaf.name, leaf.seams.clock
     began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
-    reply = await leaf.lookup(Call(), ROOT_LOC)
+    reply = await checked(leaf, f"read the root of {name}", lambda: leaf.lookup(Call(), ROOT_LOC), problems)
+    if reply is None:
+        return Probe()
     latency = max(0, clock.time_ns() - began) / 1e9
     if (reply.xdata or {}).get(SUSPECT_KEY):
-        problems += (Problem(Code.SUSPECT, leaf.name, f"{leaf.name} was in use when its machine went down"),)
-    behind = await status_behind(leaf) if features_of(leaf).native_server else None
-    try:
+        problems.append(Problem(Code.SUSPECT, name, f"{name} was in use when its machine went down"))
+    behind = None
+    if features_of(leaf).native_server:
+        behind = await checked(leaf, f"get the status from the server of {name}", lambda: status_behind(leaf), problems)
+    size, free = await checked(leaf, f"read the free space of {name}", lambda: _space(leaf), problems) or (None, None)
+    return Probe((), latency, size, free, behind)
+
+
+async def _space(leaf: Translator) -> tuple[int, int] | None:
+    """Return the size and the free space of a leaf, or None if it does not implement statfs."""
+    with ignoring(log, *UNSUPPORTED):
         space = await leaf.statfs(Call(), ROOT_LOC)
-    except OSError:
-        return Probe(problems, latency, behind=behind)
-    return Probe(problems, latency, space.blocks * space.frsize, space.room, behind)
+        return space.blocks * space.frsize, space.room
+    return None
 
 
 async def status_behind(client: Translator) -> NodeStatus | None:
-    """Return the status of a served volume, or None if it is malformed or unavailable, as with GlusterFS."""
-    with suppress(OSError, ValueError, RecursionError):
-        values: Mapping[str, bytes] = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
-        return node_from_json(json.loads(values.get(STATUS_KEY, b"")))
-    return None
+    """Return the status of a served volume, or None if the server offers none, as GlusterFS does.
+
+    Raise OSError if the request fails, and EPROTO if the reply is malformed.
+    """
+    values: Mapping[str, bytes] = {}
+    with ignoring(log, errno.ENODATA, *UNSUPPORTED):
+        values = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
+    try:
+        return node_from_json(json.loads(values[STATUS_KEY])) if STATUS_KEY in values else None
+    except (ValueError, RecursionError):
+        raise fail(errno.EPROTO) from None
 
 
 def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[str, Probe]) -> NodeStatus:
@@ -161,8 +190,10 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
         )
         if (remote := implementation_of(node, Remote)) is not None:
             status = _with_server(status, remote, probes)
-            if is_up and name in probes and probed.behind is None and remote.server_heals:
-                problems[name][:] = _with_unchecked_server(node, problems[name])
+            # A mirror behind a server that heals may lack a replica. The server may have connected since the probe.
+            is_silent = name in probes and probed.behind is None and remote.server_heals
+            if is_silent and not any(each.code == Code.UNCHECKED for each in problems[name]):
+                problems[name] += diagnosis.no_reply(node)
         made[node] = with_problems(_with_roles(status, node), problems[name])
     return made[top]
 
@@ -172,7 +203,7 @@ def _checked_backlog(name: str, backlog: Backlog | None, problems: list[Problem]
     if backlog is None:
         return None
     if backlog.failure:
-        problems.append(Problem(Code.UNCHECKED, name, f"cannot count the pending heals of {name}: {backlog.failure}"))
+        problems.append(diagnosis.unchecked(name, f"cannot count the pending heals of {name}: {backlog.failure}"))
         return None
     if backlog.partial:
         problems.append(_only_partial(name, backlog))
@@ -184,15 +215,6 @@ def _with_server(status: NodeStatus, remote: Remote, probes: Mapping[str, Probe]
     leaves = {name: count for each in probes.values() if each.history for name, count in each.history.leaves}
     standbys = tuple(map(str, remote.standbys))
     return attrs.evolve(status, leaves=leaves.get(status.name, 0), server=remote.server, standbys=standbys)
-
-
-def _with_unchecked_server(node: Translator, problems: Sequence[Problem]) -> list[Problem]:
-    """Mark a server that heals but has not reported its status as degraded: a mirror behind it may lack a replica.
-
-    That includes one that has connected since the probe.
-    """
-    (notice,) = _no_reply(node)
-    return [*(each for each in problems if each != notice), attrs.evolve(notice, impact=Impact.DEGRADED)]
 
 
 def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:

@@ -87,7 +87,10 @@ class Code(StrEnum):
     MISPLACED = "misplaced"
     """A node is below one that breaks its assumptions or reserves its names. See `Placement`."""
     UNCHECKED = "unchecked"
-    """A node did not reply to a probe, or is a cluster that has no way to report missing or differing files."""
+    """A query about a node has failed twice or has not finished, so it may have problems that are not reported.
+
+    As a notice: the node is a cluster that has no way to report missing or differing files.
+    """
 
 
 FLAGS = (Code.SUSPECT, Code.FULL, Code.READ_ONLY)

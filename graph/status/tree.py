@@ -150,6 +150,11 @@ class NodeStatus:
         """Whether the node is up and its parent uses it."""
         return self.is_up and not self.is_quarantined
 
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether a query about the node has failed, so that its counts and problems may be incomplete."""
+        return any(problem.code == Code.UNCHECKED for problem in self.problems_of(Impact.DEGRADED))
+
     def problems_of(self, *impacts: Impact) -> list[Problem]:
         """Return the node's problems that have one of these impacts."""
         return [problem for problem in self.problems if problem.impact in impacts]

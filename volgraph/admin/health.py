@@ -20,7 +20,7 @@ from volgraph.graph.placement import misplacements
 from volgraph.graph.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
 from volgraph.graph.status.compat import with_heal_flags
-from volgraph.graph.status.diagnosis import remedies_in
+from volgraph.graph.status.diagnosis import remedies_in, unchecked
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.problems import FLAGS, STALE_READS
 from volgraph.graph.status.text import counted, duration, hint, human, lines, moment
@@ -169,7 +169,9 @@ def _redundancy(node: NodeStatus) -> Redundancy:
         mirrored = [] if node.is_pool else [part for part in parts if part.total > 1]
         good, total = min(mirrored or parts, key=lambda part: (part.good or 0, -part.total))
     is_good = node.is_active and not (node.misses or node.damaged or node.has(Code.SUSPECT))
-    return Redundancy(good if is_good else 0, total)
+    if not is_good:
+        return Redundancy(0, total)
+    return Redundancy(None if node.is_unchecked else good, total)
 
 
 def _mirror_redundancy(node: NodeStatus, parts: list[Redundancy]) -> Redundancy:
@@ -350,8 +352,7 @@ def _unconfirmed(tree: NodeStatus) -> Iterator[Problem]:
     for node in with_served(tree):
         good, total = _redundancy(node)
         if total > 1 and good != total:
-            message = f"not all {total} replicas of {node.name} are known to be good"
-            yield Problem(Code.UNCHECKED, node.name, message, (_run("to check again", "status"),))
+            yield unchecked(node.name, f"not all {total} replicas of {node.name} are known to be good")
             return
 
 

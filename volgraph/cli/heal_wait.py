@@ -32,7 +32,7 @@ EXIT_SECONDS = 2.0
 FAILURES_SHOWN = 5
 
 BLOCKING_NOTICES = (Code.UNCHECKED, Code.NOT_IN_USE)
-"""Findings that are waited for even if the verdict is healthy."""
+"""Findings that are waited for even as notices, which leave the verdict healthy."""
 NOT_HEALABLE = {Code.OFFLINE, Code.MAY_BE_NEWER, *BLOCKING_NOTICES}
 
 
