@@ -353,8 +353,12 @@ class ReloadableGraph(Graph):
         for mirror in mirrors_in(self.nodes):
             if not 0 < sum(child.name in names for child in mirror.children) < len(mirror.children):
                 continue
-            replicas = (await query(mirror)).children
+            status = await query(mirror)
+            replicas = status.children
             removed = ", ".join(each.name for each in replicas if each.name not in names and each.is_active)
+            if removed and status.is_unchecked:
+                fact = f"cannot check whether {mirror.name} has an up-to-date replica without {removed}"
+                raise refusal(errno.EBUSY, fact, Remedy.run("to see why", "status"))
             if removed and not any(each.name in names and each.is_active and not each.misses for each in replicas):
                 fact = f"without {removed}, {mirror.name} would have no replica that is online and up to date"
                 heal = Remedy("restore the old spec, bring the other replicas online; then", ("volgraph", "heal", SPEC))

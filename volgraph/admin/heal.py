@@ -28,12 +28,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import (
     HealCode,
     HealItem,
     HealReport,
     HealRequest,
     NameChange,
+    NamedPath,
     Progress,
     Resolution,
     invalid_rule,
@@ -46,6 +48,7 @@ from ..vfs.resolver import as_bytes, components
 from .pools import prepare_heal
 from .report import (
     annotated,
+    explained_pending,
     gfid_on_any_replica,
     healables_up,
     mirrors_up,
@@ -132,7 +135,7 @@ async def _heal(
     await volume._caller.check_for_disks()
     subtrees = Subtrees(graph, os.fsdecode(path), rate, progress, passes)
     healed_below = await subtrees.heal(verify)
-    scope = await _scope_of(volume, path, resolution is not None)
+    scope, unlisted = await _scope_of(volume, path, resolution is not None)
     rounds = HealRounds(graph, scope, resolution, progress, rate, subtrees)
     rounds.note_healed(healed_below)
     contested = await rounds.list_conflicts() if resolution else []
@@ -148,9 +151,10 @@ async def _heal(
             await _put_in_place(rounds, report)
     if report.clean:
         await _confirm_clean(volume, lacking)
+    report.failed += unlisted
     await annotated(graph, await fill_paths(graph.top, report))
     report.split_brain = [item for item in report.split_brain if not resolution or rounds.in_scope(item.gfid)]
-    verified = await _located(graph, path) if verify else None
+    verified = await _located(graph, path, report) if verify else None
     for healable in healables_up(graph.nodes).values():
         await healable.finish(report, verified)
     if scope is None:
@@ -169,11 +173,16 @@ async def _confirm_clean(volume: VolumeAttributes, lacking: Iterable[Translator]
         await volume.stat("/")
 
 
-async def _located(graph: Graph, path: StrPath) -> tuple[bytes, Gfid] | None:
-    """Return the normalized path and its gfid, or None if no replica has it."""
-    with suppress(FileNotFoundError):
-        return b"/" + b"/".join(components(as_bytes(path))), await gfid_on_any_replica(graph, path)
-    return None
+async def _located(graph: Graph, path: StrPath, report: HealReport) -> tuple[bytes, Gfid] | None:
+    """Return the normalized path and its gfid, or None if no replica has it. Add a failed lookup to `report`."""
+    normalized = b"/" + b"/".join(components(as_bytes(path)))
+    try:
+        return normalized, await gfid_on_any_replica(graph, path)
+    except OSError as error:
+        if error.errno not in ABSENT:
+            reason = f"cannot look it up: {error.strerror}"
+            report.failed.append(HealItem(NULL_GFID, reason=reason, path=NamedPath(normalized)))
+        return None
 
 
 async def _put_in_place(rounds: HealRounds, report: HealReport) -> None:
@@ -244,7 +253,7 @@ class HealRounds:
         """Find the conflicts in scope, without comparing everything else. Return those over directory entries."""
         entries = list[tuple[Translator, Loc]]()
         for node, mirror in mirrors_up(self.graph).items():
-            listed = await mirror.explain(await mirror.pending(), self.scope or ())
+            listed = await explained_pending(mirror, self.scope or ())
             items = [item for item in listed.split_brain if self.in_scope(item.gfid)]
             self.conflicts[node] = [item.gfid for item in items]
             entries += [
@@ -304,14 +313,14 @@ def _keep_name_changes(before: HealReport, now: HealReport) -> None:
             new.removed, new.came_back = old.removed + new.removed, old.came_back + new.came_back
 
 
-async def _scope_of(volume: VolumeAttributes, path: StrPath, resolving: bool) -> Scope:
-    """Return the scope for a path: the object and all its descendants.
+async def _scope_of(volume: VolumeAttributes, path: StrPath, resolving: bool) -> tuple[Scope, list[HealItem]]:
+    """Return the scope for a path, which is the object and all its descendants, and the failures that may hide some.
 
     If the replicas have different objects under this name, the lookup fails with EIO and the scope is that entry of
     the parent directory. If `resolving`, the path may be one that the volume hides until another conflict is resolved.
     """
     if not components(as_bytes(path)):
-        return None
+        return None, []
     try:
         iatt = await volume._find(path, follow=False)
     except OSError as error:
@@ -319,12 +328,13 @@ async def _scope_of(volume: VolumeAttributes, path: StrPath, resolving: bool) ->
         if error.errno not in (errno.EIO, errno.ENOENT) or not name:
             raise
         if resolving and error.errno == errno.ENOENT and (scope := await _hidden_scope(volume.graph, above, name)):
-            return scope
+            return scope, []
         place = Loc(parent=(await volume._find(above or b"/", follow=True)).gfid, name=name)
         if error.errno == errno.ENOENT and not await _is_in_conflict(volume.graph, place):
             raise
-        return {place.parent: name}
-    return dict.fromkeys(await objects_below(volume.graph, iatt), b"")
+        return {place.parent: name}, []
+    objects, unlisted = await objects_below(volume.graph, iatt.gfid) if iatt.is_dir else ([iatt.gfid], [])
+    return dict.fromkeys(objects, b""), unlisted
 
 
 async def _hidden_scope(graph: Graph, above: bytes, name: bytes) -> Scope:
@@ -404,6 +414,6 @@ async def _names(child: Translator, directory: Gfid) -> dict[bytes, Iatt]:
     try:
         return await listing(child, Call(pid=-1), directory)
     except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ESTALE):
+        if error.errno in ABSENT:
             return {}
         raise

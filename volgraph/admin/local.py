@@ -60,12 +60,12 @@ class LocalAdmin(Admin):
 
     async def pending(self, path: str = "/") -> HealReport:
         try:
-            await report.gfid_on_any_replica(self.graph, path)
+            gfid = await report.gfid_on_any_replica(self.graph, path)
         except OSError as error:
             raise at_path(self._client._caller.explained(error), self._client._caller.named(path)) from None
-        found = await report.pending(self.graph)
+        found = await report.pending(self.graph, path, gfid)
         self._backlogs = await backlogs(self.graph.nodes)
-        return report.narrowed(found, path)
+        return found
 
     async def heal(
         self,

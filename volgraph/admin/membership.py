@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import TypeVar
 
 from volgraph.graph import Graph, Translator, children_first
 from volgraph.graph.admin import Following, LocalDisk, Membership, Remaining, find_all, members_of, mirrors_in
+from volgraph.graph.errors import errno_of
 from volgraph.graph.healing import HealReport
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status import Remedy, refusal, remedies_of
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import nodes_of, with_served
 
 from .health import on_server
+
+log = get_logger()
+
+R = TypeVar("R")
+
+REPEAT = Remedy("check the other disks with volgraph status, and repeat this command")
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
@@ -45,6 +56,24 @@ def _unknown(name: str, known: Collection[str]) -> OSError:
     return refusal(errno.EINVAL, f"no mirror or pool of this volume has a member '{name}'", *hints)
 
 
+async def _guard(check: Callable[[], Awaitable[R]], outcome: str, *remedies: Remedy) -> R:
+    """Run a cluster's check before a change of its members. Refuse the change if the check fails twice.
+
+    `outcome` begins the message. The cluster's own refusal is raised as it is.
+    """
+    try:
+        return await retried(check)
+    except OSError as error:
+        if error.errno == errno.EBUSY or remedies_of(error):
+            raise
+        fact = f"{outcome}: cannot check what the other members have ({error.strerror or error})"
+        raise refusal(errno_of(error), fact, REPEAT, *remedies) from error
+
+
+def _unchecked_anyway(command: str, name: str) -> Remedy:
+    return Remedy.run(f"only if the files of {name} are lost for good", command, name, "--anyway")
+
+
 # --- accept and forget ------------------------------------------------------------------------------------------------
 
 
@@ -60,7 +89,9 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         raise _unknown(name, _children(graph))
     if not anyway:
         for cluster in parents:
-            await cluster.check_accept(name)
+            await _guard(
+                partial(cluster.check_accept, name), f"{name} is not accepted", _unchecked_anyway("accept", name)
+            )
     for disk in find_all(children_first(graph.node(name)), LocalDisk).values():
         await disk.accept_new_disk()
     report = HealReport()
@@ -90,7 +121,7 @@ def _former_parents(graph: Graph, name: str) -> list[Membership]:
 async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     """See `Admin.forget`."""
     clusters = find_all(graph.nodes, Membership)
-    known = {node: await cluster.known_members() for node, cluster in clusters.items()}
+    known = {node: await retried(cluster.known_members) for node, cluster in clusters.items()}
     owners = [node for node in clusters if name in known[node]]
     if not owners:
         await _refuse_if_behind_server(graph, name, "forget")
@@ -99,12 +130,24 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     chosen = _former_parents(graph, name) or [clusters[node] for node in mirrors_in(owners) or owners]
     left = Remaining()
     for cluster in chosen:
-        found = await cluster.remaining_without(name)
+        found = await _remaining_without(cluster, name, anyway)
         left = Remaining((*left.empty, *found.empty), {**left.incomplete, **found.incomplete})
     if left.is_whole or anyway:
         for cluster in chosen:
             await cluster.forget_member(name)
     return left
+
+
+async def _remaining_without(cluster: Membership, name: str, anyway: bool) -> Remaining:
+    """Return what the other members lack. If that is unknown, refuse, or with `anyway` count them all as incomplete."""
+    check = partial(cluster.remaining_without, name)
+    try:
+        return await _guard(check, f"{name} is not forgotten", _unchecked_anyway("forget", name))
+    except OSError as error:
+        if not anyway or error.errno == errno.EBUSY:
+            raise
+        log_ignored(log, error)
+        return Remaining(incomplete={each.name: [] for each in cluster.members() if each.name != name})
 
 
 async def _refuse_if_behind_server(graph: Graph, name: str, command: str) -> None:
@@ -139,7 +182,7 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
         return []
     points = {_mount_point(disk) for disk in disks}
     for cluster in parents:
-        await cluster.prepare_eject(name)
+        await _guard(partial(cluster.prepare_eject, name), f"{name} is not ejected")
     for disk in disks:
         await disk.eject()
     return sorted(points - {"/"})

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 
 from volgraph.graph import (
     NULL_GFID,
@@ -20,9 +21,11 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.admin import Healable, find_all, mirrors_in
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.translator import is_server
-from volgraph.graph.walk import fill_paths, visit_tree
+from volgraph.graph.walk import fill_paths, listing
 
 from ..errors import StrPath
 from ..vfs.resolver import as_bytes, components
@@ -61,61 +64,118 @@ def unhealable(graph: Graph) -> list[HealItem]:
 # --- reading individual replicas --------------------------------------------------------------------------------------
 
 SCANNED_MAX = 10_000
+NO_SUCH_PATH = (*ABSENT, errno.ENOTDIR)
+
+
+def _replicas_up(top: Translator) -> list[Translator]:
+    """Return the replicas and parts to read. An offline one is reported as such, not as a failed query."""
+    return [replica for replica in copies_below(top) if replica.state is State.UP]
 
 
 async def gfid_on_any_replica(graph: Graph, path: StrPath) -> Gfid:
-    """Return the gfid at a path on the first replica that has it, or raise ENOENT.
+    """Return the gfid at a path on the first replica that has it.
 
-    The result is `NULL_GFID` for a file that was put on the brick out of band.
+    The result is `NULL_GFID` for a file that was put on the brick out of band. Raise ENOENT only if every online
+    replica lacks the path, and otherwise the error of one that cannot tell.
     """
-    for replica in copies_below(graph.top):
+    names, failure = components(as_bytes(path)), fail(errno.ENOENT)
+    if not names:
+        return ROOT_GFID
+    for replica in _replicas_up(graph.top):
         gfid = ROOT_GFID
         try:
-            for name in components(as_bytes(path)):
-                gfid = (await replica.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
+            for name in names:
+                gfid = (await retried(partial(replica.lookup, Call(), Loc(parent=gfid, name=name)))).iatt.gfid
         except OSError as error:
             if error.errno == errno.ENODATA:
                 return NULL_GFID
+            if error.errno not in NO_SUCH_PATH:
+                failure = error
         else:
             return gfid
-    raise fail(errno.ENOENT)
+    raise failure
 
 
-async def objects_below(graph: Graph, top: Iatt) -> list[Gfid]:
-    """Return an object and its descendants on any replica, parents first."""
-    found = {top.gfid: None}
+async def _visit_replicas(top: Translator, directory: Gfid, visit: Callable[[Iatt], bool]) -> list[HealItem]:
+    """Visit the objects below a directory, one replica after the other, until `visit` returns False.
 
-    def visit(path: bytes, iatt: Iatt) -> bool:
+    Return an item for each directory that a replica cannot list.
+    """
+    unlisted = list[HealItem]()
+    for replica in _replicas_up(top):
+        todo = [directory]
+        while todo:
+            gfid = todo.pop()
+            try:
+                entries = await retried(partial(listing, replica, Call(), gfid))
+            except OSError as error:
+                if error.errno not in NO_SUCH_PATH:
+                    unlisted.append(HealItem(gfid, reason=f"{replica.name} cannot list it: {error.strerror}"))
+                continue
+            if not all(map(visit, entries.values())):
+                return unlisted
+            todo += [iatt.gfid for iatt in entries.values() if iatt.is_dir]
+    return unlisted
+
+
+async def objects_below(graph: Graph, directory: Gfid) -> tuple[list[Gfid], list[HealItem]]:
+    """Return a directory and its descendants on any replica, parents first, and the failures that may hide others."""
+    found = {directory: None}
+
+    def visit(iatt: Iatt) -> bool:
         found.setdefault(iatt.gfid)
         return True
 
-    if top.is_dir:
-        await visit_tree(graph.top, visit, top.gfid)
-    return list(found)
+    unlisted = await _visit_replicas(graph.top, directory, visit)
+    return list(found), unlisted
 
 
 async def latest_change(top: Translator) -> int | None:
-    """Return the newest mtime in nanoseconds, or None if there are no objects or too many to scan quickly."""
+    """Return the newest mtime in nanoseconds, or None if there are no objects, or not all can be scanned quickly."""
     newest, left = 0, SCANNED_MAX
 
-    def visit(path: bytes, iatt: Iatt) -> bool:
+    def visit(iatt: Iatt) -> bool:
         nonlocal newest, left
         newest, left = max(newest, iatt.mtime_ns), left - 1
         return left > 0
 
-    await visit_tree(top, visit)
-    return newest if newest and left > 0 else None
+    unlisted = await _visit_replicas(top, ROOT_GFID, visit)
+    return newest if newest and left > 0 and not unlisted else None
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------
 
 
-async def pending(graph: Graph) -> HealReport:
-    """Merge the pending heals of all mirrors, with the path of each object and the versions of each conflict."""
-    report = HealReport(failed=unhealable(graph))
-    for mirror in mirrors_up(graph).values():
-        report.add(await mirror.explain(await mirror.pending()))
-    return await annotated(graph, await fill_paths(graph.top, report))
+async def pending(graph: Graph, path: StrPath, gfid: Gfid) -> HealReport:
+    """Merge the pending heals of all mirrors at or below a path, at which a replica has the object `gfid`.
+
+    Each object has its path, and each conflict its versions. A mirror whose heals are unknown is listed as failed.
+    """
+    report, unknown = HealReport(), unhealable(graph)
+    for node, mirror in mirrors_up(graph).items():
+        try:
+            report.add(await explained_pending(mirror))
+        except OSError as error:
+            reason = f"cannot list the pending heals of {node.name}: {error.strerror}"
+            unknown.append(HealItem(ROOT_GFID, reason=reason, path=NamedPath(b"/")))
+    report = await annotated(graph, await fill_paths(graph.top, report))
+    if components(as_bytes(path)):
+        below = list[Gfid]()
+        if gfid != NULL_GFID and any(item.path is None for item in report.items):  # the search may have failed
+            below, unlisted = await objects_below(graph, gfid)
+            unknown += unlisted
+        report = _narrowed(report, path, set(below))
+    report.failed[:0] = unknown
+    return report
+
+
+async def explained_pending(mirror: Healable, compare: Collection[Gfid] = ()) -> HealReport:
+    """Return a mirror's pending heals after `Healable.explain`. Raise OSError if that fails twice."""
+
+    async def query() -> HealReport:
+        return await mirror.explain(await mirror.pending(), compare)
+
+    return await retried(query)
 
 
 async def annotated(graph: Graph, report: HealReport) -> HealReport:
@@ -143,14 +203,14 @@ def _without_blocked_items(report: HealReport) -> HealReport:
     return report
 
 
-def narrowed(report: HealReport, path: StrPath) -> HealReport:
-    """Return the items of a report that are at or below a path."""
+def _narrowed(report: HealReport, path: StrPath, below: Collection[Gfid]) -> HealReport:
+    """Return the items of a report that are at or below a path. An item without a path must be in `below`."""
     wanted = components(as_bytes(path))
-    if not wanted:
-        return report
 
     def inside(item: HealItem) -> bool:
-        above = components(item.path or b"")
+        if item.path is None:
+            return item.gfid in below
+        above = components(item.path)
         if above != wanted[:-1]:
             return above[: len(wanted)] == wanted
         # An entry conflict is listed under its directory. Keep only the one that the path names.

@@ -26,7 +26,8 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, 
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.status.probe import status_behind
 from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
@@ -91,14 +92,19 @@ class Subtrees:
         self.passes_left -= 1
         remotes = find_all((node for node in self.graph.nodes if node.state is State.UP), Remote)
         if not self._latest and self.path == "/":
-            await self._record_leaves(remotes)
+            with best_effort(log):  # the next heal records them
+                await self._record_leaves(remotes)
         reports = {client: HealReport() for client in remotes}
         request = Request("", self.path, verify, None if self.rate == math.inf else self.rate)
 
         async def heal_behind(client: Translator, remote: Remote) -> None:
-            report = await _heal_behind(client, remote, request)
-            if remote.server_heals_only_mirrors:
-                report.pending += await _left_out(client, remote, request)
+            report = HealReport()
+            try:
+                report = await _heal_behind(client, remote, request)
+                if remote.server_heals_only_mirrors:
+                    report.pending += await _left_out(client, remote, request)
+            except OSError as error:
+                report.failed.append(about_volume(f"not healed: {error.strerror}"))
             reports[client] = _attributed(report, f"behind {client.name} at {remote.server}")
 
         async with anyio.create_task_group() as tasks:
@@ -142,7 +148,7 @@ async def _heal_behind(client: Translator, remote: Remote, request: Request) -> 
     if remote.server_heals is False:
         return HealReport()
     if remote.server_heals is None:
-        served = await status_behind(client)
+        served = await retried(lambda: status_behind(client))
         if served is not None and served.children and request.verify:
             log.warning("the server of %s is too old to compare its replicas on request", client.name)
         return HealReport(pending=[] if served is None else list(unavailable(served)))
@@ -152,13 +158,11 @@ async def _heal_behind(client: Translator, remote: Remote, request: Request) -> 
     except anyio.get_cancelled_exc_class():
         client.tasks.start(_end_job(client, request))
         raise
-    except OSError as error:
-        return HealReport(failed=[about_volume(f"not healed: {error.strerror}")])
 
 
 async def _left_out(client: Translator, remote: Remote, request: Request) -> list[HealItem]:
     """Return an item for each pool and off-site copy that the heal of an older server does not cover."""
-    served = await status_behind(client)
+    served = await retried(lambda: status_behind(client))
     if served is None:
         return []
     healed = nodes_of(served) if remote.server_heals else ()
@@ -179,7 +183,7 @@ async def _read_page(client: Translator, request: Request, offset: int) -> bytes
 
 async def _end_job(client: Translator, request: Request) -> None:
     """Stop a job early. If this fails, or an older server takes it for a poll, the job expires instead."""
-    with anyio.move_on_after(END_SECONDS), ignoring(log):
+    with anyio.move_on_after(END_SECONDS), best_effort(log):
         await _read_page(client, request, REPORT_BYTES_MAX)
 
 
@@ -216,8 +220,10 @@ def _attributed(report: HealReport, where: str) -> HealReport:
 
 
 def unavailable(tree: NodeStatus) -> Iterator[HealItem]:
-    """Yield an item for each child that a heal cannot reach, and for each mirror that reports pending heals."""
+    """Yield an item for each child that a heal cannot reach, and for each node that has or may have pending heals."""
     for node in with_served(tree):
+        if node.is_unchecked:
+            yield about_volume(f"{node.name} could not be checked")
         if node.pending:
             yield about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
         if len(node.children) > 1:
