@@ -9,13 +9,13 @@ import math
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from volgraph.graph import Graph, Seams, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Code, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
@@ -112,7 +112,7 @@ class ServiceManager:
         if not self._address:
             return
         address = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, suppress(OSError):  # best effort
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, best_effort(log):
             sender.setblocking(False)
             sender.sendto(message.encode(errors="replace"), address)
 

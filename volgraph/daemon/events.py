@@ -37,7 +37,7 @@ from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
-from volgraph.graph.logs import get_logger, ignoring, visible
+from volgraph.graph.logs import best_effort, get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.walk import WalkBudget, fill_paths
 
@@ -372,7 +372,7 @@ class HealReporter:
         a file that was deleted long ago.
         """
         for mirror, items in healed.items():
-            with ignoring(log):  # the namespace is offline; `volgraph heal` finds them too
+            with best_effort(log):  # the namespace is offline; `volgraph heal` finds them too
                 if not (strays := await unknown_to_unify(self.graph, mirror, items)):
                     continue
                 names = [path_of(item) for item in strays]
@@ -394,7 +394,7 @@ class HealReporter:
         Otherwise an operator who reads only warnings would not learn that a file was edited on two replicas.
         """
         for mirror, healable in mirrors_up(self.graph).items():
-            with ignoring(log):  # a replica went offline; the next heal reports it
+            with best_effort(log):  # a replica went offline; the next heal reports it
                 self.log_versions(mirror.name, await healable.conflict_copies())
 
     def log_versions(self, mirror: str, count: int) -> None:

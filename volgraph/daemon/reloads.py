@@ -26,8 +26,9 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.graph import Origin, exported_volume
-from volgraph.graph.logs import get_logger, warn_lines
+from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
+from volgraph.graph.status.diagnosis import checked
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
 from volgraph.graph.status.tree import NodeStatus, nodes_of
@@ -133,7 +134,7 @@ class Reloader:
             self._server = None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+        with closing(writer), best_effort(log), suppress(ValueError, LookupError, TypeError, RecursionError):
             if _is_trusted(_peer_uid(writer)):
                 with anyio.fail_after(QUERY_SECONDS):
                     request = json.loads(await reader.readline())
@@ -148,10 +149,12 @@ class Reloader:
         words = SpecWords(name, () if request["is_mount"] else tuple(graph.options.spec_options))
         if request["request"] == "reload":
             outcome = await self.reload(words, request.get("anyway") is True)
-            with suppress(OSError):
-                if outcome["reloaded"]:
-                    findings = judge(await self._status(), words).findings  # every start briefly looks for heals
-                    outcome["lines"] += lines(*(each for each in findings if each.code != Code.HEALING))
+            if outcome["reloaded"]:
+                findings = list[Problem]()
+                if (tree := await checked(graph.top, "check the volume", self._status, findings)) is not None:
+                    findings += judge(tree, words).findings
+                # Every start briefly looks for heals.
+                outcome["lines"] += lines(*(each for each in findings if each.code != Code.HEALING), spec=words)
             return outcome
         has_same_options = request["options"] == list(graph.options.spec_options)
         if (has_same_options or not request["options"]) and (problem := await self._edit(name)) is not None:
@@ -289,7 +292,7 @@ async def health_from_runner(name: str, options: Sequence[str] = ()) -> Health |
     `options`, such as `--set`, select among processes that use one file for different volumes.
     """
     for runner in runners_of(name):
-        with suppress(OSError), anyio.move_on_after(QUERY_SECONDS):
+        with best_effort(log), anyio.move_on_after(QUERY_SECONDS):  # the caller then queries the volume itself
             if (reply := await runner.ask("health", options)) is not None:
                 return Health.from_json(reply)
     return None

@@ -56,7 +56,11 @@ class ScrubSchedule:
         while True:
             await self._wait_all_active(True)
             await self.mirror.idle()
-            left = await self._seconds_left()
+            try:
+                left = await self._seconds_left()
+            except OSError as error:
+                log_failed_scrub(self.node.name, error)
+                left = SCRUB_RETRY_SECONDS
             if left > 0:
                 await self.node.seams.clock.sleep(min(left, SLEEP_SECONDS))
             else:

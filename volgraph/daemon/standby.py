@@ -6,11 +6,11 @@ an owner of any kind and version, but misses whatever begins and ends between tw
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -18,6 +18,7 @@ import anyio
 from volgraph.graph import Graph
 from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import exported_volume
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Impact, Problem, SpecWords, one_line
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import counted
@@ -41,6 +42,8 @@ from .events import (
     log_up,
 )
 from .schedule import SCRUB_RETRY_SECONDS, log_failed_scrub, log_scrub
+
+log = get_logger()
 
 POLL_SECONDS = 2.0
 SHARE = 10
@@ -121,7 +124,8 @@ class Standby:
         self._update(decoded(node_from_json, await self._ask("status", {"volume": top})))
         mirrors = [node for node in nodes_of(self.tree) if node.is_mirror]
         count = sum(mirror.conflicts for mirror in mirrors)
-        if self.tree.is_up and count != self._conflicts_listed:  # listing them is costly
+        is_counted = self.tree.is_up and not any(mirror.is_unchecked for mirror in mirrors)
+        if is_counted and count != self._conflicts_listed:  # listing them is costly
             conflicts = (await self._admin.pending()).split_brain if count else []
             self._events.heals.log_conflicts(max(mirrors, key=lambda each: each.conflicts).name, conflicts)
             self._conflicts_listed = count
@@ -169,7 +173,7 @@ def _described(graph: Graph) -> Description:
 
 def _matches(graph: Graph, fingerprint: Any) -> bool:
     """Return whether a graph is the owner's volume or a subvolume of it."""
-    with suppress(OSError):  # the fingerprint is malformed
+    with ignoring(log, errno.EPROTO):  # the fingerprint is malformed
         return not difference(_described(graph), fingerprint)
     return False
 
@@ -198,11 +202,12 @@ class StatusEvents:
     def update(self, tree: NodeStatus) -> None:
         mirrors = [node for node in reversed(nodes_of(tree)) if node.is_mirror]
         for mirror in mirrors:
+            is_counted = mirror.is_up and not mirror.is_unchecked
             for replica in mirror.children:
                 self._log_membership(mirror.name, replica)
-                if mirror.is_up:
+                if is_counted:
                     self._log_heals(mirror, replica)
-            if mirror.is_up:
+            if is_counted:
                 self.heals.log_versions(mirror.name, mirror.versions)
         for node in [*mirrors, tree]:
             self._log_availability(node)

@@ -35,7 +35,7 @@ from volgraph.graph.logs import get_logger, visible
 from volgraph.graph.net.base import Connection, Listener
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Remedy, SpecWords
-from volgraph.graph.status.probe import Probe, backlogs, probe, status_of
+from volgraph.graph.status.probe import Probe, backlogs, probe, status_of, unprobed
 from volgraph.graph.status.text import with_remedies
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 
@@ -227,6 +227,7 @@ FRESH_SECONDS = 5.0
 SHARE = 10
 """Refreshing takes at most 1/SHARE of the time."""
 PATIENCE_SECONDS = 1.0
+OVERDUE_SECONDS = 30.0
 
 
 @define(eq=False)
@@ -234,28 +235,31 @@ class CachedResult(Generic[R]):
     """A cached result of `work`. Await a call to get it.
 
     If the result is stale, a refresh starts and the caller waits for it. After `PATIENCE_SECONDS` the caller gets the
-    stale result instead, so that a hung server does not block monitoring.
+    stale result instead, so that a hung server does not block monitoring. Once the refresh has taken
+    `OVERDUE_SECONDS`, the caller gets `unknown`.
     """
 
     graph: Graph
     work: Callable[[], Awaitable[R]]
-    first: R
-    """The result to use until `work` has produced one."""
+    unknown: R
+    """The result to use until `work` has produced one, and while it is overdue."""
     _old: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
     _new: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
     """Unresolved during a refresh."""
     _old_at: float = field(init=False, default=0.0)
+    _overdue_at: float = field(init=False, default=math.inf)
 
     def __attrs_post_init__(self) -> None:
-        self._new.resolve(self.first)
+        self._new.resolve(self.unknown)
 
     async def __call__(self) -> R:
-        if self._new.settled and self.graph.seams.clock.monotonic() >= self._old_at:
-            self._old, self._new = self._new, ReplyFuture()
+        now = self.graph.seams.clock.monotonic()
+        if self._new.settled and now >= self._old_at:
+            self._old, self._new, self._overdue_at = self._new, ReplyFuture(), now + OVERDUE_SECONDS
             self.graph.tasks.start_daemon(self._renew())
         with anyio.move_on_after(PATIENCE_SECONDS):
             return await self._new
-        return await self._old
+        return self.unknown if now >= self._overdue_at else await self._old
 
     def expire(self) -> None:
         """Mark the result as stale, so that the next call refreshes it."""
@@ -310,6 +314,14 @@ NODE_METRICS: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     ),
 }
 """The help text and getter of each metric. Nodes without a value are omitted."""
+SHORTFALLS = (
+    "volgraph_conflicts",
+    "volgraph_versions",
+    "volgraph_misses",
+    "volgraph_lag_seconds",
+    "volgraph_lag_bytes",
+)
+"""The metrics for which 0 means that nothing is wrong. That is omitted if the node or its parent is unchecked."""
 
 
 def metrics(health: Health) -> str:
@@ -326,8 +338,11 @@ def _lines(health: Health) -> Iterator[str]:
         yield "# TYPE volgraph_good_replicas gauge"
         yield f"volgraph_good_replicas {health.replicas.good}"
     nodes = nodes_of(health.tree)
+    unchecked = {each.name for node in nodes if node.is_unchecked for each in (node, *node.children)}
     for name, (text, value_of) in NODE_METRICS.items():
         samples = [(node, value) for node in nodes if (value := value_of(node)) is not None]
+        if name in SHORTFALLS:
+            samples = [(node, value) for node, value in samples if value or node.name not in unchecked]
         if samples:
             yield f"# HELP {name} {text}"
             yield f"# TYPE {name} gauge"
@@ -379,7 +394,7 @@ class GraphSource:
 
     def __init__(self, graph: Graph, spec: SpecWords, heals: HealReporter) -> None:
         self._graph, self._spec, self._heals = graph, spec, heals
-        self._measurements: CachedResult[Measurements] = CachedResult(graph, self._measure, ({}, {}))
+        self._measurements: CachedResult[Measurements | None] = CachedResult(graph, self._measure, None)
 
     @property
     def conflicts(self) -> Collection[OpenConflict]:
@@ -398,7 +413,7 @@ class GraphSource:
         Node states are always current; only probe results may be cached. Those of offline bricks are dropped, so that
         no size is shown for them.
         """
-        to_heal, probes = await self._measurements()
+        to_heal, probes = await self._measurements() or ({}, unprobed(self._graph.nodes))
         offline = {node.name for node in self._graph.nodes if not node.below and node.state is not State.UP}
         known = {name: probe for name, probe in probes.items() if name not in offline}
         return judge(status_of(self._graph.top, to_heal, known), self._spec)
@@ -406,10 +421,7 @@ class GraphSource:
     async def _measure(self) -> Measurements:
         """Collect everything that needs I/O to bricks and servers."""
         nodes = self._graph.nodes
-        try:
-            return await backlogs(nodes), await probe(nodes)
-        except OSError:  # a replica went offline during the query
-            return {}, {}
+        return await backlogs(nodes), await probe(nodes)
 
 
 class HealthPage(logging.Handler):
