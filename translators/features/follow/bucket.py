@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import attrs
 
 from volgraph.graph import ReplyFuture, SecretFile, Translator, fail
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
@@ -362,7 +362,7 @@ class BucketTarget(Target):
         await self._connect()
         if not prefix:
             for abandoned in tuple(self._in_flight):  # it could change an object after the listing
-                with ignoring(log):
+                with best_effort(log):
                     await abandoned
         try:
             await self._list(self._stores.quick, prefix, visit)

@@ -31,8 +31,9 @@ from volgraph.graph.admin import Diagnosable, Following
 from volgraph.graph.following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import STEP_NS
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of, with_remedies
+from volgraph.graph.status.diagnosis import unchecked
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
 
@@ -103,6 +104,15 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
+@contextmanager
+def _temporary_file_errors() -> Iterator[None]:
+    """Raise the errors of a catalog as EIO."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None
+
+
 class Follower(Following, Diagnosable):
     def __init__(self, node: Translator, target: Target, changes: Changes, settings: Settings) -> None:
         self._node, self._child, self._clock = node, node.child, node.seams.clock
@@ -111,6 +121,8 @@ class Follower(Following, Diagnosable):
         self._scope = _digest(settings.scope)
         self._summary: Summary | None = None
         self._stored: Summary | None = None
+        self._knows_summary = False
+        """False until the stored summary has been read. Until then, `_summary` holds at most a failure."""
         self._has_finished_a_round = False
         self._remedies: Sequence[Remedy] = ()
         self._turn = anyio.Lock()
@@ -188,8 +200,9 @@ class Follower(Following, Diagnosable):
         return True
 
     async def _load_summary(self) -> Summary:
-        if self._summary is None:
+        if self._summary is None or not self._knows_summary:
             self._summary = self._stored = await Summary.read(self._child, self._summary_key)
+            self._knows_summary = True
         self._sender.scanner.sent_until = self._summary.began
         return self._summary
 
@@ -212,7 +225,7 @@ class Follower(Following, Diagnosable):
             yield is_ours
         finally:
             unlocked = self._node.tasks.start(lock(LockType.UNLOCK))  # also after a cancelled request for the lock
-        with ignoring(log):
+        with best_effort(log):
             await unlocked
 
     async def _send(self, before: Summary, request: HealRequest | None) -> None:
@@ -237,7 +250,8 @@ class Follower(Following, Diagnosable):
         unscanned_since = (before.since or began) if sender.scanner.failure else 0
         left = (catalog.todo_count, catalog.todo_bytes, unscanned_since or catalog.oldest_todo() or 0)
         history_bytes = before.history_bytes if sender.doubt else catalog.retained_bytes  # in doubt it is not counted
-        self._summary = Summary(began, *left, *next(self._obstacles(), _Obstacle()), history_bytes, scope=self._scope)
+        note = next(self._obstacles(), _Obstacle(sender.scanner.failure))
+        self._summary = Summary(began, *left, *note, history_bytes, scope=self._scope)
         self._remedies, self._has_finished_a_round = (), True
         # An idle round writes nothing. The write would wake the followers of other clients, and theirs this one.
         if is_full or sender.done or self._stored != attrs.evolve(self._summary, began=(self._stored or before).began):
@@ -253,9 +267,12 @@ class Follower(Following, Diagnosable):
             await self._save_summary()
 
     async def _save_summary(self) -> None:
-        """With a replica offline the write could end in a conflict on the root, so the old summary stays."""
-        if self._summary is not None and not self._sender.is_degraded:
-            with ignoring(log):
+        """With a replica offline the write could end in a conflict on the root, so the old summary stays.
+
+        So does one that could not be read: it shows that the target has had a copy, and since when changes are unsent.
+        """
+        if self._summary is not None and self._knows_summary and not self._sender.is_degraded:
+            with best_effort(log):
                 await self._summary.write(self._child, self._summary_key)
                 self._stored = self._summary
 
@@ -264,7 +281,7 @@ class Follower(Following, Diagnosable):
     async def investigate(self) -> Sequence[Problem]:
         """Scan, so that `lag` is current, and return a failure that needs the operator. The target is not asked."""
         if self._child.state is State.UP and not self._turn.locked():
-            with anyio.move_on_after(MEASURE_SECONDS), suppress(sqlite3.Error):
+            with anyio.move_on_after(MEASURE_SECONDS), _temporary_file_errors():
                 async with self._turn:
                     await self._load_summary()
                     await self._sender.survey()
@@ -297,7 +314,10 @@ class Follower(Following, Diagnosable):
 
     def _held_back(self) -> Iterator[Problem]:
         name, summary = self._node.name, self._summary or Summary()
-        saved = [_Obstacle(summary.note, summary.note_cause, summary.note_path)] if summary.note else []
+        if failure := self._sender.scanner.failure:  # each survey scans twice, so it has been retried
+            yield unchecked(name, f"{name} {failure}")
+        is_news = summary.note not in ("", failure)
+        saved = [_Obstacle(summary.note, summary.note_cause, summary.note_path)] if is_news else []
         for text, cause, path in self._obstacles() if self._sender.is_loaded else saved:
             impact = Impact.DEGRADED if cause else Impact.NOTICE
             yield Problem(cause or "held-back", name, f"{name} {text}", self._remedies_for(cause, path), impact)
@@ -349,8 +369,6 @@ class Follower(Following, Diagnosable):
         for todo in todos:
             path = "/" + text_of(todo.path)
             yield _Obstacle(f"has not sent {path}: {todo.reason}", todo.cause, path if todo.cause else "")
-        if sender.scanner.failure:
-            yield _Obstacle(sender.scanner.failure)
         if sender.doubt and next(catalog.todos(Lane.REMOVED), None):
             yield _Obstacle(f"holds deletions back: {sender.doubt}")
 
@@ -390,6 +408,7 @@ class Follower(Following, Diagnosable):
     async def _forget_rounds(self) -> None:
         """Drop what is known about the target, which has just become this volume's."""
         self._sender.is_loaded, self._remedies, self._summary = False, (), Summary()
+        self._knows_summary = True
         await self._save_summary()
 
     def _report_sent(self, path: bytes) -> None:
@@ -435,10 +454,7 @@ class Follower(Following, Diagnosable):
 
     @contextmanager
     def _separate_store(self) -> Iterator[Store]:
-        try:
-            with closing(Catalog()) as catalog:
-                store = self._store(catalog)
-                store.new_keys.update(self._new_keys)
-                yield store
-        except sqlite3.Error as error:
-            raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None
+        with _temporary_file_errors(), closing(Catalog()) as catalog:
+            store = self._store(catalog)
+            store.new_keys.update(self._new_keys)
+            yield store

@@ -5,7 +5,6 @@ They address objects by gfid and name. Unlike a path, that never follows a symli
 
 from __future__ import annotations
 
-import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Generic, TypeVar
@@ -14,10 +13,10 @@ import anyio
 import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata
+from volgraph.graph.errors import ABSENT
 
 T = TypeVar("T")
 
-GONE = (errno.ENOENT, errno.ESTALE)
 PAGE_BYTES = 16 * 1024
 """The size of one readdirp. A local brick blocks all callers while it fills the page."""
 
@@ -101,7 +100,7 @@ async def look_up(node: Translator, call: Call, directory: Gfid, name: bytes) ->
     try:
         return (await node.lookup(making(node, call), Loc(parent=directory, name=name))).iatt
     except OSError as error:
-        if error.errno not in GONE:
+        if error.errno not in ABSENT:
             raise
         return None
 

@@ -22,7 +22,7 @@ import anyio
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail, read_in_full
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.sparse import write_sparse
 from volgraph.graph.status import SPEC, Remedy, refusal
@@ -262,7 +262,7 @@ class Restore(Retrieval):
         try:
             await self._stage(path, row, staged, None if first_names else self._catalog.entry(first))
         except BaseException:
-            with anyio.move_on_after(CLEANUP_SECONDS, shield=True), ignoring(log):
+            with anyio.move_on_after(CLEANUP_SECONDS, shield=True), best_effort(log):
                 await volume.unlink(call, staged)
             raise
 

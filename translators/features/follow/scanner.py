@@ -9,10 +9,11 @@ from functools import partial
 from itertools import chain
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Translator
+from volgraph.graph.errors import ABSENT
 
 from .catalog import Catalog, Entry, Listing
 from .changes import Changed, Changes
-from .helpers import GONE, joined, list_directory, look_up, name_of, paced, parent_of, reason_of
+from .helpers import joined, list_directory, look_up, name_of, paced, parent_of, reason_of
 from .store import text_of
 
 RESTORING = b".volgraph-restoring-"
@@ -109,7 +110,7 @@ class Scanner:
         try:
             await list_directory(self._child, self._call, Gfid(directory.gfid), partial(self._listed, directory.path))
         except OSError as error:
-            if error.errno in GONE and directory.gfid != ROOT_GFID:
+            if error.errno in ABSENT and directory.gfid != ROOT_GFID:
                 await self.refresh(directory.path, None)
             if (now := catalog.entry(directory.path)) and now.gfid == directory.gfid:
                 self._fail(directory.path, directory.path, error)

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import islice, takewhile
 
 from volgraph.graph import Call, Gfid, ReplyFuture, State, Translator, children_first
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
@@ -74,6 +74,7 @@ def doubt_about(tree: NodeStatus) -> str:
             "is being healed": node.progress is not None and node.is_mirror,
             "has conflicts": node.conflicts,
             "has a member that the spec omits": node.has(Code.LEFT_OUT),
+            "could not be checked": node.is_unchecked,
         }
         for fact, applies in doubts.items():
             if applies:
@@ -336,9 +337,12 @@ class Sender:
         if parent is None or not parent.is_dir or self.scanner.is_excluded(path):
             return parent and path
         name = path.rpartition(b"/")[2]
-        with ignoring(log):
+        try:
             if await look_up(self._child, self._call, Gfid(parent.gfid), name) is None:
                 return path
+        except OSError as error:
+            log_ignored(log, error)
+        else:
             self._changes.record([(Gfid(parent.gfid), name)])
         return None
 

@@ -120,10 +120,11 @@ async def save_as_conflict_copy(volume: Translator, path: bytes, place: Loc, ori
 
 
 def _missing_disk(node: NodeStatus) -> str:
-    """Name a part of the volume that may have files and is not in use, or return ""."""
+    """Name a part of the volume that may have files and is not known to be in use, or return ""."""
     if node.has(Code.FORGOTTEN):
         return ""
-    if not node.is_active:
+    is_silent_server = node.server and node.behind is None and node.is_unchecked
+    if not node.is_active or is_silent_server:
         return node.name
     if node.has(Code.LEFT_OUT):
         return f"a member of {node.name}"

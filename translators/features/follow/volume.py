@@ -38,14 +38,15 @@ from volgraph.graph import (
     children_first,
     fail,
 )
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 
-from .helpers import GONE, ancestors_of, joined, list_directory, look_up, making, name_of, parent_of
+from .helpers import ancestors_of, joined, list_directory, look_up, making, name_of, parent_of
 from .target import PIECE_BYTES, RESERVED, RETRY_PAUSES, STAGING, KeyRefused, Metadata, Sink, Source, Target, source_of
 
 log = get_logger("follow")
@@ -283,7 +284,7 @@ class VolumeTarget(Target):
             await top.fsync(call.with_xdata({BATCH_FSYNC_KEY: 1}), fd)
             return _etag(await publish(staged))
         except Exception:  # after a cancellation the file stays, and a later round deletes it
-            with ignoring(log):
+            with best_effort(log):
                 await top.unlink(call, staged)
             raise
         finally:
@@ -353,7 +354,7 @@ class VolumeTarget(Target):
             try:
                 await self._top.fsyncdir(self._call.with_xdata({BATCH_FSYNC_KEY: 1}), Fd(gfid, is_dir=True))
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in ABSENT:
                     raise
 
         directories, self._unsynced = self._unsynced, set()
@@ -375,7 +376,7 @@ class VolumeTarget(Target):
         try:
             await fop(self._call, Loc(parent=directory, name=name_of(path)))
         except OSError as error:
-            if error.errno not in (*GONE, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR):
+            if error.errno not in (*ABSENT, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR):
                 raise
         else:
             self._directories.pop(path, None)
