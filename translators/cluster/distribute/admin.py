@@ -9,13 +9,15 @@ from __future__ import annotations
 import errno
 import os
 
-from volgraph.graph import Call, Gfid, Loc, Translator, children_first
+from volgraph.graph import Call, Entry, Gfid, Loc, Translator, children_first
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.walk import WalkCounter, count_entries
 
 from .layout import is_link, linkto_of
@@ -64,26 +66,36 @@ class DistributeAdmin(Healable):
         """Settle the duplicate names in one directory. Return its subdirectories by path."""
         children, below, files = self.children, dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
         for child in children.all:
-            with ignoring(log):  # the mirror has already reported what it cannot list
-                for entry in await entries_of(child, children.own_call(), directory, attributes=True):
-                    count_entries()
-                    await checkpoint()
-                    if entry.iatt is not None and not entry.iatt.is_dir:
-                        files.setdefault(entry.name, set()).add(entry.iatt.gfid)  # a link file has its target's gfid
-                    elif entry.iatt is not None and entry.name not in (b".", b".."):
-                        below[os.path.join(path, entry.name)] = entry.iatt.gfid
+            for entry in await self._entries(child, path, directory, report):
+                count_entries()
+                await checkpoint()
+                if entry.iatt is not None and not entry.iatt.is_dir:
+                    files.setdefault(entry.name, set()).add(entry.iatt.gfid)  # a link file has its target's gfid
+                elif entry.iatt is not None and entry.name not in (b".", b".."):
+                    below[os.path.join(path, entry.name)] = entry.iatt.gfid
         for name in sorted(name for name, gfids in files.items() if len(gfids) > 1):
             fact = f"two children of {children.name} had different files named {os.fsdecode(name)}"
             try:
                 kept = await children.tasks.start(settle_name(children, Loc(parent=directory, name=name)))
             except OSError as error:
-                if error.errno != errno.EIO:  # EIO: the mirror has reported a conflict, which must be resolved first
+                if error.errno != errno.EIO or not report.split_brain:  # a mirror's conflict must be resolved first
                     at, reason = NamedPath(os.path.join(path, name)), f"{fact}: {error.strerror}"
                     report.failed.append(HealItem(min(files[name]), reason=reason, path=at))
                 continue
             for gfid, new_name in kept.items():
                 report.healed.append(HealItem(gfid, reason=fact, path=NamedPath(os.path.join(path, new_name))))
         return below
+
+    async def _entries(self, child: Translator, path: bytes, directory: Gfid, report: HealReport) -> list[Entry]:
+        """List a directory on a child. If that fails, add it to the report, unless a mirror has done so."""
+        try:
+            return await retried(lambda: entries_of(child, self.children.own_call(), directory, attributes=True))
+        except OSError as error:
+            is_reported = any(item.gfid == directory for item in (*report.split_brain, *report.failed))
+            if error.errno not in ABSENT and not is_reported:
+                reason = f"{child.name} cannot list it: {error.strerror}"
+                report.failed.append(HealItem(directory, reason=reason, path=NamedPath(path)))
+            return []
 
     async def annotate(self, report: HealReport) -> None:
         """Label each conflict version that is a link file with its target, so it does not look like an empty file."""
@@ -99,7 +111,7 @@ class DistributeAdmin(Healable):
 
 async def link_file_target(replica: Translator, at: Loc) -> str:
     """Return the child that a link file points to, or "" if this brick or replica has no link file there."""
-    with ignoring(log):
+    with best_effort(log):
         found = await replica.lookup(Call(xdata=OF_FILES), at)
         return linkto_of(found.xdata) if is_link(found.iatt, found.xdata) else ""
     return ""

@@ -27,13 +27,13 @@ from volgraph.graph import (
     XattropKind,
     fail,
 )
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import PATH_KEY
 
 from .layout import LAYOUT_KEY, NO_RANGE, REPAIRED, Layout, child_for, hash_of, is_complete, new_layout
 from .locks import holds_locks, layout_lock, locked, name_locks
 from .members import (
-    ABSENT,
     MDS_KEY,
     NO_CHANGE_MISSED,
     Answers,
@@ -45,6 +45,9 @@ from .members import (
 )
 
 log = get_logger("distribute")
+
+NO_PATH = (errno.ENODATA, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM, errno.EACCES)
+"""The errors of a child that does not report paths to this client."""
 
 
 async def finish_rename(children: Children, loc: Loc, replicas: Copies, *, wait: bool) -> None:
@@ -112,12 +115,10 @@ async def _place_on(children: Children, child: Translator, gfid: Gfid) -> Loc | 
 
 
 async def path_on(children: Children, child: Translator, gfid: Gfid) -> bytes | None:
-    """Return the path of a directory on a child, or None if the child does not report it."""
-    try:
+    """Return the path of a directory on a child, or None if the child lacks it or reports no paths."""
+    path = b""
+    with ignoring(log, *ABSENT, *NO_PATH):
         path = (await child.getxattr(children.own_call(), Loc(gfid), PATH_KEY)).values[PATH_KEY]
-    except OSError as error:
-        log_ignored(log, error)
-        return None
     return path.rstrip(b"\0") if path.startswith(b"/") else None
 
 
@@ -274,7 +275,7 @@ async def lookup_directory(children: Children, call: Call, loc: Loc, answers: An
     """
     copies = await lookup_copies(children, call, loc, answers or {})
     if not copies.are_healthy:
-        with ignoring(log):  # a problem on one child must not hide the directory
+        with best_effort(log):  # a problem on one child must not hide the directory
             await children.tasks.start(repair(children, loc, copies, wait=not holds_locks.get()))
         copies = await lookup_copies(children, call, loc, {})
     known = children.known[copies.gfid]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 
 from volgraph.graph import (
     Acknowledged,
@@ -19,9 +18,13 @@ from volgraph.graph import (
     Translator,
     fan_out,
 )
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from .dir_heal import count_missed, mds_child
-from .members import ABSENT, MDS_KEY, Children, asking, joined, permissions
+from .members import MDS_KEY, Children, asking, joined, permissions
+
+log = get_logger("distribute")
 
 Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
 
@@ -34,7 +37,7 @@ async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
         raise _first_error(outcomes)
     first, copies = next(iter(replies.values())), [reply.iatt for reply in replies.values()]
     if len(set(map(permissions, copies))) > 1:
-        with suppress(OSError):
+        with ignoring(log, errno.ENOTCONN, *ABSENT):
             first = replies.get(await mds_child(children, directory), first)
     return Attributes(joined(first.iatt, copies), first.xdata)
 
@@ -69,7 +72,7 @@ async def change_xattrs(children: Children, call: Call, directory: Gfid, change:
         reply = await change(first, call)
     except OSError as error:
         if marked and error.errno != errno.ENOTCONN:
-            with suppress(OSError):
+            with best_effort(log):
                 await count_missed(children, first, directory, 1)
         raise
     others = [children.tasks.start(_attempt(again, child, call)) for child in children.all if child is not first]

@@ -56,6 +56,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import Features, HintedLoc
 from volgraph.graph.options import Converted
 from volgraph.graph.translator import FopTable
@@ -83,7 +84,7 @@ from .file_ops import (
 from .layout import RSYNC_NAMES, FreeSpace
 from .locks import InnerLocks
 from .lookup import find, found_by_gfid, hinted_lookup, place_of
-from .members import ABSENT, OWN_PREFIX, Children, are_offline
+from .members import OWN_PREFIX, Children, are_offline
 from .readdir import PAGE_BYTES, Listing
 
 R = TypeVar("R")

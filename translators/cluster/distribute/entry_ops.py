@@ -28,6 +28,8 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import best_effort, get_logger
 
 from .dir_heal import layout_of, lookup_directory, path_on, read_layout, settle_layout
 from .file_ops import open_file, opened
@@ -45,7 +47,9 @@ from .lookup import (
     remove_link,
     with_link,
 )
-from .members import ABSENT, MDS_KEY, NO_CHANGE_MISSED, Children, as_root
+from .members import MDS_KEY, NO_CHANGE_MISSED, Children, as_root
+
+log = get_logger("distribute")
 
 # --- checking that a directory is empty -------------------------------------------------------------------------------
 # A directory can be removed only if no child has anything in it but dangling link files.
@@ -230,7 +234,7 @@ async def mkdir(children: Children, call: Call, loc: Loc, mode: int, umask: int)
 
 async def _undo_mkdir(children: Children, loc: Loc, made: list[Translator]) -> None:
     for child in reversed(made):
-        with suppress(OSError):
+        with best_effort(log):
             await child.rmdir(children.own_call(), loc)
 
 
@@ -289,7 +293,7 @@ def _last_place(children: Children, loc: Loc) -> Translator | None:
 async def remove_name(call: Call, where: Iterable[Translator], loc: Loc) -> None:
     """Remove the dangling link files that remain under a name."""
     for child in where:
-        with suppress(OSError):  # they are harmless
+        with best_effort(log):  # they are harmless
             await child.unlink(as_root(call), Loc(parent=loc.parent, name=loc.name))
 
 
@@ -312,7 +316,7 @@ async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Remove
             except OSError as error:
                 refused = error
     if refused is not None:
-        with suppress(OSError):
+        with best_effort(log):
             await lookup_directory(children, children.own_call(), loc)  # recreates the copies that were removed
         raise refused
     return removed
@@ -366,7 +370,7 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
         return await _rename_directory(children, call, old, new, found, existing)
     except OSError:
         if existing is not None:
-            with suppress(OSError):  # recreates the copies that were removed, which needs the name's lock to be free
+            with best_effort(log):  # recreates the copies that were removed, which needs the name's lock to be free
                 await lookup_directory(children, children.own_call(), _place(new))
         raise
 
@@ -459,12 +463,12 @@ async def _replace_beside_link(
     except OSError:
         for child in switched:
             if child not in found.others:
-                with suppress(OSError):
+                with best_effort(log):
                     await remove_link(children, child, old, found.gfid)
         raise
     for child in switched:
         if child is not replaced:
-            with suppress(OSError):  # the file can still be found
+            with best_effort(log):  # the file can still be found
                 await child.rename(own, at_old, at_new)
     return renamed
 
@@ -533,11 +537,11 @@ async def _rename_directory(
                 replies.append(await child.rename(call, old, new))
         except OSError:
             for moved in order[: len(replies) + 1]:  # the rename that failed may have been applied anyway
-                with suppress(OSError):
+                with best_effort(log):
                     if (await moved.lookup(children.own_call(), _place(new))).iatt.gfid == found.gfid:
                         await moved.rename(as_root(call), _place(new), _place(old))
             if existing is not None:
-                with suppress(OSError):
+                with best_effort(log):
                     await _recreate_directory(children, after, new, existing)
             raise
     known = children.known[found.gfid]

@@ -13,7 +13,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any, TypeVar
 
 import attrs
@@ -39,11 +38,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import write_in_full
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.cluster import has_link_mode
 
 from .layout import COPIED_MODE, LINKTO_KEY, has_migrating_mode, without_migrating_mode
 from .lookup import Found, found_by_gfid, place_of
 from .members import Children, as_root
+
+log = get_logger("distribute")
 
 R = TypeVar("R")
 Wind = Callable[[Translator, Call], Awaitable[R]]
@@ -187,7 +189,7 @@ async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand
     if flock.type is LockType.UNLOCK:
         if state is not None:
             for child in state.left:
-                with suppress(OSError):  # no other client waits for a lock on a link file
+                with best_effort(log):  # no other client waits for a lock on a link file
                     await child.lk(call, fd, command, flock)
     elif state is None:
         await settled(children, call, fd)

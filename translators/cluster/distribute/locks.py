@@ -27,8 +27,9 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.errors import ABSENT
 
-from .members import ABSENT, Children
+from .members import Children
 
 LAYOUT_DOMAIN = "dht.layout.heal"
 """The domain of directory locks: exclusive to write the layout, shared to change entries in the directory."""

@@ -28,9 +28,9 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import with_errno
+from volgraph.graph.errors import ABSENT, with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import LINK_MODE, version_of
 
@@ -38,7 +38,7 @@ from . import dir_heal
 from .dir_heal import gfid_at
 from .layout import LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
-from .members import ABSENT, OWN_PREFIX, Answers, Children, are_offline, as_root, asking, without_own
+from .members import OWN_PREFIX, Answers, Children, are_offline, as_root, asking, without_own
 
 log = get_logger("distribute")
 
@@ -63,10 +63,10 @@ async def with_link(
         made = await make()
     except OSError as error:
         if error.errno != errno.ENOTCONN:  # after ENOTCONN the name may exist anyway
-            with ignoring(log):
+            with best_effort(log):
                 await remove_link(children, at, loc, file.gfid)
         raise
-    with ignoring(log):  # the file can be found without it
+    with best_effort(log):  # the file can be found without it
         if await _object_at(children, at, loc) is None:
             await make_link(children, at, loc, file, place)
     return made
@@ -123,7 +123,7 @@ async def _object_at(children: Children, at: Translator, loc: Loc) -> LookedUp |
 
 # --- lookup by name and by gfid ---------------------------------------------------------------------------------------
 
-UNCERTAIN = ABSENT | {errno.ENOTCONN}
+UNCERTAIN = frozenset((*ABSENT, errno.ENOTCONN))
 """Errors after which another child may still have the object."""
 
 
@@ -329,7 +329,7 @@ async def _repair_link(children: Children, search: Search, hashed: Translator, f
     assert found.place is not None
     if search.target_of(hashed) is found.place and search.gfid_on(hashed) == found.gfid:
         return
-    with ignoring(log):  # the file can still be found
+    with best_effort(log):  # the file can still be found
         await children.tasks.start(_link_again(children, search.loc, hashed, found))
         found.others = [*{*found.others, hashed}]
 
@@ -439,14 +439,17 @@ Kept = dict[Gfid, bytes]
 
 async def mark_replaced(children: Children, child: Translator, replaced: Gfid, by: Gfid) -> None:
     """Set `REPLACED_KEY`, before a rename during which two children briefly have a file under the new name."""
-    with ignoring(log):  # on failure a leftover is saved as a conflict copy
+    with best_effort(log):  # on failure a leftover is saved as a conflict copy
         await child.setxattr(children.own_call(), Loc(replaced), {REPLACED_KEY: bytes(by)})
 
 
 async def _is_replaced(children: Children, child: Translator, gfid: Gfid, by: Gfid) -> bool:
-    with ignoring(log):
+    """Return whether a file is known to have been replaced. If that is unknown, it is saved and not removed."""
+    try:
         return (await child.getxattr(children.own_call(), Loc(gfid), REPLACED_KEY)).values.get(REPLACED_KEY) == by
-    return False
+    except OSError as error:
+        log_ignored(log, error)
+        return False
 
 
 async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -> Kept:
@@ -477,7 +480,7 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
             name,
             version,
         )
-        with ignoring(log):  # creates its link file, as any later lookup would
+        with best_effort(log):  # creates its link file, as any later lookup would
             await find_or_none(children, children.own_call(), candidate)
     return kept
 

@@ -30,6 +30,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.translators.common.cluster import DecisionLog
@@ -188,9 +189,6 @@ def without_own(xdata: Xdata | None) -> Xdata | None:
 
 
 # --- copies of a directory --------------------------------------------------------------------------------------------
-
-ABSENT = frozenset((errno.ENOENT, errno.ESTALE))
-"""The errors of a child that lacks an object or its parent directory."""
 
 LOOKUPS_MAX = 4
 """Number of lookups before differing gfids are reported as an error."""

@@ -17,7 +17,7 @@ import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first
 from volgraph.graph.helpers import copy_attributes
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.access import PUBLIC, Access
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
@@ -87,11 +87,11 @@ async def keeping_mtime(members: Members, nodes: Iterable[Translator], directory
     call, loc, before = members.own_call(), Loc(directory), dict[Translator, int]()
     for node in nodes:
         if node.name not in members.draining:  # a drain detects concurrent changes by the mtime
-            with ignoring(log):
+            with best_effort(log):
                 before[node] = (await node.lookup(call, loc)).iatt.mtime_ns
     yield
     for node, mtime_ns in before.items():
-        with ignoring(log):
+        with best_effort(log):
             await node.setattr(call, loc, NewAttributes(mtime_ns=mtime_ns))
 
 
@@ -155,5 +155,5 @@ async def adopt_root(members: Members, blank: Collection[Translator]) -> None:
 async def share_root(members: Members, blank: Iterable[Translator]) -> None:
     """Give blank disks the permissions of the pool's root, so that they neither expose nor refuse its new files."""
     for child in blank:
-        with ignoring(log):  # the disk is read-only, or its root belongs to another user
+        with best_effort(log):  # the disk is read-only, or its root belongs to another user
             await copy_access(members, members.namespace, child, ROOT_GFID)

@@ -24,10 +24,10 @@ from volgraph.graph.admin import (
     members_of,
 )
 from volgraph.graph.healing import HealReport, HealRequest
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
-from volgraph.graph.status.diagnosis import causes, diagnose
+from volgraph.graph.status.diagnosis import causes, diagnose, unchecked
 from volgraph.graph.walk import TreeWalker, count_entries, skip_unreadable
 
 from . import membership, problems
@@ -74,9 +74,14 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         return found
 
     async def investigate(self) -> list[Problem]:
-        """Reload the flags that `diagnose` reports, if another client may have changed them."""
-        if self._members.is_verified and not self._members.is_exclusive:
-            await membership.read_flags(self._members)
+        """Bring what `diagnose` reports up to date: a failed verification, and flags that another client may set."""
+        members = self._members
+        if members.is_verified:
+            if not members.is_exclusive:
+                await membership.read_flags(members)
+        elif members.unify.state is State.UP:
+            with best_effort(log):  # `diagnose` reports the error
+                await membership.verify_members(members)
         return []
 
     def _verification_errors(self) -> Iterator[Problem]:
@@ -92,6 +97,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                 )
             elif error.errno == errno.EIO:
                 yield Problem("unverified", self._members.name, str(error.filename or error.strerror))
+            elif error.errno != errno.ENOTCONN or all(node.state is State.UP for node in self._members.nodes):
+                name = self._members.name
+                yield unchecked(name, f"cannot verify the disks of {name}: {error.strerror}")
 
     def _first_steps(self) -> list[Remedy]:
         """Return the remedies for the quarantined replicas of the children, which block a rebuild of the namespace."""
@@ -149,7 +157,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         for mirror, replica in mirrors:
             if verify or members.may_have_lost:
                 check = ConsistencyCheck(members, discard=True, spares=partial(mirror.other_replicas, replica))
-                with ignoring(log):  # an offline disk may have the files
+                with best_effort(log):  # an offline disk may have the files
                     await check.run()
         return bool(mirrors) and members.may_have_lost
 
@@ -162,7 +170,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     async def resolved(self, mirror: Translator, entry: Loc) -> None:
         for child in self._members.children:
             if mirror in children_first(child):
-                with ignoring(log):  # still in conflict, or only the mirror has it
+                with best_effort(log):  # still in conflict, or only the mirror has it
                     await follow_resolution(self._members, child, entry)
 
     async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
@@ -170,7 +178,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         for item in list(report.split_brain):
             sides = {version.copy for each in item.conflicts for version in each.versions}
             if sides and sides <= replicas and not any(each.name for each in item.conflicts):
-                with ignoring(log):  # a disk is offline: the conflict stays in the report
+                with best_effort(log):  # a disk is offline: the conflict stays in the report
                     if (result := await resolve_location_record(self._members, item.gfid)) and result.clean:
                         report.split_brain.remove(item)
                         report.healed += [attrs.evolve(each, path=item.path) for each in result.healed]
@@ -191,7 +199,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                 count_entries()
                 await checkpoint()
                 if entry.iatt is None or entry.iatt.is_dir:
-                    with ignoring(log):
+                    with best_effort(log):
                         iatt = (await unify.lookup(call, directory.loc_of(entry.name))).iatt
                         if iatt.is_dir:
                             directory.subdirectories[entry.name] = iatt.gfid

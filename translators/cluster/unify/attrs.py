@@ -12,15 +12,15 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from volgraph.graph import Acknowledged, Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, Xdata, fail, fan_out
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
 from .members import Members
 
-ABSENT = frozenset((errno.ENOENT, errno.ESTALE, errno.ENOTDIR))
+LACKING = frozenset((*ABSENT, errno.ENOTDIR))
 """The errors of a node that lacks an object. ENOTDIR: the node has a file in place of the parent directory."""
 
-NOT_OURS = ABSENT | {errno.ENODATA}
+NOT_OURS = LACKING | {errno.ENODATA}
 """Adds ENODATA: the node has an object without a gfid under this name, which was created out of band."""
 
 NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
@@ -126,7 +126,7 @@ async def set_everywhere(
     not_quarantined = [child for child in members.children if child.name not in members.quarantined]
     others = not_quarantined if place is members.namespace else [members.namespace]
     outcomes = await _follow(others, call.with_xdata(None), gfid, lists)
-    failed = [each.error for each in outcomes if each.error is not None and each.errno not in ABSENT]
+    failed = [each.error for each in outcomes if each.error is not None and each.errno not in LACKING]
     if failed and place is not members.namespace:
         raise failed[0]
     if failed:

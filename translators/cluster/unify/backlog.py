@@ -42,14 +42,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import with_tag
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .access import join_access
-from .attrs import ABSENT, merged
+from .attrs import LACKING, merged
 from .intents import locked
 from .members import Members
 from .ondisk import BACKLOG_DIR
@@ -140,7 +140,7 @@ def set_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iat
 async def write_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iatt) -> None:
     """Best-effort `set_location`. If it fails, the next flush or `volgraph heal` writes the location record."""
     if members.disk_of(data_child):
-        with ignoring(log):
+        with best_effort(log):
             await set_location(members, gfid, data_child, iatt)
 
 
@@ -153,7 +153,7 @@ async def location_of(members: Members, gfid: Gfid) -> LocationRecord | None:
 
 async def record_written(members: Members, fd: Fd, data_child: Translator) -> None:
     """Update the location record after a flush of a file that was written."""
-    with ignoring(log):
+    with best_effort(log):
         await record_filled(members, fd.gfid, data_child, (await data_child.fstat(members.bare_call, fd)).iatt)
 
 
@@ -224,7 +224,7 @@ async def add_to_backlog(members: Members, missed_op: BacklogEntry) -> None:
             await members.namespace.mknod(call, Loc(parent=directory, name=name), stat.S_IFREG | 0o600, 0, 0)
             return
         except OSError as error:
-            if error.errno not in ABSENT:
+            if error.errno not in LACKING:
                 raise
     raise fail(errno.EBUSY, f"{members.name}: other clients keep replaying the backlog")
 
@@ -255,7 +255,7 @@ async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
     try:
         backlog = await read_backlog(members, await backlog_directory(members), gfid)
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
         return  # the backlog is empty
     for missed_op in backlog.values():
@@ -275,7 +275,7 @@ async def read_backlog(
     try:
         entries = await entries_of(members.namespace, members.own_call(), directory)
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
         return found  # a concurrent replay has finished
     for entry in entries:
@@ -284,7 +284,7 @@ async def read_backlog(
         await step()
         call, loc = members.own_call({members.keys.backlog_entry: 0}), Loc(parent=directory, name=entry.name)
         (outcome,) = await fan_out((members.namespace,), Translator.lookup, call, loc)
-        if outcome.errno not in ABSENT:
+        if outcome.errno not in LACKING:
             reply = outcome.reply
             missed_op = BacklogEntry.decode(bytes((reply.xdata or {}).get(members.keys.backlog_entry) or b""))
             if missed_op is not None:
@@ -341,7 +341,7 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
         return None
     except OSError as error:
         log_ignored(log, error)
-    with ignoring(log):
+    with best_effort(log):
         if MOVED_KEY in ((await child.lookup(members.own_call({MOVED_KEY: 0}), loc)).xdata or {}):
             await child.unlink(call, loc)
             rule = "this old copy of a migrated file blocked the name"
@@ -406,7 +406,7 @@ async def _take_over_directory(members: Members, child: Translator, loc: Loc, gf
 
 async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> None:
     """Assign the object a gfid if it has none."""
-    with ignoring(log):
+    with best_effort(log):
         await child.lookup(Call(pid=members.own_call().pid, xdata={"gfid-req": gfid}), loc)
 
 
@@ -478,14 +478,14 @@ async def replay_backlog(members: Members, step: Step | None = None) -> int:
                 if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
                     await _remove_backlog_entries(members, directory, names)
     if not backlog:
-        with ignoring(log):  # ENOTEMPTY: another client has added an entry
+        with best_effort(log):  # ENOTEMPTY: another client has added an entry
             await members.namespace.rmdir(members.own_call(), BACKLOG_DIR)
     return len(backlog)
 
 
 async def _remove_backlog_entries(members: Members, directory: Gfid, names: Collection[bytes]) -> None:
     for name in names:
-        with ignoring(log):
+        with best_effort(log):
             await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
 
 
@@ -596,7 +596,7 @@ async def _has_migrated(members: Members, child: Translator, gfid: Gfid) -> bool
     try:
         location = await location_of(members, gfid)
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in LACKING:
             return False
         raise
     data_child = None if location is None else members.child_with(location.disk)
@@ -611,7 +611,7 @@ async def _at(members: Members, node: Translator, loc: Loc) -> Iatt | None:
     try:
         return (await node.lookup(members.own_call(), loc)).iatt
     except OSError as error:
-        if error.errno in ABSENT or error.errno == errno.ENODATA:
+        if error.errno in LACKING or error.errno == errno.ENODATA:
             return None
         raise
 

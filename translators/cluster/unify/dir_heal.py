@@ -29,13 +29,13 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import refusal
 from volgraph.translators.cluster.access import Access
 
 from . import attrs, problems
 from .access import is_foreign_group, is_incomplete, join_access, keeping_mtime, lookup_access
-from .attrs import ABSENT, CORRUPT_ENTRY, differing_type
+from .attrs import CORRUPT_ENTRY, LACKING, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
@@ -77,7 +77,7 @@ async def _unjoined(members: Members, own: LookedUp, outcomes: Sequence[Outcome[
     """Return the children whose permissions for a directory await adoption, and so must not be overwritten."""
     if is_incomplete(members, own):
         members.require_up(*members.children)  # only one of them has the permissions
-        return [each.child for each in outcomes if each.errno not in ABSENT]
+        return [each.child for each in outcomes if each.errno not in LACKING]
     others = [each.child for each in outcomes if each.value is not None and Access.of(each.value) != Access.of(own)]
     if others:
         await read_flags(members)
@@ -91,11 +91,11 @@ async def explained(members: Members, child: Translator, directory: Gfid, error:
     A full disk gets a new directory only once it has free space again. Until then it returns ESTALE, which means
     nothing to a user, so ENOSPC is returned instead.
     """
-    if error.errno not in ABSENT:
+    if error.errno not in LACKING:
         return error
-    with ignoring(log):
+    with best_effort(log):
         (there,) = await fan_out((child,), Translator.lookup, members.own_call(), Loc(directory))
-        is_lacking = there.errno in ABSENT and await is_at(members, members.namespace, directory, Loc(directory))
+        is_lacking = there.errno in LACKING and await is_at(members, members.namespace, directory, Loc(directory))
         if is_lacking and await _is_full(members, child):
             balance = problems.run("to free space on it", "balance")
             return refusal(errno.ENOSPC, f"{child.name} has no space for the directory", balance)
@@ -112,7 +112,7 @@ def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Transla
     for outcome in outcomes:
         if outcome.value is not None and not outcome.value.iatt.is_dir:
             raise differing_type(entry, outcome.child.name)
-    return [outcome.child for outcome in outcomes if outcome.errno in ABSENT]
+    return [outcome.child for outcome in outcomes if outcome.errno in LACKING]
 
 
 def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> dict[Translator, NewAttributes]:
@@ -150,7 +150,7 @@ async def _heal(
         await change_names(members, (loc,), lambda: heal_missing(members, loc, entry))
     joined = (await members.namespace.lookup(members.own_call(), Loc(entry.gfid))).iatt
     for child, wanted in _differing(joined, outcomes).items():
-        with ignoring(log):
+        with best_effort(log):
             await child.setattr(members.own_call(), Loc(entry.gfid), wanted)
             rule = "they differed from the namespace"
             await members.decisions.repair(child, loc, "set the mode and owner of", rule)

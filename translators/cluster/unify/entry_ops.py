@@ -41,12 +41,12 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.features import InlineFile
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import CONTENTS_KEY, LOST_KEY
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import check_expected, expected_by
 
-from .attrs import ABSENT, NO_SPACE, merged
+from .attrs import LACKING, NO_SPACE, merged
 from .backlog import (
     add_for_children,
     displacing_orphan,
@@ -88,10 +88,10 @@ log = get_logger("unify")
 # The entry is created together with its intent. Otherwise a client that saw the entry before the file exists would
 # consider the file lost.
 
-NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
+NEXT_CHILD = LACKING | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
 """Errors after which the child has certainly not created the file, and the next child may succeed.
 
-ABSENT means that the child lacks the parent directory, which was created while it was offline.
+LACKING means that the child lacks the parent directory, which was created while it was offline.
 """
 ENTRY_NOT_CREATED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
 """Errors after which the namespace has certainly not created the entry."""
@@ -241,13 +241,13 @@ class NewFile:
             try:
                 await child.lookup(self.members.own_call(), Loc(gfid))
             except OSError as error:
-                if error.errno in ABSENT:
+                if error.errno in LACKING:
                     return
         raise refusal
 
     async def _undo(self, gfid: Gfid, error: OSError) -> None:
         members = self.members
-        with ignoring(log):
+        with best_effort(log):
             if error.errno in NEXT_CHILD:  # no child has the file, not even an offline one
                 await members.namespace.unlink(members.own_call(), self.loc)
                 members.journal.drop(gfid)
@@ -366,7 +366,7 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
             data_child = found.data_child
             made = await displacing_orphan(members, data_child, new, lambda: data_child.link(call, old, new))
         except OSError as error:
-            with ignoring(log):
+            with best_effort(log):
                 await finish(members, found.gfid, intent)
             raise await explained(members, found.data_child, new.parent, error) from None
         await remove_intent(members, found.gfid)
@@ -410,7 +410,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
             held = await found.data_child.unlink(call, loc, xflags)
             removed = await members.namespace.unlink(call, loc, xflags)
         except OSError:
-            with ignoring(log):
+            with best_effort(log):
                 await finish(members, found.gfid, intent)
             raise
         if found.iatt.nlink > 1:
@@ -440,14 +440,14 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
             if outcome.errno == errno.EEXIST:
                 await put_directory(members, outcome, with_gfid, loc, mode, umask)
         # A child that is offline or full, or lacks the parent directory, gets the directory later.
-        missed = {errno.ENOTCONN, *ABSENT, *(NO_SPACE if any(each.ok for each in outcomes) else ())}
+        missed = {errno.ENOTCONN, *LACKING, *(NO_SPACE if any(each.ok for each in outcomes) else ())}
         later = [each for each in outcomes if each.errno in missed]
         error = first_error(each for each in outcomes if each not in later)
         if error is not None:
-            with ignoring(log):
+            with best_effort(log):
                 await _undo_mkdir(members, gfid, loc)
             raise error
-        with ignoring(log):  # a lookup also creates the directory
+        with best_effort(log):  # a lookup also creates the directory
             await add_for_children(members, gfid, [each.child for each in later], to=loc)
         members.remember_place(gfid, members.namespace, members.leases.number)
         members.inodes[gfid].compared = -1 if later else members.epoch
@@ -481,14 +481,14 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
             raise fail(errno.ENOTEMPTY, loc.name)
         outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)
         offline = [outcome.child for outcome in outcomes if outcome.errno == errno.ENOTCONN]
-        error = first_error(each for each in outcomes if each.errno not in ABSENT and each.child not in offline)
+        error = first_error(each for each in outcomes if each.errno not in LACKING and each.child not in offline)
         try:
             if error is not None:
                 raise error
             await add_for_children(members, found.gfid, offline, loc)
             return await members.namespace.rmdir(call, loc, xflags)
         except OSError:
-            with ignoring(log):
+            with best_effort(log):
                 await heal_missing(members, loc, found.entry.iatt)
             raise
 
@@ -572,7 +572,7 @@ async def _move(
     try:
         moved = await members.namespace.rename(call, old, new)
     except OSError:
-        with ignoring(log):
+        with best_effort(log):
             await finish(members, source.gfid, intent)
         raise
     if source.is_dir:
@@ -608,7 +608,7 @@ async def _defer_renames(
     Those are the disks that are full, or have returned and still lack the old name. For a directory, they include
     disks that have just failed.
     """
-    later = [each.child for each in outcomes if each.errno in {*NO_SPACE, *ABSENT}]
+    later = [each.child for each in outcomes if each.errno in {*NO_SPACE, *LACKING}]
     if source.is_dir:
         failed = await failed_as_offline([each for each in outcomes if each.errno != errno.ENOTCONN])
         later += [each.child for each in failed if each.errno == errno.ENOTCONN]
@@ -619,7 +619,7 @@ async def _defer_renames(
 async def _recover_move(members: Members, gfid: Gfid, intent: Intent, replaces: bool, error: OSError) -> None:
     """Undo a rename that a child has failed, and raise `error`. One that `replaces` an entry can only be completed."""
     if not replaces:
-        with ignoring(log):
+        with best_effort(log):
             await undo_move(members, gfid, intent)
         raise error
     try:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -42,9 +41,10 @@ from volgraph.graph import (
     fail,
     started,
 )
+from volgraph.graph.logs import best_effort, get_logger
 
 from . import attrs as access_lists
-from .attrs import ABSENT, SET_ID, merged, merged_or_none
+from .attrs import LACKING, SET_ID, merged, merged_or_none
 from .backlog import NO_NAME, record_written, write_location
 from .leases import Lease
 from .locate import (
@@ -66,6 +66,8 @@ from .members import Members, for_one_node
 from .membership import verify_members
 from .overflow import Overflow
 from .under_afr import noting_blame
+
+log = get_logger("unify")
 
 R = TypeVar("R")
 
@@ -257,7 +259,7 @@ class FileOps(Translator):
 
         async def sync_and_record(place: Translator, _: Loc) -> Changed:
             reply = await place.fsync(call, fd, datasync)
-            with suppress(OSError):
+            with best_effort(log):
                 iatt = reply.post or (await place.fstat(self.members.bare_call, fd)).iatt
                 await write_location(self.members, fd.gfid, place, iatt)
             return reply
@@ -420,7 +422,7 @@ async def _with_entry(members: Members, call: Call, gfid: Gfid, at_data_child: A
     try:
         entry = await members.namespace.stat(call.with_xdata(None), Loc(gfid))
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
         return await at_data_child
     held = await at_data_child
@@ -459,7 +461,7 @@ async def _recorded(
     """
     changed = await change
     if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
-        with suppress(OSError):
+        with best_effort(log):
             await write_location(
                 members, gfid, place, changed.post or (await place.stat(members.bare_call, Loc(gfid))).iatt
             )
@@ -477,7 +479,7 @@ async def _set_file(
     try:
         entry = await members.namespace.setattr(call.with_xdata(None), Loc(gfid), shared)
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
         return changed
     pre, post = merged_or_none(entry.pre, changed.pre), merged_or_none(entry.post, changed.post)

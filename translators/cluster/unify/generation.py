@@ -27,7 +27,7 @@ import attrs
 
 from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
 from volgraph.graph._attrs import field, frozen
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.common.cluster import synced
 
 from .intents import membership_locked
@@ -97,7 +97,7 @@ async def advance_periodically(members: Members) -> None:
     while True:
         await members.change
         await members.clock.sleep(max(FIRST_SECONDS, not_before - members.clock.monotonic()))
-        with ignoring(log):  # ENOTCONN: an asyncio application has cancelled all its tasks
+        with best_effort(log):  # ENOTCONN: an asyncio application has cancelled all its tasks
             await members.tasks.start(advance_generation(members))
         not_before = members.clock.monotonic() + PAUSE_SECONDS
 
@@ -106,7 +106,7 @@ async def advance_generation(members: Members) -> None:
     """Advance the generation number if anything has changed. A failed write is left to the next advance."""
     if not members.take_change() or not members.is_verified or not _is_local_disk(members.namespace):
         return
-    with ignoring(log):
+    with best_effort(log):
         async with membership_locked(members):
             asking = members.own_call({members.keys.generation_record: 0})
             before = Generations.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)

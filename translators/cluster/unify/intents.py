@@ -17,16 +17,19 @@ import errno
 import os
 import struct
 from collections.abc import AsyncIterator, Awaitable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
 from volgraph.graph import NULL_GFID, ROOT_LOC, EntryLockCommand, Gfid, Loc, LockType, fail
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.types import NAME_BYTES_MAX
 
-from .attrs import ABSENT
+from .attrs import LACKING
 from .leases import acquire, unlock_with_retry
 from .members import Members, Name
+
+log = get_logger("unify")
 
 _HEADER = struct.Struct(">B16s16s16sB")
 _NAMES, _BYTES = 1, 2
@@ -152,7 +155,7 @@ async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
     try:
         entry = await members.namespace.lookup(members.own_call({members.keys.intent: 0}), Loc(gfid))
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in LACKING:
             return None
         raise
     raw = members.journal.in_progress.get(gfid) or (entry.xdata or {}).get(members.keys.intent)
@@ -172,7 +175,7 @@ async def recover_journal(members: Members) -> None:
         except OSError as error:
             if error.errno == errno.EROFS:  # nothing can be recovered on a read-only namespace
                 return
-            if error.errno not in ABSENT | {errno.EEXIST}:
+            if error.errno not in LACKING | {errno.EEXIST}:
                 raise
     await members.journal.discard()
 
@@ -268,5 +271,5 @@ async def membership_locked(members: Members) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with suppress(OSError):  # a namespace that went down has dropped its locks
+        with best_effort(log):  # a namespace that went down has dropped its locks
             await entrylk(EntryLockCommand.UNLOCK)

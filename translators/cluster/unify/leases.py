@@ -16,7 +16,6 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -35,7 +34,7 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import discard
 
 R = TypeVar("R")
@@ -172,7 +171,7 @@ class Leases:
         self._retry_at[child] = now + RETRY_SECONDS
         call, disturbed = self._own_call(), self._disturbed
         lock = partial(self.lock, call, child, LockCommand.SET)
-        with suppress(OSError):
+        with best_effort(log):
             await acquire(self._unify, partial(lock, LockType.READ), partial(lock, LockType.UNLOCK))
             if disturbed != self._disturbed:
                 await lock(LockType.UNLOCK)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -36,8 +35,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
+from volgraph.graph.logs import best_effort, get_logger
 
-from .attrs import ABSENT, merged, of_same_type, only_data_child
+from .attrs import LACKING, merged, of_same_type, only_data_child
 from .backlog import MOVED_KEY, BacklogEntry, LocationRecord, add_to_backlog
 from .intents import Intent, IntentPending
 from .leases import Lease, acquire, unlock_with_retry
@@ -46,6 +46,8 @@ from .membership import verify_members
 from .mirrors import staleness
 from .ondisk import is_hidden
 from .transaction import read_settled
+
+log = get_logger("unify")
 
 LOOKUPS_MAX = 3
 """Number of searches for a file that no child has, before it is considered lost."""
@@ -94,6 +96,11 @@ class Found:
     @property
     def iatt(self) -> Iatt:
         return self.entry.iatt if self.held is None else merged(self.entry.iatt, self.held.iatt)
+
+    def require_conclusive(self) -> None:
+        """Raise `failure` if it leaves open which of the online children have the file."""
+        if self.failure is not None and not (self.is_lost or self.is_offline or self.duplicates):
+            raise self.failure
 
 
 # --- locating an object -----------------------------------------------------------------------------------------------
@@ -226,8 +233,7 @@ def children_with_name(found: Found) -> Sequence[Translator]:
     That is the data child, or else `found.duplicates`. It is empty if the file is lost or offline, or if the data child
     still has it under an old name.
     """
-    if found.failure is not None and not (found.is_lost or found.is_offline or found.duplicates):
-        raise found.failure
+    found.require_conclusive()
     return (found.data_child,) if found.data_child is not None and found.named else found.duplicates
 
 
@@ -410,7 +416,7 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
         try:
             found = await found_at(members, call, Loc(target.gfid) if isinstance(target, Fd) else target)
         except OSError as error:
-            if not isinstance(target, Fd) or error.errno not in ABSENT:
+            if not isinstance(target, Fd) or error.errno not in LACKING:
                 raise
             return await _at_removed(members, target, wind)
         if found.failure is not None:
@@ -452,7 +458,7 @@ async def _with_lock(
     try:
         await acquire(members.unify, lambda: lock(LockCommand.WAIT, LockType.READ), unlock)
     except OSError as error:
-        raise _Moved if error.errno in ABSENT else error from None
+        raise _Moved if error.errno in LACKING else error from None
     try:
         asked = members.own_call({members.keys.location: 0, members.keys.intent: 0})
         entry = await members.namespace.lookup(asked, Loc(gfid))
@@ -505,7 +511,7 @@ async def follow_open_files(members: Members, gfid: Gfid) -> None:
     for fd in list(members.open_files.get(gfid, ())):
         state: Opened | None = fd.slots.get(members.unify)
         if state is not None and not state.lease.held:
-            with suppress(OSError):
+            with best_effort(log):
                 await at_fd(members, members.own_call(), fd, lambda place, _: ReadyReply(None))
 
 
@@ -561,7 +567,7 @@ async def _wait_for_lock(
         reply = await answer
         if asked.held or (await _place(members, call, target)).place is asked.place:
             return reply
-        with suppress(OSError):
+        with best_effort(log):
             await undo(asked.place)
         answer = None
     raise fail(errno.EBUSY, f"{members.name}: the file keeps migrating")

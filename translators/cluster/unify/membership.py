@@ -41,11 +41,12 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
-from volgraph.translators.common.cluster import NAMESPACE_ID, Label, synced
+from volgraph.graph.status.diagnosis import retried
+from volgraph.translators.common.cluster import NAMESPACE_ID, Label, first_error, synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
@@ -97,17 +98,24 @@ async def refuse_lost_namespace(members: Members) -> None:
 
 
 async def sibling_replicas(members: Members, new: Collection[str]) -> dict[str, str]:
-    """Map each new, non-empty child that is a replica of the same mirror as another child to that other child."""
+    """Map each new, non-empty child that is a replica of the same mirror as another child to that other child.
+
+    Raise the error of a root that cannot be read, if that leaves the answer open.
+    """
     up = sorted((child for child in members.children if child.state is State.UP), key=lambda child: child.name in new)
     outcomes = await fan_out(up, Translator.lookup, members.own_call({"list-xattr": 1}), ROOT_LOC)
     copy_of, found = dict[bytes, str](), dict[str, str]()
     for outcome in outcomes:
         child, ids = outcome.child, _ids_in_mirrors(outcome.reply.xdata if outcome.ok else None)
+        if outcome.error is not None and child.name in new:
+            raise outcome.error
         if not ids or await is_empty(child, members.own_call()):
             continue
         other = next((copy_of[own] for own, *_ in ids if own in copy_of), None)
         if other is not None and child.name in new:
             found[child.name] = other
+        elif child.name in new and (error := first_error(outcomes)) is not None:
+            raise error
         else:
             copy_of |= {id: child.name for _, *everyone in ids for id in everyone}
     return found
@@ -144,7 +152,7 @@ async def inherit_id(members: Members, child: Translator, missed: Collection[str
     roots = [each.reply.xdata or {} for each in outcomes if each.ok]
     with_id = [root for root in roots if bytes(root.get(keys[0]) or b"").hex() in missed]
     if len(with_id) == 1:
-        with ignoring(log):
+        with best_effort(log):
             values = {key: bytes(with_id[0][key]) for key in keys if with_id[0].get(key)}
             await child.setxattr(members.own_call(), ROOT_LOC, values)
             members.decisions.child(child.name, "has inherited a disk id", "it is a mirror of that disk")
@@ -311,7 +319,9 @@ async def _refine_quarantine(members: Members, name: str, quarantine: Quarantine
     if not keys:
         return quarantine
     (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
-    reported = (root.reply.xdata or {}) if root.ok else {}
+    if not root.ok:
+        return Quarantine(Cause.UNREADABLE, str(root.error))
+    reported = root.reply.xdata or {}
     return next((Quarantine(Cause.OTHER_POOL, other) for key, other in keys.items() if reported.get(key)), quarantine)
 
 
@@ -370,7 +380,7 @@ async def accept(members: Members, name: str) -> None:
             is_copy = quarantine.cause is Cause.CLONED
             if is_copy and await _share_storage(members, name, quarantine.detail):
                 quarantine = Quarantine(Cause.SAME_DISK, quarantine.detail)
-            if quarantine.cause in (Cause.SAME_DISK, Cause.OTHER_POOL):
+            if quarantine.cause in (Cause.SAME_DISK, Cause.OTHER_POOL, Cause.UNREADABLE):
                 raise _wrong_disk(name, quarantine)
         await _refuse_older_namespace(members, roots)
         if compare_ids(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
@@ -596,13 +606,13 @@ async def _update_disk_list(members: Members, roots: Roots) -> tuple[list[Disk],
     disks += [Disk("", name) for name in unmounted]
     for name in comparison.new:
         if name not in comparison.quarantined:
-            with ignoring(log):
+            with best_effort(log):
                 is_current = generations.of(found[name]) <= roots.numbers[name] <= generations.own
                 if not roots.is_rebuilt and not is_current:
                     await _catch_up(members, name, generations)
                 disks.append(Disk(found[name] or await _assign_id(members, name), name))
     if disks != known:
-        with ignoring(log):
+        with best_effort(log):
             await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], is_new_pool)
             await _write(members, disks)
             _log_listed(members, disks, comparison)
@@ -645,7 +655,7 @@ async def _restart_generations(members: Members, roots: Roots, quarantined: Coll
     """Note which disks may be outdated, and start a rebuilt namespace at a generation ahead of all disks."""
     used = [members.by_name[name] for name, id in roots.found.items() if id and name not in quarantined]
     find_older(members, {child: roots.numbers[child.name] for child in used})
-    with ignoring(log):
+    with best_effort(log):
         return await start_generation_ahead(members, max(roots.generations.own, *roots.numbers.values()), used)
     return roots.generations
 
@@ -667,14 +677,22 @@ async def _admit(members: Members, disks: Sequence[Disk], is_new_pool: bool) -> 
 
 
 async def _has_orphans(members: Members, child: Translator) -> bool:
-    """Return whether the child's root has an entry that the namespace lacks."""
-    for entry in await entries_of(child, members.own_call(), ROOT_GFID, attributes=True):
-        await checkpoint()
-        if entry.name in NO_FILES | RESERVED:
-            continue
-        if entry.iatt is None or not await is_at(members, members.namespace, entry.iatt.gfid, Loc(entry.iatt.gfid)):
-            return True
-    return False
+    """Return whether the child's root has, or may have, an entry that the namespace lacks."""
+
+    async def search() -> bool:
+        for entry in await entries_of(child, members.own_call(), ROOT_GFID, attributes=True):
+            await checkpoint()
+            if entry.name in NO_FILES | RESERVED:
+                continue
+            if entry.iatt is None or not await is_at(members, members.namespace, entry.iatt.gfid, Loc(entry.iatt.gfid)):
+                return True
+        return False
+
+    try:
+        return await retried(search)
+    except OSError as error:  # the next heal clears the flag if there is nothing to adopt
+        log_ignored(log, error)
+        return True
 
 
 async def _unmounted(

@@ -6,6 +6,7 @@ such as removing the old copy of a migrated file, queries the mirror first.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from volgraph.graph import Gfid, State, Translator, children_first
 from volgraph.graph.admin import Replicating, find_all
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.status import Problem
+from volgraph.graph.status.diagnosis import retried
 
 from . import problems
 
@@ -35,11 +37,21 @@ def staleness(member: Translator) -> Problem | None:
 
 
 async def has_replica_conflict(member: Translator, gfid: Gfid) -> bool:
-    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
-    for mirror in mirrors_in(member).values():
-        if (await mirror.heal(HealRequest(verify=True, scope={gfid: b""}))).split_brain:
-            return True
-    return False
+    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica.
+
+    Raise EIO if a replica cannot be compared. One that is merely too full to be healed does not count.
+    """
+
+    async def compare() -> bool:
+        for node, mirror in mirrors_in(member).items():
+            report = await mirror.heal(HealRequest(verify=True, scope={gfid: b""}))
+            if report.split_brain:
+                return True
+            if any(code == errno.EIO for item in report.failed for _, code in item.errors):
+                raise OSError(errno.EIO, f"its replicas in {node.name} cannot be compared")
+        return False
+
+    return await retried(compare)
 
 
 def replica_count(node: Translator, name: bytes) -> int:

@@ -15,7 +15,10 @@ from struct import Struct
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator
 from volgraph.graph.helpers import NO_FILES, write_in_full
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import refusal
+
+log = get_logger("unify")
 
 
 class InternalKeys:
@@ -201,11 +204,9 @@ class Journal:
         """Erase the record of a completed operation. If that fails, the next process finds nothing left to do."""
         del self.in_progress[gfid]
         place = self._places.pop(gfid)
-        try:
-            if self._file is not None:
+        if self._file is not None:
+            with best_effort(log):
                 await write_in_full(self._namespace, self._call, self._file, _EMPTY, place * RECORD_BYTES)
-        except OSError:
-            pass
         self._free.append(place)  # only now: otherwise this write could land after that of the slot's next record
 
     def drop(self, gfid: Gfid) -> None:
@@ -239,7 +240,7 @@ class Journal:
             return
         self._namespace.release(self._file)
         if not self.in_progress:
-            with suppress(OSError):
+            with best_effort(log):
                 await self.discard()
 
 

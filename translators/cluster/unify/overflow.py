@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import TypeVar
 
 import anyio
@@ -17,10 +16,10 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import Directory, TreeWalker
 
-from .attrs import ABSENT
+from .attrs import LACKING
 from .backlog import is_at
 from .locate import at_fd, found_at
 from .maintenance.migrate import CannotMigrate, Migration, clear_staging, lock_child, sole_migration
@@ -66,7 +65,7 @@ class Overflow:
         async def is_short(place: Translator, _: Loc) -> bool:
             return not (await place.fstat(call, fd)).iatt.size and (await place.statfs(call, ROOT_LOC)).room < length
 
-        with suppress(OSError):  # the fallocate reports it
+        with best_effort(log):  # the fallocate reports it
             if await at_fd(self.members, call, fd, is_short):
                 await self._make_space(fd, 0, length)
 
@@ -131,7 +130,7 @@ class Overflow:
             return [created]
 
         def skip_removed(directory: Directory, error: OSError) -> None:
-            if error.errno not in ABSENT:
+            if error.errno not in LACKING:
                 raise error
             directory.entries.clear()
 

@@ -6,8 +6,8 @@ record says which.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Mapping, Sequence
-from contextlib import suppress
 from stat import S_IFDIR
 from typing import Any
 
@@ -30,11 +30,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.features import LISTING_BYTES
+from volgraph.graph.logs import get_logger, ignoring
 
 from .attrs import merged, only_data_child
 from .backlog import PREFIX_BYTES, location_prefix
 from .members import Members, for_one_node
 from .ondisk import listed
+
+log = get_logger("unify")
 
 CONCURRENT_LOOKUPS = 64
 """Maximum number of concurrent lookups."""
@@ -195,7 +198,7 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
     assert entry.iatt is not None
     held = None
     outcomes = await answers.all()
-    with suppress(OSError):
+    with ignoring(log, errno.EIO, errno.ENOTCONN):  # the entry is listed without attributes
         data_child = only_data_child(entry.iatt.gfid, outcomes)
         held = None if data_child is None else data_child.value
     _set_attributes(entry, *((None, None) if held is None else (held.iatt, held.xdata)))

@@ -10,7 +10,6 @@ import errno
 import math
 from bisect import bisect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from functools import cache, partial
 from hashlib import blake2b
 from itertools import accumulate
@@ -20,10 +19,13 @@ from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 from volgraph.graph import ROOT_LOC, Loc, Outcome, Space, Translator, children_first, fail, fan_out
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.cluster import final_name, fits
 
 from .members import Members
 from .membership import read_draining
+
+log = get_logger("unify")
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -352,7 +354,7 @@ class Scheduler:
         members.filled.clear()
         members.filled_in_all = 0
         outcomes = await fan_out(children, Translator.statfs, members.own_call(), ROOT_LOC)
-        with suppress(OSError):
+        with best_effort(log):
             await draining
         self._capacities, self._all = {each.child: _capacity(each) for each in outcomes}, ()
         capacities = self._capacities.values()

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
 
-from .attrs import ABSENT, NO_SPACE, only_data_child, require_conclusive
+from .attrs import LACKING, NO_SPACE, only_data_child, require_conclusive
 from .backlog import (
     BacklogEntry,
     add_for_children,
@@ -109,7 +109,7 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
         if here == gfid:
             await free_names(members, (before.child,), target, (gfid, replaced))
             (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
-            if renamed.errno in NO_SPACE | ABSENT:  # a full disk may also lack the directory
+            if renamed.errno in NO_SPACE | LACKING:  # a full disk may also lack the directory
                 await add_for_children(members, gfid, (before.child,), source, target)
                 await add_for_children(
                     members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target
@@ -130,7 +130,7 @@ async def _gfid_at(members: Members, node: Translator, loc: Loc) -> Gfid:
     try:
         return (await node.lookup(members.own_call(), loc)).iatt.gfid
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in LACKING:
             return NULL_GFID
         raise
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import TypeVar
 
 import anyio.lowlevel
@@ -32,9 +31,13 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     Xdata,
+    children_first,
     fail,
     fan_out,
 )
+from volgraph.graph.admin import Checkable, Remote, find_all
+from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.walk import TreeWalker
 from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
@@ -44,6 +47,8 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER, I
 from .locate import Found, found_at, place_of
 from .members import Members
 from .mirrors import mirrors_above
+
+log = get_logger("unify")
 
 Xattrop = Callable[[], Awaitable[Xattrs]]
 
@@ -59,7 +64,7 @@ def noting_blame(
 async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -> Xattrs:
     reply = await wind()
     for key in keys:
-        with suppress(OSError):  # the data child's counters are authoritative while it is online
+        with best_effort(log):  # the data child's counters are authoritative while it is online
             if counts(bytes(reply.values.get(key, b""))):
                 await members.namespace.setxattr(members.bare_call, Loc(gfid), {members.keys.blames + key: b"1"})
             else:
@@ -92,8 +97,8 @@ ARBITER_OFFSET: int = COUNTERS.unpack(ARBITER_MARKER)[0]
 
 
 async def unreachable_xattr(members: Members, call: Call, loc: Loc, name: str) -> Xattrs:
-    """Serve `LOST_KEY` or `REMEMBERED_KEY`."""
-    found = await found_at(members, call, loc)
+    """Serve `LOST_KEY` or `REMEMBERED_KEY`. Raise ENODATA if the key is absent, and EIO if that is unknown."""
+    found, unknown = await found_at(members, call, loc), None
     if name == LOST_KEY:
         if members.may_have_lost if found.gfid == ROOT_GFID else found.is_lost:
             if found.is_lost:
@@ -105,7 +110,15 @@ async def unreachable_xattr(members: Members, call: Call, loc: Loc, name: str) -
         for outcome in await members.ask_children(Translator.getxattr, call, Loc(found.gfid), name):
             if outcome.value is not None and name in outcome.value.values:
                 return outcome.value
-    raise fail(errno.ENODATA, name)
+            if outcome.error is not None and outcome.errno == errno.EIO and _may_have_pool(outcome.child):
+                unknown = outcome.error
+    raise unknown or fail(errno.ENODATA, name)
+
+
+def _may_have_pool(child: Translator) -> bool:
+    nodes = children_first(child)
+    servers = find_all(nodes, Remote).values()
+    return bool(find_all(nodes, Checkable)) or any(server.server_heals is not False for server in servers)
 
 
 async def require_lost(members: Members, call: Call, found: Found) -> Translator | None:
@@ -203,12 +216,21 @@ def with_pre_images(reply: R, *held: Removed | Renamed) -> R:
 async def with_suspect_flag(members: Members, call: Call, entry: LookedUp) -> LookedUp:
     """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is suspect.
 
-    Only an afr reads the key, so lookups by applications skip the extra round trip.
+    Only an afr reads the key, so lookups by applications skip the extra round trip. Raise the error of an
+    online member that cannot tell.
     """
     if entry.iatt.gfid != ROOT_GFID or not call.internal or SUSPECT_KEY in (entry.xdata or {}):
         return entry
-    outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
-    if not any(SUSPECT_KEY in (outcome.value.xdata or {}) for outcome in outcomes if outcome.value is not None):
+
+    async def has_suspect_child() -> bool:
+        outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
+        if any(SUSPECT_KEY in (outcome.value.xdata or {}) for outcome in outcomes if outcome.value is not None):
+            return True
+        if (error := first_error(each for each in outcomes if each.errno != errno.ENOTCONN)) is not None:
+            raise error
+        return False
+
+    if not await retried(has_suspect_child):
         return entry
     return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})
 

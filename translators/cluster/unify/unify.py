@@ -46,7 +46,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.status import Impact, one_line
 from volgraph.graph.translator import as_node
@@ -262,7 +262,7 @@ class Unify(FileOps):
         if not self.members.has_too_few_copies and self._has_too_few(data_child, name):
             fact = f"{os.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
             log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
-            with ignoring(log):  # the next heal sets the flag
+            with best_effort(log):  # the next heal sets the flag
                 await note_too_few_copies(self.members, True)
 
     # --- member events ------------------------------------------------------------------------------------------------
@@ -287,7 +287,7 @@ class Unify(FileOps):
 
     async def _refresh_members(self) -> None:
         """Verify the members now, so that `status` reports an unmounted disk. If this fails, the next fop retries."""
-        with ignoring(log):  # `diagnose` reports the error
+        with best_effort(log):  # `diagnose` reports the error
             await verify_members(self.members)
             self.graph.node_changed()
             await replay_backlog(self.members)
@@ -406,7 +406,7 @@ class Unify(FileOps):
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))
         if self.self_heal not in SELF_HEAL_OFF:
-            with ignoring(log):  # a problem on a child must not hide the directory
+            with best_effort(log):  # a problem on a child must not hide the directory
                 await dir_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
         return await under_afr.with_suspect_flag(self.members, call, entry)
@@ -415,7 +415,7 @@ class Unify(FileOps):
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
         assert found.replaced_on is not None
         place = Loc(parent=loc.parent, name=loc.name)
-        with ignoring(log):  # entries cannot be changed now; the next lookup retries
+        with best_effort(log):  # entries cannot be changed now; the next lookup retries
             await self.tasks.start(adopt_replacement(self.members, found.replaced_on, place, found.gfid))
         return await self._find_settled(call, loc)
 

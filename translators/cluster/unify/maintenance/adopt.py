@@ -20,7 +20,7 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from ..access import copy_access, join_access, keeping_mtime
-from ..attrs import ABSENT, NOT_OURS
+from ..attrs import LACKING, NOT_OURS
 from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, read_backlog
 from ..intents import locked
 from ..locate import Found, object_or_none
@@ -168,7 +168,7 @@ async def _free_place(members: Members, child: Translator, loc: Loc) -> Loc:
     place, nodes, taken = loc, [members.namespace], set[bytes]()
     while True:
         outcomes = await fan_out(nodes, Translator.lookup, members.own_call(), place)
-        if all(each.errno in ABSENT for each in outcomes):
+        if all(each.errno in LACKING for each in outcomes):
             return place
         for each in outcomes:
             if each.error is not None and each.errno not in NOT_OURS:
@@ -265,7 +265,7 @@ async def _has_backlog(members: Members, gfid: Gfid) -> bool:
     try:
         return bool(await read_backlog(members, await backlog_directory(members), gfid))
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
         return False
 

@@ -31,8 +31,9 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
+from volgraph.graph.errors import errno_of
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Budget, open_window
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import PIECE_BYTES
@@ -40,7 +41,7 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import Directory, TreeWalker
 
 from .. import dir_heal
-from ..attrs import ABSENT, NO_SPACE, merged
+from ..attrs import LACKING, NO_SPACE, merged
 from ..backlog import (
     BacklogEntry,
     LocationRecord,
@@ -54,7 +55,7 @@ from ..backlog import (
     replay_backlog,
     set_location,
 )
-from ..dir_heal import NOT_OURS, UNREADABLE, lost_and_found_objects, unreadable_errno
+from ..dir_heal import NOT_OURS, UNREADABLE, lost_and_found_objects
 from ..locate import Found, entry_at, found_at, object_or_none
 from ..members import Members
 from ..membership import note_too_few_copies, read_draining, require_its_disk, set_draining, verify_members
@@ -174,7 +175,7 @@ class Rescue:
                 self.moved.files += len(names)
             except (CannotMigrate, OSError) as error:
                 self.members.require_up(self.members.namespace)
-                if not isinstance(error, NamesChanged) and getattr(error, "errno", 0) not in ABSENT:
+                if not isinstance(error, NamesChanged) and getattr(error, "errno", 0) not in LACKING:
                     self._left[names[0].gfid] = Unmoved(names[0].path, getattr(error, "strerror", None) or str(error))
             self.report(self.moved)
         return bool(files)
@@ -189,7 +190,7 @@ class Rescue:
             await _step(self.moved, self.report)
             found = None if iatt is None else await self._found(iatt.gfid, path)
             if found is not None and found.is_dir:
-                with ignoring(log):
+                with best_effort(log):
                     await dir_heal.compare(members, loc, found.iatt)
             elif found is not None and found.is_offline and await self._is_ours(found, path):
                 size = found.location.size if found.location else 0
@@ -206,7 +207,7 @@ class Rescue:
             return True
         (there,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), Loc(found.gfid))
         if location is None or there.value is None:
-            return location is None and there.errno not in ABSENT
+            return location is None and there.errno not in LACKING
         if (data_child := members.child_with(location.disk)) in members.children_offline and data_child is not None:
             self._left[found.gfid] = Unmoved(path, f"it has moved to {data_child.name}, which is offline")
         elif location.outdates(there.value.iatt, self.child, ours):
@@ -237,7 +238,7 @@ class Rescue:
         def on_error(directory: Directory, error: OSError) -> None:
             if node is self._disk:
                 self._left[directory.gfid] = Unmoved(directory.path, NOT_READ)
-            elif error.errno not in ABSENT:
+            elif error.errno not in LACKING:
                 raise error
 
         names = list[_ListedName]()
@@ -256,7 +257,7 @@ class Rescue:
             return await found_at(self.members, self.members.own_call(), Loc(gfid))
         except OSError as error:
             self.members.require_up(self.members.namespace)
-            if error.errno not in ABSENT:
+            if error.errno not in LACKING:
                 self._left[gfid] = Unmoved(path, str(error.filename or error.strerror))
             return None
 
@@ -318,7 +319,7 @@ class Rescue:
             await self._switch(names, target, copy.staged)
         finally:
             copy.close()
-            with anyio.CancelScope(shield=True), ignoring(log):
+            with anyio.CancelScope(shield=True), best_effort(log):
                 await target.unlink(self.members.own_call(), copy.staged)
 
     def _copied(self, count: int) -> None:
@@ -389,7 +390,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Migra
             await _empty(Migrator(members, child, targets, scheduler.placed, report, moved, always_run_passes=True))
         except OSError:
             if not (was_draining or moved.files):  # otherwise new files might have no disk to go to
-                with ignoring(log):
+                with best_effort(log):
                     await set_draining(members, name, False)
             raise
         await clear_staging(members)
@@ -618,7 +619,7 @@ class Migrator:
         try:
             return (await self.source.lookup(self.members.own_call(), Loc(directory))).iatt.mtime_ns
         except OSError as error:
-            if error.errno not in ABSENT:
+            if error.errno not in LACKING:
                 raise
             return None
 
@@ -689,7 +690,7 @@ class Migrator:
             try:
                 entries = await entries_of(self.source, call, directory, attributes=True)
             except OSError as error:
-                if error.errno not in ABSENT:
+                if error.errno not in LACKING:
                     raise
                 continue  # a client has removed it
             for entry in entries:
@@ -702,18 +703,20 @@ class Migrator:
                     for there, _ in await lost_and_found_objects(members, self.source):
                         yield Unmoved(path + b"/" + there.name, "fsck moved it here; run heal to move it back")
                     continue
-                held = await self._on_source(entry, loc)
+                try:
+                    held = await self._on_source(entry, loc)
+                except OSError as error:
+                    yield Unmoved(path, UNREADABLE.get(errno_of(error), str(error.strerror)))
+                    continue
                 if known is None or held is None or known.iatt.gfid != held.gfid:
-                    if held is None and (code := await unreadable_errno(members, self.source, loc)):
-                        yield Unmoved(path, UNREADABLE[code])
-                    elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
+                    if held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
                         yield Unmoved(path, "it is not in the namespace; run volgraph adopt to add it")
                     elif held.is_dir:  # a full disk has not applied the rename yet
                         todo.append((held.gfid, path))
                     else:
                         yield Unmoved(path, "the namespace has it under another name; run heal")
                 elif known.iatt.is_dir:
-                    with ignoring(log):
+                    with best_effort(log):
                         await dir_heal.compare(members, loc, known.iatt)
                     todo.append((known.iatt.gfid, path))
                 elif (location := LocationRecord.of(members, known)) and location.disk != members.disk_of(self.source):
@@ -724,7 +727,7 @@ class Migrator:
     async def _on_source(self, entry: Entry, loc: Loc) -> Iatt | None:
         """Return an entry's attributes, with a lookup if needed: a mirror omits them while a file is written."""
         if entry.iatt is None:
-            with ignoring(log):
+            with ignoring(log, *NOT_OURS):
                 return (await self.source.lookup(self.members.own_call(), loc)).iatt
         return entry.iatt
 
@@ -732,6 +735,6 @@ class Migrator:
         try:
             return await read_settled(self.members, lambda: entry_at(self.members, self.members.own_call(), loc))
         except OSError as error:
-            if error.errno in ABSENT or error.errno in NOT_OURS:
+            if error.errno in LACKING or error.errno in NOT_OURS:
                 return None
             raise

@@ -14,18 +14,20 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from time import localtime, strftime
 from typing import NamedTuple
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator, fan_out
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
+from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
@@ -34,7 +36,7 @@ from volgraph.translators.common.nameless import Nameless, list_nameless, remove
 
 from .. import dir_heal
 from ..access import adopt_root, blank_disks, copy_access, join_access
-from ..attrs import ABSENT
+from ..attrs import LACKING
 from ..backlog import (
     LocationRecord,
     free_names,
@@ -208,7 +210,7 @@ class ConsistencyCheck:
         self._unadopted = members.unadopted
         if self.change:
             await replay_backlog(members, self._step)
-            with ignoring(log):  # a migration is running
+            with best_effort(log):  # a migration is running
                 async with sole_migration(members):
                     await clear_staging(members)
         if stale := staleness(members.namespace):  # it would revert renames, and new files would look like orphans
@@ -226,7 +228,7 @@ class ConsistencyCheck:
             return self.found
         for gfid, (loc, location, data_child) in self._older.items():
             await checkpoint()
-            with ignoring(log):
+            with best_effort(log):
                 await self._update_location(gfid, loc, location, data_child)
         if self.below == b"/":
             await free_nameless(members, self._step)
@@ -277,7 +279,7 @@ class ConsistencyCheck:
             try:
                 entries = await entries_of(members.namespace, members.own_call(), directory, True)
             except OSError as error:
-                if error.errno not in ABSENT:
+                if error.errno not in LACKING:
                     self._report("failed", path, note=str(error))
                 continue
             count_entries(len(entries))
@@ -302,14 +304,17 @@ class ConsistencyCheck:
 
     async def _scan_lost_and_found(self) -> None:
         for child in self.members.children_up:
-            with ignoring(log):  # on failure its files are reported as lost
-                for loc, iatt in await lost_and_found_objects(self.members, child):
-                    if iatt.is_dir:
-                        self._misplaced.found[child, iatt.gfid] = loc
-                    elif iatt.gfid in self._missing:
-                        self._elsewhere.setdefault(iatt.gfid, []).append(
-                            _ChildName(child, loc, b"/lost+found/" + loc.name)
-                        )
+            try:
+                objects = await retried(partial(lost_and_found_objects, self.members, child))
+            except OSError as error:
+                self._report("failed", self.below, (child,), f"cannot list lost+found: {error.strerror}")
+                self.discard = False  # the missing files may be there
+                continue
+            for loc, iatt in objects:
+                if iatt.is_dir:
+                    self._misplaced.found[child, iatt.gfid] = loc
+                elif iatt.gfid in self._missing:
+                    self._elsewhere.setdefault(iatt.gfid, []).append(_ChildName(child, loc, b"/lost+found/" + loc.name))
 
     async def _update_status_flags(self) -> None:
         """Set or clear the flags that `status` reports, according to the findings."""
@@ -324,23 +329,23 @@ class ConsistencyCheck:
         only_this_run = self.adopt and all_current and not (self._resumes or self._unadopted)
         covers_adoption = only_this_run or (is_complete and not members.left_out and (self.adopt or self._resumes))
         if covers_adoption and kinds.isdisjoint(("stray", "failed")):
-            with ignoring(log):
+            with best_effort(log):
                 await clear_adoption(members, self._unadopted)
 
     async def _update_file_flags(self, kinds: Collection[str], checked_all: bool) -> None:
         """Set the flags for under-replicated, lost and duplicate files. Clear them only if all files were checked."""
         members = self.members
         if self._too_few or checked_all:
-            with ignoring(log):
+            with best_effort(log):
                 await note_too_few_copies(members, bool(self._too_few))
         if self._has_corruption:
-            with ignoring(log):
+            with best_effort(log):
                 await note_lost(members)
         if checked_all and "lost" not in kinds:
-            with ignoring(log):
+            with best_effort(log):
                 await clear_lost(members)
         if "double" in kinds or checked_all:
-            with ignoring(log):
+            with best_effort(log):
                 await note_duplicates(members, "double" in kinds)
 
     async def _begin_adoption(self, is_new: bool) -> None:
@@ -396,7 +401,7 @@ class ConsistencyCheck:
         try:
             yield
         except OSError as error:
-            if error.errno in ABSENT:
+            if error.errno in LACKING:
                 log_ignored(log, error)
             else:
                 self._report("failed", path, children, str(error), remedies_of(error))
@@ -409,11 +414,12 @@ class ConsistencyCheck:
     async def _adopt_directories(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
         """Start a namespace rebuild by adopting the directories of the children that are not `maybe_outdated`.
 
-        An outdated disk would put directories back at their old paths. Errors are ignored, as the next walk meets them
-        again.
+        An outdated disk would put directories back at their old paths. An error that persists is left for the next walk
+        to report.
         """
         members, there = self.members, dict[Translator, dict[bytes, Entry]]()
-        with ignoring(log):
+
+        async def adopt() -> list[tuple[Gfid, bytes]]:
             for child in members.children_up:
                 if child.name not in members.maybe_outdated:
                     with suppress(FileNotFoundError):
@@ -422,6 +428,9 @@ class ConsistencyCheck:
             await self._adopt_orphans(directory, path, await self._names(directory), there)
             names = await self._names(directory)
             return [(iatt.gfid, _inside(path, name)) for name, (iatt, _) in names.items() if iatt.is_dir]
+
+        with best_effort(log):
+            return await retried(adopt)
         return []
 
     async def _compare(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
@@ -433,7 +442,7 @@ class ConsistencyCheck:
                 try:
                     there[child] = await self._entries(child, directory)
                 except OSError as error:
-                    if error.errno not in ABSENT:  # a full disk gets a directory later
+                    if error.errno not in LACKING:  # a full disk gets a directory later
                         raise
             names = await self._names(directory)
             if await self._adopt_orphans(directory, path, names, there):
@@ -442,7 +451,7 @@ class ConsistencyCheck:
                     there[child] = await self._entries(child, directory)
         except OSError as error:
             (entry,) = await fan_out((members.namespace,), Translator.lookup, members.own_call(), Loc(directory))
-            if entry.errno not in ABSENT:  # otherwise a client has removed it
+            if entry.errno not in LACKING:  # otherwise a client has removed it
                 self._report("failed", path, note=str(error))
             return []
         inside = []
@@ -460,7 +469,7 @@ class ConsistencyCheck:
                     try:
                         await dir_heal.compare(members, loc, iatt)
                     except OSError as error:
-                        if members.adoption_unfinished and error.errno not in ABSENT:  # its permissions may be too wide
+                        if members.adoption_unfinished and error.errno not in LACKING:  # its mode may be too wide
                             self._report("failed", at, note=str(error))
                             continue
                 inside.append((iatt.gfid, at))
@@ -481,8 +490,9 @@ class ConsistencyCheck:
             for entry in entries:
                 if entry.iatt is None and entry.kind != DIRECTORY:
                     await self._step()
-                    with ignoring(log):
-                        entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
+                    with best_effort(log):
+                        loc = Loc(parent=directory, name=entry.name)
+                        entry.iatt = (await retried(partial(child.lookup, Call(), loc))).iatt
                         entry.gfid = entry.iatt.gfid
         return {each.name: each for each in entries}
 
@@ -694,7 +704,7 @@ class ConsistencyCheck:
                 self._report("adopted", path, (child,), await adopt(self.members, child, loc))
                 return True
             except OSError as error:
-                if error.errno not in ABSENT or await self._is_orphan(child, loc):
+                if error.errno not in LACKING or await self._is_orphan(child, loc):
                     self._report("failed", path, (child,), str(error))
         elif await self._is_orphan(child, loc):
             self._report("stray", path, (child,), "another object has this name" if known is not None else "")
@@ -709,7 +719,7 @@ class ConsistencyCheck:
         async with locked(members, (loc,)):
             (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
             if there.value is None:
-                return there.errno not in ABSENT
+                return there.errno not in LACKING
             return not await is_at(members, members.namespace, there.value.iatt.gfid, loc)
 
     async def _adopt_if_replaced(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
@@ -743,13 +753,17 @@ class ConsistencyCheck:
 
     async def _fix_missing_files(self) -> None:
         """Rename files that a child has under an old name. Report or discard files that no child has."""
+        reported = {each.path for each in self.found if each.kind == "failed"}
         for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             await self._step()
-            can_move = self.change and gfid in self._elsewhere  # `_adopt_extra_links` reports a move that failed
-            with ignoring(log) if can_move else self._reporting_failure(path):
-                if can_move:
-                    for child, old, _ in self._elsewhere[gfid]:
+            if self.change:
+                try:
+                    for child, old, _ in self._elsewhere.get(gfid, ()):
                         await self._move(child, gfid, old, loc, path, location)
+                except OSError as error:  # the file is not lost, and `_adopt_extra_links` reports its old name
+                    log_ignored(log, error)
+                    continue
+            with best_effort(log) if path in reported else self._reporting_failure(path):
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
                     await self._relink(gfid, loc, path, location)
                 if await self._is_lost(gfid, loc):
@@ -761,7 +775,7 @@ class ConsistencyCheck:
         if self.members.left_out:
             note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
         if self.change or self.discard:
-            with ignoring(log):
+            with best_effort(log):
                 await note_lost(self.members)
         may_discard = self.discard and self._is_wanted(path)
         spares = await self.spares(gfid, loc) if may_discard and self.spares is not None else {}
@@ -784,7 +798,7 @@ class ConsistencyCheck:
         members = self.members
         child = None if location is None else members.child_with(location.disk)
         if child is not None and not child.below:
-            with ignoring(log):
+            with best_effort(log):
                 async with locked(members, (loc,)):
                     if await is_at(members, members.namespace, gfid, loc):
                         await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
@@ -833,8 +847,12 @@ class ConsistencyCheck:
         return all([await is_at(self.members, child, gfid, name.loc) for name in self._missing[gfid]])
 
     async def _is_lost(self, gfid: Gfid, loc: Loc) -> bool:
+        """Return whether every child lacks the file. Raise the error of an online child that cannot tell."""
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
-        return found.gfid == gfid and found.is_lost
+        if found.gfid != gfid or isinstance(found.failure, ReplicasDiffer):  # a mirror reports its conflicts itself
+            return False
+        found.require_conclusive()
+        return found.is_lost
 
     async def _warn_if_newest(self, loc: Loc, path: bytes, spares: Mapping[str, Iatt]) -> None:
         """Log a warning if a lost file is about to be replaced from replicas that missed its last changes."""
@@ -885,11 +903,11 @@ async def free_nameless(members: Members, step: Callable[[], Awaitable[None]] = 
     call = members.own_call()
     for child in (each for each in members.children_up if not mirrors_in(each)):
         files = list[Nameless]()
-        with ignoring(log):  # the child keeps no handles, or cannot list them
+        with best_effort(log):  # the child keeps no handles, or cannot list them
             files = await list_nameless(child, call)
         for file in files:
             await step()
-            with ignoring(log):  # the next heal retries
+            with best_effort(log):  # the next heal retries
                 if await _is_superseded(members, child, file):
                     await remove_nameless(child, call, file.gfid)
                     rule = "it was unlinked out of band, and the volume no longer needs this version"

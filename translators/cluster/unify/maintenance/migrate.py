@@ -37,13 +37,13 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of, read_in_full
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
 
-from ..attrs import ABSENT
+from ..attrs import LACKING
 from ..backlog import (
     BacklogEntry,
     LocationRecord,
@@ -192,7 +192,7 @@ async def staging_directory(members: Members, child: Translator) -> Gfid:
     try:
         return (await child.lookup(members.own_call(), STAGING)).iatt.gfid
     except OSError as error:
-        if error.errno not in ABSENT:
+        if error.errno not in LACKING:
             raise
     call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
     try:
@@ -205,7 +205,7 @@ async def clear_staging(members: Members) -> None:
     """Remove the incomplete copies that killed migrations left behind. The caller must hold `sole_migration`."""
     call = members.own_call()
     for child in members.children_up:
-        with ignoring(log):
+        with best_effort(log):
             directory = (await child.lookup(call, STAGING)).iatt.gfid
             for entry in await entries_of(child, call, directory):
                 staged = Loc(parent=directory, name=entry.name)
@@ -288,7 +288,7 @@ async def _lock_exclusively(members: Members, source: Translator, call: Call) ->
         with anyio.move_on_after(RETRY_SECONDS):
             await request
             return losses
-        with ignoring(log):
+        with best_effort(log):
             await leases.lock(call, source, LockCommand.SET, LockType.UNLOCK)
     stop = Remedy("stop the client that uses the volume and does not respond")
     raise refusal(errno.ETIMEDOUT, f"a client did not release its lease on {source.name}", stop)
@@ -310,7 +310,7 @@ async def sole_migration(members: Members) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with ignoring(log):
+        with best_effort(log):
             await members.tasks.start(lock(LockType.UNLOCK))
 
 
@@ -360,7 +360,7 @@ class Migration:
             raise CannotMigrate("it is written continuously; stop the writer, or retry later")
         finally:
             copy.close()
-            with anyio.CancelScope(shield=True), ignoring(log):
+            with anyio.CancelScope(shield=True), best_effort(log):
                 await self.target.unlink(members.own_call(), copy.staged)
 
     async def _check_names(self) -> None:
@@ -374,7 +374,7 @@ class Migration:
             try:
                 entry = await entry_at(members, members.own_call(), loc)
             except OSError as error:
-                if error.errno in ABSENT:
+                if error.errno in LACKING:
                     raise NamesChanged from None
                 raise
             if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
@@ -485,7 +485,7 @@ def _same(one: Iatt, other: Iatt) -> bool:
 
 
 async def _replay_backlog(members: Members) -> None:
-    with ignoring(log):  # the backlog is also replayed at the next start
+    with best_effort(log):  # the backlog is also replayed at the next start
         await replay_backlog(members)
 
 
