@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from functools import partial
 
 from ._attrs import define, field
-from .errors import DAMAGED, UNUSABLE
+from .errors import ABSENT, DAMAGED, UNUSABLE
 from .features import LISTING_BYTES
 from .graph import copies_below
 from .healing import HealReport, NamedPath
@@ -169,7 +169,7 @@ def skip_unreadable(directory: Directory, error: OSError) -> None:
 # These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds,
 # and fails where replicas have different objects under one name.
 
-_NO_ATTRIBUTES = frozenset((errno.ENOENT, errno.ESTALE, errno.ENODATA, errno.EROFS, *DAMAGED, *UNUSABLE))
+_NO_ATTRIBUTES = frozenset((*ABSENT, errno.ENODATA, errno.EROFS, *DAMAGED, *UNUSABLE))
 """EROFS is the reply for an entry that a read-only brick would have to repair first."""
 
 

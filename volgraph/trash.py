@@ -22,6 +22,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.status.text import with_remedies
@@ -53,7 +54,6 @@ PAUSE_SECONDS = 60.0
 """A longer pause before a batch separates the removal of a directory from earlier removals in it."""
 JOURNAL_SUFFIXES = ("journal", "wal", "shm")
 """SQLite applies `NAME-SUFFIX` to the database `NAME`, even if it belongs to another version."""
-GONE = (errno.ENOENT, errno.ESTALE)
 
 Time: TypeAlias = datetime | float
 """A `datetime`, which is local time unless it has a zone, or seconds since the epoch."""
@@ -232,7 +232,7 @@ class _Scan:
                 else:
                     below = await self.listing(iatt.gfid)
             except OSError as error:
-                if error.errno in GONE:  # the batch lacks the path, or it has just expired
+                if error.errno in ABSENT:  # the batch lacks the path, or it has just expired
                     continue
                 caller = self.volume._caller
                 at_path(caller.explained(error), caller.named(batch.location + path))
@@ -311,7 +311,7 @@ class _Scan:
                         remove_xattrs, caller.top, call, entry.loc.gfid, (REMOVED_DIRECTORY_KEY, RECORD_KEY)
                     )
                 except OSError as error:
-                    if error.errno not in GONE:
+                    if error.errno not in ABSENT:
                         raise
             parents |= {each: call for each in prefixes(location) if each in self._directories}
         for location in sorted(parents.keys() - self._records, reverse=True):
@@ -753,7 +753,7 @@ class _Restorer:
                 if (await self._top.lookup(self._own, Loc(gfid))).iatt.nlink:
                     return gfid
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in ABSENT:
                     raise
             gfid = self._whole_trash.copies.get(gfid.text, NULL_GFID)
         return None

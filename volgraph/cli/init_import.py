@@ -17,7 +17,7 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
-from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
@@ -79,7 +79,7 @@ def labels_in(xattrs: Mapping[str, bytes]) -> dict[str, Label]:
 
 NO_LABELS = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.EOPNOTSUPP, errno.ENODATA)
 """The errors for a directory that has no xattrs, or that the checks of a new member will refuse."""
-BAD_OBJECT = (errno.ENOENT, errno.ESTALE, errno.ENODATA, errno.EIO, errno.EROFS, *DAMAGED, *filter(None, UNUSABLE))
+BAD_OBJECT = (*ABSENT, errno.ENODATA, errno.EIO, errno.EROFS, *DAMAGED, *filter(None, UNUSABLE))
 """The errors that concern one object, so that others are sampled instead. EROFS: it needs a repair, as on a clone."""
 
 

@@ -20,6 +20,7 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import NO_OBJECT
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
@@ -222,7 +223,7 @@ class Names:
             await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
         except OSError as error:
             is_refused = isinstance(error, PermissionError)
-            if (is_refused or error.errno in (errno.ENOENT, errno.ESTALE)) and not is_outcome_unknown(error):
+            if (is_refused or error.errno in ABSENT) and not is_outcome_unknown(error):
                 undoer = self.session.callers.root_for(caller) if is_refused else caller
                 await self._undo_link(undoer, Loc(moved.gfid, target.gfid, new))
             raise

@@ -13,11 +13,12 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, fail
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import PATH_KEY
 
 from .session import Caller, Node, Session
 
-MISSING = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
+MISSING = (*ABSENT, errno.ENOTDIR)
 
 Chain = list[tuple[bytes, Iatt]]
 """The name and attributes of each component of a path, starting below the root."""

@@ -20,6 +20,7 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of
 from volgraph.graph.helpers import read_in_full, write_in_full
@@ -39,8 +40,6 @@ REMOVED = Gfid.from_text("77dd5a45-dbf5-4592-b31b-b440382302e9")
 NAMED_MAX = 1024
 """If more blocks than this may exist, `/.shard` is listed to find them instead of trying each name."""
 REMEMBERED_MAX = 1 << 17
-
-GONE = frozenset((errno.ENOENT, errno.ESTALE))
 
 
 def internal_call(call: Call, fop: str = "", xdata: Xdata | None = None) -> Call:
@@ -85,7 +84,7 @@ class Blocks:
         try:
             found = await self.shard.child.lookup(internal_call(call), block_loc(gfid, number))
         except OSError as error:
-            if error.errno in GONE:
+            if error.errno in ABSENT:
                 return None
             raise
         return self._remember(gfid, number, found.iatt.gfid)
@@ -112,7 +111,7 @@ class Blocks:
         except OSError as error:
             if error.errno == errno.EEXIST:
                 return False
-            if error.errno not in GONE:
+            if error.errno not in ABSENT:
                 raise
             await self._make_directories(call)
             return await self.make_file(call, loc, xdata)
@@ -129,7 +128,7 @@ class Blocks:
         try:
             await self.shard.child.lookup(internal_call(call), Loc(parent=ROOT_GFID, name=DIRECTORY_NAME))
         except OSError as error:
-            if error.errno not in GONE:
+            if error.errno not in ABSENT:
                 raise
             try:
                 await self._make_directories(call)
@@ -159,7 +158,7 @@ class Blocks:
             try:
                 return await fop(Fd(block, os.O_RDWR))
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in ABSENT:
                     raise
                 self.forget(gfid, number)  # another client has removed it since the lookup
 
@@ -213,7 +212,7 @@ class Blocks:
                     return sorted(number for number in found if number in numbers)
                 offset = page.entries[-1].offset
         except OSError as error:
-            if error.errno in GONE:
+            if error.errno in ABSENT:
                 return ()
             raise
         finally:
@@ -227,7 +226,7 @@ class Blocks:
             try:
                 await self.shard.child.unlink(removing, block_loc(gfid, number))
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in ABSENT:
                     raise
 
         await run_concurrently(remove, await self.existing(call, gfid, numbers))

@@ -13,10 +13,11 @@ from contextlib import suppress
 
 from volgraph.graph import Call, Fd, Gfid, Loc
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger
 
-from .blocks import GONE, REMOVED, Blocks, internal_call
+from .blocks import REMOVED, Blocks, internal_call
 from .sizes import ASKED, SIZE_KEY, Size, block_size_in, xattrs_of
 
 log = get_logger("shard")
@@ -62,12 +63,12 @@ class Removal:
             await child.fstat(asking, Fd(gfid, os.O_RDONLY))
             return False
         except OSError as error:
-            if error.errno not in GONE:
+            if error.errno not in ABSENT:
                 raise
         try:
             marker = (await child.lookup(internal_call(call, xdata=ASKED), marker_of(gfid))).xdata or {}
         except OSError as error:
-            if error.errno in GONE:
+            if error.errno in ABSENT:
                 return True  # another client deleted it first
             raise
         block_size = block_size_in(marker, gfid)
@@ -89,7 +90,7 @@ class Removal:
                 await self.blocks.shard.child.lookup(internal_call(call), place)
                 return
             except OSError as error:
-                if error.errno not in GONE:
+                if error.errno not in ABSENT:
                     raise
         raise OSError(errno.ESTALE, "another client has removed or replaced the file, and its blocks are gone")
 

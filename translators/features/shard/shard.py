@@ -60,6 +60,7 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import read_in_full
@@ -68,7 +69,7 @@ from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
 
-from .blocks import DIRECTORY, DIRECTORY_NAME, GONE, REMOVED, Blocks, internal_call
+from .blocks import DIRECTORY, DIRECTORY_NAME, REMOVED, Blocks, internal_call
 from .removal import Removal
 from .sizes import (
     ASKED,
@@ -92,7 +93,7 @@ WRITING = os.O_WRONLY | os.O_RDWR
 KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE, a flag of fallocate."""
 TRANSIENT = frozenset((errno.ENOTCONN, errno.ETIMEDOUT, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM))
-NO_FILE = GONE | {errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODATA}
+NO_FILE = {*ABSENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODATA}
 """Lookup errors which show that no sharded file has the name. ENODATA is for an object without a gfid."""
 
 LOCK_DOMAIN = "features/shard"
@@ -240,7 +241,7 @@ class Shard(Translator, Placed):
             try:
                 await lock(LockCommand.SET, LockType.UNLOCK)
             except OSError as error:
-                if error.errno not in (*GONE, errno.ENOTCONN):  # with these errors the lock is gone anyway
+                if error.errno not in (*ABSENT, errno.ENOTCONN):  # with these errors the lock is gone anyway
                     raise
 
     def _run_shielded(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:

@@ -15,6 +15,7 @@ from itertools import groupby
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Share, Space, Translator
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import listing
 from volgraph.graph.xdata import HOLDER_KEY
@@ -33,7 +34,6 @@ RESERVE_BYTES = 64 << 20
 """A disk counts as full with less than this or 1 % free, whichever is smaller."""
 
 REMOVED_PER_YIELD = 64
-GONE = (errno.ENOENT, errno.ESTALE)
 
 
 def spare_bytes(space: Space) -> int:
@@ -189,7 +189,7 @@ class Expiry:
         try:
             return await listing(self.node.child, ROOT, directory.gfid, self._skip) if directory.is_dir else {}
         except OSError as error:
-            if error.errno not in (*GONE, errno.EACCES):
+            if error.errno not in (*ABSENT, errno.EACCES):
                 raise
             return {}
 
@@ -224,7 +224,7 @@ class Expiry:
         except OSError as error:
             if error.errno == errno.ENOTCONN:
                 raise
-            if error.errno not in (*GONE, errno.ENOTEMPTY):
+            if error.errno not in (*ABSENT, errno.ENOTEMPTY):
                 log.warning("%s: cannot expire %r of user %d: %s", self.node.name, each.path, each.batch.user, error)
             return False
         return True
@@ -243,5 +243,5 @@ class Expiry:
                             ROOT, Loc(iatt.gfid), {EXPIRED_KEY: b"%d %b" % (VERSION, expired.loc.name)}
                         )
                 except OSError as error:  # usually ENOENT; no error here may stop the expiry
-                    if error.errno not in (*GONE, errno.EOPNOTSUPP):
+                    if error.errno not in (*ABSENT, errno.EOPNOTSUPP):
                         log.warning("%s: cannot flag %r as partly expired: %s", self.node.name, path, error)

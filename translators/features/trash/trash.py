@@ -42,13 +42,14 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import members_of
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
 
-from .expiry import EXPIRY_SECONDS, GONE, RESERVE_BYTES, Expiry, spare_bytes
+from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, spare_bytes
 from .layout import (
     ACL_KEYS,
     BATCH_SECONDS,
@@ -548,7 +549,7 @@ class Trash(ChangeHook, Placed):
         try:  # a mirror refuses to remove a file that is in conflict, but would move it
             await self.child.stat(ROOT, Loc(old.gfid))
         except OSError as error:
-            if is_outcome_unknown(error) or error.errno in GONE:
+            if is_outcome_unknown(error) or error.errno in ABSENT:
                 raise
             raise _CannotKeep("it cannot be read") from error
 
@@ -726,7 +727,7 @@ class Trash(ChangeHook, Placed):
         try:
             return await attempt()
         except OSError as error:
-            if is_outcome_unknown(error) or error.errno not in (*FULL, *GONE):
+            if is_outcome_unknown(error) or error.errno not in (*FULL, *ABSENT):
                 raise
             if error.errno in FULL:
                 await self._make_space(None, needed + ENTRY_BYTES)

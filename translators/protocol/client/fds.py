@@ -9,6 +9,7 @@ from functools import partial
 
 from volgraph.graph import Buffer, Call, Fd, Flock, Gfid, Loc, LockType, Translator, Written, fail
 from volgraph.graph._attrs import define
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import WITHDRAW_KEY
 from volgraph.translators.storage.fd_locks import FdLocks
 
@@ -216,7 +217,7 @@ async def _second_fd(client: Translator, call: Call, fd: Fd, slot: OpenFd | None
             await client.open(caller, Loc(fd.gfid), second.flags, second)
             return second
         except OSError as error:
-            if slot is None or error.errno not in (errno.EACCES, errno.ENOENT, errno.ESTALE):
+            if slot is None or error.errno not in (errno.EACCES, *ABSENT):
                 raise
         except BaseException:
             client.release(second)  # the server completes the open regardless

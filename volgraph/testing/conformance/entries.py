@@ -23,13 +23,12 @@ from volgraph.graph import (
     NewAttributes,
     XattropKind,
 )
+from volgraph.graph.errors import ABSENT
 
 from .harness import OTHER, OWNER, Chapter, FopBench, at, holds, same
 
 names = Chapter()
 
-GONE = (errno.ESTALE, errno.ENOENT)
-"""The acceptable errnos for an object whose last link was removed."""
 
 ODD_NAMES = (
     b"n" * 255,
@@ -285,7 +284,7 @@ async def link_rejects_directory_missing_source_and_existing_target(bench: FopBe
     file, directory = await bench.file(), await bench.directory()
     await bench.refuses(errno.EPERM, bench.top.link, bench.call(), Loc(directory), at(ROOT_GFID, b"new"))
     await bench.refuses(errno.EEXIST, bench.top.link, bench.call(), Loc(file), at(ROOT_GFID, b"directory"))
-    await bench.refuses(GONE, bench.top.link, bench.call(), Loc(bench.new_gfid()), at(ROOT_GFID, b"new"))
+    await bench.refuses(ABSENT, bench.top.link, bench.call(), Loc(bench.new_gfid()), at(ROOT_GFID, b"new"))
     same(await bench.names(), [b"directory", b"file"], "names")
 
 
@@ -298,7 +297,7 @@ async def unlink_of_last_link_removes_entry_and_object(bench: FopBench) -> None:
     removed = await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
     holds(removed.preparent is not None and removed.postparent is not None, "no iatts of the parent")
     same(await bench.found(b"file"), None, "gfid at the removed name")
-    await bench.refuses(GONE, bench.top.stat, bench.call(), Loc(gfid))
+    await bench.refuses(ABSENT, bench.top.stat, bench.call(), Loc(gfid))
     await bench.refuses(errno.ENOENT, bench.top.unlink, bench.call(), at(ROOT_GFID, b"file"))
 
 
@@ -388,7 +387,7 @@ async def rmdir_removes_only_empty_directories(bench: FopBench) -> None:
     await bench.refuses(errno.ENOTEMPTY, bench.top.rmdir, bench.call(), at(ROOT_GFID, b"d"))
     await bench.top.unlink(bench.call(), at(directory, b"f"))
     await bench.top.rmdir(bench.call(), at(ROOT_GFID, b"d"))
-    await bench.refuses(GONE, bench.top.stat, bench.call(), Loc(directory))
+    await bench.refuses(ABSENT, bench.top.stat, bench.call(), Loc(directory))
     await bench.refuses(errno.ENOENT, bench.top.rmdir, bench.call(), at(ROOT_GFID, b"d"))
     await bench.refuses(errno.ESTALE, bench.top.mkdir, bench.making(), at(directory, b"x"), 0o755, 0)
 
@@ -426,7 +425,7 @@ async def rename_replaces_existing_file_or_empty_directory(bench: FopBench) -> N
     await bench.file(b"f", parent=source)
     await bench.top.rename(bench.call(), at(ROOT_GFID, b"source"), at(ROOT_GFID, b"empty"))
     same(await bench.found(b"empty"), source, "gfid of the directory")
-    await bench.refuses(GONE, bench.top.stat, bench.call(), Loc(empty))
+    await bench.refuses(ABSENT, bench.top.stat, bench.call(), Loc(empty))
 
 
 @names()
