@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from functools import partial
+from typing import TypeAlias
 
 from ._attrs import define, field
 from .errors import ABSENT, DAMAGED, UNUSABLE
@@ -166,8 +166,8 @@ def skip_unreadable(directory: Directory, error: OSError) -> None:
 
 
 # --- the replicas below a node ----------------------------------------------------------------------------------------
-# These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds,
-# and fails where replicas have different objects under one name.
+# By default these walks skip whatever cannot be read. A lookup through the volume would record what it finds, and
+# fails where replicas have different objects under one name.
 
 _NO_ATTRIBUTES = frozenset((*ABSENT, errno.ENODATA, errno.EROFS, *DAMAGED, *UNUSABLE))
 """EROFS is the reply for an entry that a read-only brick would have to repair first."""
@@ -197,19 +197,31 @@ async def listing(
     return found
 
 
-async def entries_below(node: Translator, directory: Gfid) -> dict[bytes, Iatt]:
+Tolerated: TypeAlias = Collection[int] | None
+"""The errnos of what a walk may skip, or None for all. It raises any other error."""
+
+
+async def entries_below(node: Translator, directory: Gfid, tolerated: Tolerated = None) -> dict[bytes, Iatt]:
     """Merge a directory's entries from all replicas below a node. The first replica that has a name wins."""
+
+    def skip(error: OSError) -> None:
+        if tolerated is not None and error.errno not in tolerated:
+            raise error
+        log_ignored(log, error)
+
     found = dict[bytes, Iatt]()
     for replica in copies_below(node):
         if replica.state is State.UP:
             try:
-                found = await listing(replica, Call(), directory, partial(log_ignored, log)) | found
+                found = await listing(replica, Call(), directory, skip) | found
             except OSError as error:
-                log_ignored(log, error)
+                skip(error)
     return found
 
 
-async def visit_tree(node: Translator, visit: Callable[[bytes, Iatt], bool], top: Gfid = ROOT_GFID) -> None:
+async def visit_tree(
+    node: Translator, visit: Callable[[bytes, Iatt], bool], top: Gfid = ROOT_GFID, tolerated: Tolerated = None
+) -> None:
     """Call `visit` with the path and iatt of each object below `top`, one replica after the other.
 
     Paths are relative to `top`, with a leading slash. The walk ends when `visit` returns False.
@@ -218,7 +230,7 @@ async def visit_tree(node: Translator, visit: Callable[[bytes, Iatt], bool], top
         todo = [(top, b"/")]
         while todo:
             directory, above = todo.pop()
-            for name, iatt in (await entries_below(replica, directory)).items():
+            for name, iatt in (await entries_below(replica, directory, tolerated)).items():
                 path = os.path.join(above, name)
                 if not visit(path, iatt):
                     return
@@ -226,7 +238,7 @@ async def visit_tree(node: Translator, visit: Callable[[bytes, Iatt], bool], top
                     todo.append((iatt.gfid, path))
 
 
-async def paths_of(node: Translator, wanted: Collection[Gfid]) -> dict[Gfid, bytes]:
+async def paths_of(node: Translator, wanted: Collection[Gfid], tolerated: Tolerated = None) -> dict[Gfid, bytes]:
     """Return a path for each wanted object that has one. The walk stops as soon as all are found."""
     found, missing = {ROOT_GFID: b"/"}, set(wanted) - {ROOT_GFID}
 
@@ -237,13 +249,13 @@ async def paths_of(node: Translator, wanted: Collection[Gfid]) -> dict[Gfid, byt
         return bool(missing)
 
     if missing:
-        await visit_tree(node, visit)
+        await visit_tree(node, visit, tolerated=tolerated)
     return found
 
 
-async def fill_paths(node: Translator, report: HealReport) -> HealReport:
+async def fill_paths(node: Translator, report: HealReport, tolerated: Tolerated = None) -> HealReport:
     """Fill in the missing paths of a report's items, and return the report."""
-    paths = await paths_of(node, {item.gfid for item in report.items if item.path is None})
+    paths = await paths_of(node, {item.gfid for item in report.items if item.path is None}, tolerated)
     for item in report.items:
         if item.path is None and item.gfid in paths:
             item.path = NamedPath(paths[item.gfid])

@@ -20,7 +20,7 @@ from ..mirror.heal.throttle import Throttle
 from ..mirror.members import Reject
 from ..mirror.membership.reconfigure import were_never_filled
 from ..mirror.policy import Policy
-from ..mirror.query import copies_with_counters, query
+from ..mirror.query import UNAVAILABLE, copies_with_counters, query
 from ..mirror.quorum import lacking
 from ..mirror.superblock import ResyncMarker
 from .heal.conflicts import entry_conflicts
@@ -176,7 +176,7 @@ async def remaining_without(afr: DefaultMirror, name: str) -> Remaining:
     if left:
         report = await afr.pending(on=left)
         report.pending = [item for item in report.pending if item.errors or (item.blamed and not item.sources)]
-        for item in (await fill_paths(afr, report)).pending:
+        for item in (await fill_paths(afr, report, UNAVAILABLE)).pending:
             if item.path is not None:
                 for replica in item.blamed or [name for name, _ in item.errors]:
                     incomplete.setdefault(replica, []).append(bytes(item.path))

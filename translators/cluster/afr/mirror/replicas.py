@@ -724,7 +724,7 @@ class Clocks:
         node = self._replicas.children[child]
         now = self._replicas.epoch, [disk.state for disk in copies_below(node)]
         when, ahead = self._ahead.get(child, (None, frozenset[int]()))
-        if when != now:
+        if when != now or not ahead:  # a failed query is repeated
             ahead = await clocks_below(node)
             self._ahead[child] = now, ahead
         return ahead

@@ -12,8 +12,9 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Seque
 from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
+from volgraph.graph.status.diagnosis import checked
 from volgraph.graph.status.text import moment
 
 from .heal.history import has_configured_copies
@@ -283,36 +284,43 @@ class AfrStatus(Diagnosable):
     # --- with I/O ----------------------------------------------------------------------------------------------------
 
     async def investigate(self) -> Sequence[Problem]:
+        afr, problems = self.afr, list[Problem]()
+        checks = {
+            f"compare the replicas of {afr.name}": self._differences,
+            f"check the offline replicas of {afr.name}": self._absences,
+            f"ask the servers of {afr.name} about other clients": self._other_clients,
+        }
+        for what, check in checks.items():
+            found = await checked(afr, what, check, problems)
+            problems += found or ()
+        return problems
+
+    async def _differences(self) -> list[Problem]:
+        problems = await self._mismatched_disks()
+        if problems or self.afr.state is not State.UP:
+            return problems
+        return [*self._resyncing()] or await self._unrecorded_differences()
+
+    async def _absences(self) -> list[Problem]:
+        if self.afr.state is not State.UP:
+            return []
+        problems = [each async for each in self._possibly_newer()]
+        problems += self._offline_in_shared_replicas()
+        return problems + [each async for each in self._without_journal()]
+
+    async def _other_clients(self) -> list[Problem]:
         problems = list[Problem]()
-        try:
-            problems += await self._mismatched_disks()
-            if not problems and self.afr.state is State.UP:
-                problems += [*self._resyncing()] or await self._unrecorded_differences()
-        except OSError as error:
-            problems += self._unchecked(error)
-        if self.afr.state is State.UP:
-            problems += [each async for each in self._possibly_newer()]
-            problems += self._offline_in_shared_replicas()
-            problems += [each async for each in self._without_journal()]
-        unused = await not_used_by_all(self.afr)
-        for name in unused:
+        for name in await not_used_by_all(self.afr):
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
-        if unused:
+        if problems:
             return problems
         for name in await missing_clients(self.afr):
             fact = f"a client of the other servers is not connected to replica {name}"
             resume = Remedy("if this persists, resume or stop the clients that are suspended")
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (resume,), Impact.NOTICE))
         return problems
-
-    def _unchecked(self, error: OSError) -> Iterator[Problem]:
-        """Yield that the replicas could not be compared, unless an offline node explains that and is reported."""
-        log_ignored(log, error)
-        if error.errno != errno.ENOTCONN or all(node.state is State.UP for node in children_first(self.afr)):
-            fact = f"cannot compare the replicas of {self.afr.name}: {error.strerror or error}"
-            yield Problem(Code.UNCHECKED, self.afr.name, fact, (check_again("to check again"),))
 
     async def _mismatched_disks(self) -> list[Problem]:
         """Describe disks that do not belong together, with the command that keeps all files.
@@ -410,9 +418,7 @@ class AfrStatus(Diagnosable):
         afr, replicas, monitor = self.afr, self.afr.replicas, self.monitor
         missing = [child for child in range(len(replicas.names)) if child not in replicas.up | replicas.forgotten]
         missing = [child for child in missing if child in replicas.left_out or not monitor.is_forgotten(child)]
-        are_empty = False
-        with ignoring(log):
-            are_empty = bool(missing) and await were_never_filled(afr, replicas.up)
+        are_empty = bool(missing) and await were_never_filled(afr, replicas.up)
         for child in missing:
             name = self._name(child)
             first = (Remedy(f"bring {name} back online first"),)
@@ -421,10 +427,12 @@ class AfrStatus(Diagnosable):
                 yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
             elif self._may_have_run_alone(child):
                 since = None
-                with ignoring(log):
+                try:
                     if await has_missed_something(afr, child, await afr.healer.marked() or ()):
                         continue
                     since = await last_change(afr)
+                except OSError as error:  # the warning stands, without its time
+                    log_ignored(log, error)
                 after = "" if since is None else f" after {moment(since)}"
                 fact = f"reads may be stale if {name} was written on its own{after}"
                 yield Problem(Code.MAY_BE_NEWER, name, fact, first)

@@ -19,7 +19,7 @@ from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, LookedUp
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.graph.walk import entries_below
+from volgraph.graph.walk import Tolerated, entries_below
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     CopyAttributes,
@@ -108,7 +108,7 @@ async def entry_conflicts(afr: DefaultMirror, marked: Collection[Gfid]) -> list[
     async for gfid, copies in copies_with_counters(afr, sorted(marked)[:LOOKED_AT_MAX]):
         if direction(copies, Kind.ENTRY, afr.replicas.quorum.majority).split:
             directory = {child.name: gfid for child in afr.replicas.children_up()}
-            for name, holding in (await scan.names_in(directory)).items():
+            for name, holding in (await scan.names_in(directory, UNAVAILABLE)).items():
                 if await scan.is_in_conflict(directory, name, holding):
                     found.append({gfid, *[each for iatt in holding.values() for each in await _some_below(afr, iatt)]})
     return found
@@ -227,12 +227,14 @@ class ConflictScan:
         self.paths.setdefault(gfid, path)
         self.conflicts.setdefault(gfid, []).append(conflict)
 
-    async def names_in(self, directory: Mapping[str, Gfid]) -> dict[bytes, dict[str, Iatt]]:
+    async def names_in(
+        self, directory: Mapping[str, Gfid], tolerated: Tolerated = None
+    ) -> dict[bytes, dict[str, Iatt]]:
         """Map each entry name to its iatt on each replica. `directory` gives the directory's gfid per replica."""
         names: dict[bytes, dict[str, Iatt]] = {}
         for child in self.afr.replicas.children_up():
             if child.name in directory:
-                for name, iatt in (await entries_below(child, directory[child.name])).items():
+                for name, iatt in (await entries_below(child, directory[child.name], tolerated)).items():
                     names.setdefault(name, {})[child.name] = iatt
         return names
 
