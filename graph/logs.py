@@ -53,7 +53,7 @@ def _escape(char: str) -> str:
 
 
 class ignoring:
-    """Like `contextlib.suppress(OSError)`, but log the error at DEBUG. If errnos are given, suppress only those."""
+    """Suppress an `OSError` with one of these errnos, and log it at DEBUG."""
 
     __slots__ = ("_errnos", "_log")
 
@@ -65,7 +65,7 @@ class ignoring:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if not isinstance(error, OSError) or (self._errnos and error.errno not in self._errnos):
+        if not isinstance(error, OSError) or error.errno not in self._errnos:
             return False
         _log_ignored(self._log, error, sys._getframe(1))
         return True

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from volgraph.graph.logs import get_logger, ignoring, log_ignored, warn_lines
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored, warn_lines
 
 log = get_logger("example")
 
@@ -25,7 +25,7 @@ def test_ignored_error_is_logged_with_its_function(caplog):
     error = OSError(errno.EIO, "bad sector")
 
     def probe():
-        with ignoring(log):
+        with best_effort(log):
             raise error
         log_ignored(log, error)
 
