@@ -1,4 +1,4 @@
-# Every target makes its own .venv first; nothing here needs root (interop skips what it may not do).
+# Every target first installs what it needs into .venv; nothing here needs root (interop skips what it may not do).
 # The .venv has the exact versions of pins.txt, so that no new release of a dependency turns an unchanged tree red.
 # To take over newer ones: `make newest` tries them, then `make pins` writes them into pins.txt.
 PYTHON ?= python3
@@ -12,6 +12,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 VENV := .venv
 BIN := $(VENV)/bin
+DEMO_READY := $(VENV)/demo-ready
+TEST_READY := $(VENV)/test-ready
 READY := $(VENV)/ready
 DOCS_READY := $(VENV)/docs-ready
 DOCS_JS := $(VENV)/docs-js
@@ -21,24 +23,26 @@ PIP := python -m pip --disable-pip-version-check
 EDITABLE := $(if $(wildcard volgraph/graph/__init__.py),--config-settings editable_mode=compat) -e
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
-TEST_EXTRAS := bucket,cipher,cli,fast,fsspec,test,programs
-EXTRAS := $(TEST_EXTRAS),dev
-# In pins.txt, this line precedes the packages that only the `docs` extra needs.
-DOCS_PINS := \# only for make docs
+# The extras of pyproject.toml that DEMO_READY, TEST_READY and READY stand for. Each set includes the previous one.
+DEMO_EXTRAS := cipher
+TEST_EXTRAS := $(DEMO_EXTRAS),bucket,cli,fast,fsspec,test
+EXTRAS := $(TEST_EXTRAS),programs,dev
 UNIT_TESTS := tests/unit
 # What `make matrix` and `make oldest` run: the unit tier, and the slower tests of single components.
 VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing volspec/test_spec_size_limits.py)
 FSSPEC_TESTS := tests/integration/fsspec
 
 .PHONY: demo test test-unit test-rest test-site check format docs reference bench interop soak matrix oldest newest pins
+# Targets install into the same environment.
+.NOTPARALLEL:
 
-demo: $(READY)
+demo: $(DEMO_READY)
 	@$(BIN)/volgraph demo $(ARGS)
 
-test: $(READY)
+test: $(TEST_READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke $(UNIT_TESTS) $(ARGS)
 
-test-unit: $(READY)
+test-unit: $(TEST_READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(UNIT_TESTS) $(ARGS)
 
 test-rest: $(READY)
@@ -104,7 +108,7 @@ oldest:
 	@$(PYTHON) -m venv --clear $(OLDEST)
 	@$(PYTHON) -c "$$LOWEST_VERSIONS" >$(OLDEST)/pins.txt
 	@$(OLDEST)/bin/$(PIP) install -qq -r $(OLDEST)/pins.txt
-	@$(OLDEST)/bin/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(TEST_EXTRAS)]'
+	@$(OLDEST)/bin/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(TEST_EXTRAS),programs]'
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(VERSION_TESTS) $(FSSPEC_TESTS) $(ARGS)
 
 # The tests with the newest releases that pyproject.toml allows. `<` is a pinned version, `>` the newest one.
@@ -115,11 +119,9 @@ newest:
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -e '.[$(EXTRAS)]'
 	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/test-pins.txt
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -c $(NEWEST)/test-pins.txt -e '.[docs]'
-	@{ cat $(NEWEST)/test-pins.txt; echo '$(DOCS_PINS)'; \
-	    $(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip | grep -vxFf $(NEWEST)/test-pins.txt; \
-	} >$(NEWEST)/pins.txt
+	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/pins.txt
 	@diff pins.txt $(NEWEST)/pins.txt | grep '^[<>]' || echo "the pinned versions are the newest"
-	@$(MAKE) --no-print-directory test test-rest docs VENV=$(NEWEST) READY= DOCS_READY=
+	@$(MAKE) --no-print-directory test test-rest docs VENV=$(NEWEST) TEST_READY= READY= DOCS_READY=
 
 # From the oldest Python: what is released for it runs on the later ones, but not the other way round.
 pins:
@@ -154,19 +156,29 @@ $(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || \
     { echo "'$(PYTHON)' lacks the module venv or ensurepip; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }
 endef
 
-# Done again only when pyproject.toml or pins.txt changes. The project comes last and without an index: pip can choose
-# no version then, but names what pins.txt lacks. It is built with the pinned setuptools, not with the newest.
-$(READY): pyproject.toml pins.txt
-	@$(check_python)
-	@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
-	@sed '/^$(DOCS_PINS)/,$$d' pins.txt >$(VENV)/test-pins.txt
-	@$(BIN)/$(PIP) install -qq --no-deps -r $(VENV)/test-pins.txt
-	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation $(EDITABLE) '.[$(EXTRAS)]'
+# $(call install,EXTRAS,PIP_FLAGS) installs the project in the pinned versions, and builds it with the pinned setuptools.
+define install
+@$(check_python)
+@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
+@$(BIN)/$(PIP) install -qq $(2) -c pins.txt setuptools
+@$(BIN)/$(PIP) install -qq $(2) -c pins.txt --no-build-isolation $(EDITABLE) '.[$(1)]'
+endef
+
+# The two quick targets let Python compile the modules that it imports, which are a fraction of those installed.
+$(DEMO_READY): pyproject.toml pins.txt
+	$(call install,$(DEMO_EXTRAS),--no-compile)
 	@touch $@
 
+$(TEST_READY): pyproject.toml pins.txt
+	$(call install,$(TEST_EXTRAS),--no-compile)
+	@touch $(DEMO_READY) $@
+
+$(READY): pyproject.toml pins.txt
+	$(call install,$(EXTRAS))
+	@touch $(DEMO_READY) $(TEST_READY) $@
+
 $(DOCS_READY): $(READY)
-	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
-	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation $(EDITABLE) '.[docs]'
+	$(call install,docs)
 	@touch $@
 
 # Mermaid, which docs/tools/hooks.py copies into the site. npm only downloads it and verifies its checksum.

@@ -5,11 +5,13 @@ import re
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import entry_points
+from importlib.metadata import PackageNotFoundError, entry_points, requires
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from tests.support.paths import ROOT
 from volgraph.graph.registry import BUILT_IN
@@ -18,7 +20,7 @@ PYPROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGE_DIR: dict[str, str] = PYPROJECT["tool"]["setuptools"]["package-dir"]
 LINKED = sorted(package for package in PACKAGE_DIR if "." in package)
 ENTRY_POINTS = PYPROJECT["project"]["entry-points"]["volgraph.translators"]
-DOCS_PINS = "# only for make docs"
+EXTRAS = set(PYPROJECT["project"]["optional-dependencies"])
 
 
 def packages_below(package: str, directory: Path) -> list[str]:
@@ -70,19 +72,52 @@ def test_package_ships_py_typed_marker() -> None:
 
 def test_pins_contain_only_exact_versions() -> None:
     lines = (ROOT / "pins.txt").read_text().splitlines()
-    lines.remove(DOCS_PINS)
 
     assert lines
     assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.!+]+", line)] == []
 
 
-def test_only_make_docs_installs_the_docs_extra() -> None:
-    for_tests, _, for_docs = (ROOT / "pins.txt").read_text().partition(DOCS_PINS)
+def dependencies(name: str, extras: set[str], found: set[str]) -> set[str]:
+    """Add a distribution's requirements to `found`, and recursively those of the installed ones."""
+    try:
+        requirements = [Requirement(text) for text in requires(name) or ()]
+    except PackageNotFoundError:
+        return found
+    for each in requirements:
+        applies = not each.marker or any(each.marker.evaluate({"extra": extra}) for extra in {"", *extras})
+        if applies and (each.extras or canonicalize_name(each.name) not in found):
+            found.add(canonicalize_name(each.name))
+            dependencies(each.name, each.extras, found)
+    return found
 
-    assert f"DOCS_PINS := \\{DOCS_PINS}\n" in (ROOT / "Makefile").read_text()
-    assert "mkdocs" not in for_tests
-    for requirement in PYPROJECT["project"]["optional-dependencies"]["docs"]:
-        assert f"\n{requirement.partition('~=')[0]}==" in for_docs
+
+def test_every_dependency_is_pinned() -> None:
+    """`make` uses the pins as constraints, so pip would install the newest release of a package that they lack."""
+    pinned = {canonicalize_name(line.partition("==")[0]) for line in (ROOT / "pins.txt").read_text().splitlines()}
+    needed = dependencies("volgraph", EXTRAS, {"setuptools"})
+
+    assert {"anyio", "mkdocs", "pluggy"} <= needed
+    assert needed - pinned == set()
+
+
+@pytest.mark.parametrize(
+    ("target", "extras"),
+    [
+        ("demo", {"cipher"}),
+        ("test", EXTRAS - {"programs", "dev", "docs"}),
+        ("test-unit", EXTRAS - {"programs", "dev", "docs"}),
+        *((target, EXTRAS - {"docs"}) for target in ("test-rest", "interop", "soak", "bench", "check")),
+        ("docs", EXTRAS),
+    ],
+)
+def test_make_target_installs_only_its_extras_in_pinned_versions(target: str, extras: set[str], tmp_path: Path) -> None:
+    command = ["make", "--dry-run", target, f"VENV={tmp_path}"]
+    environment = {"PATH": os.environ["PATH"]}  # without the variables of a make that runs this test
+    printed = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
+    installs = [line for line in printed.splitlines() if " install -qq " in line]
+
+    assert {extra for listed in re.findall(r"'\.\[(.*)\]'", printed) for extra in listed.split(",")} == extras
+    assert {" -c pins.txt " in line for line in installs} == {True}
 
 
 @pytest.mark.parametrize(
