@@ -31,8 +31,9 @@ UNIT_TESTS := tests/unit
 # What `make matrix` and `make oldest` run: the unit tier, and the slower tests of single components.
 VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing volspec/test_spec_size_limits.py)
 FSSPEC_TESTS := tests/integration/fsspec
+SOURCE := graph translators volgraph volspec
 
-.PHONY: demo test test-unit test-rest test-site check format docs reference bench interop soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop soak matrix oldest newest pins
 # Targets install into the same environment.
 .NOTPARALLEL:
 
@@ -48,10 +49,15 @@ test-unit: $(TEST_READY)
 test-rest: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
 
-check: $(READY)
+check: $(READY) complexity
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
+
+# radon's rank D starts at 21. It lists the functions, but exits with 0.
+complexity: $(READY)
+	@found=$$($(BIN)/radon cc --min D --show-complexity --show-closures $(SOURCE)) || exit; \
+	[ -z "$$found" ] || { printf 'cyclomatic complexity above 20:\n%s\n' "$$found" >&2; exit 1; }
 
 format: $(READY)
 	@$(BIN)/ruff check --fix .
