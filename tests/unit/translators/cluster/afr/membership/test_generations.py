@@ -727,3 +727,41 @@ async def test_witness_disconnecting_during_peer_reprobe_stays_offline() -> None
         assert not witness.reachable
         assert not afr_of(bench).replicas.members[1].connected
         assert rejected(afr_of(bench)) == {"b0": ROLLED_BACK}
+
+
+# --- replicas that leave or return during an advance -----------------------------------------------------------------
+
+
+async def test_brief_outage_during_advance_quarantines_no_replica() -> None:
+    """If `b0` were taken to be alone, it would stay at generation 2, and `b2` would record a number that it missed."""
+    stores = await populated_stores(3)
+    await write_and_exit(stores, b"yesterday", off=[2])
+    async with mirror_of_stores(stores) as bench:
+        await bench.write("d/f", b"today")
+        support_query, sync = ReplyGate(bench.links[2], "getxattr"), ReplyGate(bench.links[0], "fsyncdir")
+        await anyio.sleep(FIRST_SECONDS + 1)
+        assert support_query.busy
+        with bench.offline(1), bench.offline(2):
+            support_query.open()
+            await sync.wait_for_reply()
+        sync.open()
+        await anyio.sleep(BACK_SECONDS / 2)  # before the advance that their return has scheduled
+        assert rejected(afr_of(bench)) == {}
+        assert generations_on(stores[2], count=3)[0] == 3
+
+
+async def test_replica_returning_during_solo_advance_does_not_raise_generation() -> None:
+    """The returning replica is too late to record a new number."""
+    stores = await populated_stores(2)
+    async with mirror_of_stores(stores, offline=[1]) as bench:
+        await bench.write("d/f", b"today")
+        support_query = ReplyGate(bench.links[0], "getxattr")
+        await anyio.sleep(FIRST_SECONDS + 1)
+        assert support_query.busy
+        bench.links[1].come_up()
+        assert afr_of(bench).replicas.up == {0, 1}
+        support_query.open()
+        await anyio.sleep(BACK_SECONDS / 2)
+        assert [generations_on(store) for store in stores] == [[1, 1], [1, 1]]
+        await anyio.sleep(BACK_SECONDS)
+        assert [generations_on(store) for store in stores] == [[2, 2], [2, 2]]
