@@ -12,10 +12,13 @@ import re
 import runpy
 import shutil
 import stat
+import struct
 import subprocess
 import sys
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import cache, reduce
 from importlib import import_module, metadata
 from itertools import product
@@ -35,7 +38,7 @@ from tests.support.releases.checkouts import COMMITS, CURRENT, extract
 from tests.support.releases.client import CRASH_STATUS, FSSPEC_BRICK
 from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 
-FIRST, SECOND, THIRD = COMMITS
+FIRST, SECOND, THIRD, FOURTH = COMMITS
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +52,15 @@ def release(releases, version):
     return releases(version)
 
 
+@pytest.fixture(params=["upgrade", "downgrade"])
+def writer_and_reader(request, release):
+    """The version that leaves data behind, and the one that takes it over."""
+    return (release, CURRENT) if request.param == "upgrade" else (CURRENT, release)
+
+
 each_release = pytest.mark.parametrize("version", COMMITS)
+since_third = pytest.mark.parametrize("version", [THIRD, FOURTH])
+since_fourth = pytest.mark.parametrize("version", [FOURTH])
 
 
 # --- the public surface ----------------------------------------------------------------------------------------------
@@ -276,12 +287,12 @@ MIRRORED = {
         ("ac", "bd"),
         "bd",
         "ac",
-        versions=(SECOND, THIRD),
+        versions=(SECOND, THIRD, FOURTH),
     ),
     "shard": replace(
         MIRROR,
         volumes=MIRROR.volumes + volume("top", "features/shard", {"shard-block-size": "4MB"}, "mirror"),
-        versions=(SECOND, THIRD),
+        versions=(SECOND, THIRD, FOURTH),
     ),
 }
 POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")}
@@ -307,9 +318,9 @@ def session(spec, calls, offline=""):
     return str(spec), [str(spec.parent / name) for name in offline], calls
 
 
-def files_in_volume(vol):
-    paths = [f"{parent}/{name}" for parent, _, names in vol.walk("/t") for name in names]
-    return {path.removeprefix("/t/"): vol.read_bytes(path) for path in paths}
+def files_in_volume(vol, top="/t"):
+    paths = [f"{parent}/{name}" for parent, _, names in vol.walk(top) for name in names]
+    return {path.removeprefix(f"{top}/"): vol.read_bytes(path) for path in paths}
 
 
 def files_on_bricks(directory, bricks):
@@ -369,20 +380,40 @@ def test_heals_left_pending_by_release_are_completed(release, layout, metadata, 
     assert_clean(run, spec, layout.replicas)
 
 
-def test_third_release_heals_and_clears_missed_link_counts(releases, tmp_path, run):
-    def has_counters():
-        return any(any(os.getxattr(file, key)) for key in os.listxattr(file) if key.endswith(".volgraph-moved"))
+def has_link_counters(file):
+    return any(any(os.getxattr(file, key)) for key in os.listxattr(file) if key.endswith(".volgraph-moved"))
 
+
+def test_third_release_heals_and_clears_missed_link_counts(releases, tmp_path, run):
     spec, file = MIRROR.create(tmp_path, "xattr"), tmp_path / "a/t/f"
     online = [("mkdir", "/t"), ("write_bytes", "/t/f", b"data"), ("link", "/t/f", "/t/old")]
     CURRENT.play(session(spec, online), session(spec, [("link", "/t/f", "/t/new"), ("unlink", "/t/old")], "b"))
-    assert has_counters()
+    assert has_link_counters(file)
 
     releases(THIRD).command("heal", spec)
 
-    assert not has_counters()
+    assert not has_link_counters(file)
     assert files_on_bricks(tmp_path, "b") == {"f": b"data", "new": b"data"}
     assert (tmp_path / "b/t/f").samefile(tmp_path / "b/t/new")
+    assert_clean(run, spec, MIRROR.replicas)
+
+
+@since_fourth
+def test_link_counters_of_another_version_steer_readers_and_are_healed(writer_and_reader, tmp_path, run):
+    (writer, reader), spec = writer_and_reader, MIRROR.create(tmp_path, "xattr")
+    online = [*writes({"f": b"data"}), ("mkdir", "/links"), ("link", "/t/f", "/links/old")]
+    offline = [("link", "/t/f", "/links/one"), ("link", "/t/f", "/links/two"), ("unlink", "/links/old")]
+    writer.play(session(spec, online), session(spec, offline, "a"))
+    assert has_link_counters(tmp_path / "b/t/f")
+    assert not (tmp_path / "a/links/one").exists()
+
+    count_links = "import sys, volgraph\nwith volgraph.open_sync(sys.argv[1]) as vol: print(vol.stat('/t/f').st_nlink)"
+    assert reader.python("-c", count_links, spec) == "3\n"
+    reader.command("heal", spec)
+
+    assert not has_link_counters(tmp_path / "b/t/f")
+    linked = {path.name: path.samefile(tmp_path / "a/t/f") for path in (tmp_path / "a/links").iterdir()}
+    assert linked == {"one": True, "two": True}
     assert_clean(run, spec, MIRROR.replicas)
 
 
@@ -495,7 +526,7 @@ def key_paths(value, prefix=""):
 
 
 @pytest.mark.parametrize(("command", "status"), [("status", 0), ("heal --info", 1)])
-@pytest.mark.parametrize("version", [SECOND, THIRD])
+@pytest.mark.parametrize("version", [SECOND, THIRD, FOURTH])
 def test_json_output_keeps_its_keys(release, command, status, tmp_path):
     """0.1.0 prints no JSON."""
     spec = MIRROR.create(tmp_path, "sidecar")
@@ -512,7 +543,6 @@ def test_json_output_keeps_its_keys(release, command, status, tmp_path):
 
 # --- cipher, trash, path store, off-site copy and stamps: since the third release -------------------------------------
 
-since_third = pytest.mark.parametrize("version", [THIRD])
 MTIME = 1_000_000_000
 LINKS = [
     ("makedirs", "/links/empty"),
@@ -590,7 +620,7 @@ def test_released_trash_items_are_listed_and_restored(release, tmp_path):
         assert_same_files(files_in_volume(vol), expected)
 
 
-@since_third
+@pytest.mark.parametrize("version", [THIRD])
 def test_release_restores_from_a_trash_with_newer_records(release, tmp_path):
     spec = above_mirror(tmp_path, "features/trash", {})
     with volgraph.open_sync(spec) as vol:
@@ -619,7 +649,7 @@ def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
     assert_whole(spec, types=types, top="b")
 
 
-@since_third
+@pytest.mark.parametrize("version", [THIRD, soak(FOURTH)])
 @pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
 def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
     (tmp_path / "far").mkdir()
@@ -644,7 +674,7 @@ def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_pa
     assert CURRENT.command("cat", f"{spec}:/later") == spec.read_text()
 
 
-@since_third
+@pytest.mark.parametrize("version", [THIRD])
 @pytest.mark.parametrize("option", [None, "key-file"])
 def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_path, run):
     (tmp_path / "far").mkdir()
@@ -668,7 +698,41 @@ def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_
     assert_whole(spec)
 
 
-@each_layout({"afr": replace(MIRROR, versions=(THIRD,))}, both_formats=["afr"])
+@since_fourth
+@pytest.mark.parametrize("option", [None, "key-file"])
+def test_released_offsite_history_is_restored_and_continued(release, option, tmp_path, run):
+    def state_at(time, checkout, to):
+        checkout.command("restore", "--as-of", time, "--to", to, spec, "/t")
+        with volgraph.open_sync(spec) as vol:
+            return files_in_volume(vol, f"{to}/t")
+
+    (tmp_path / "far").mkdir()
+    far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
+    key = secret(release, tmp_path, option) if option else {}
+    spec = above_mirror(tmp_path, "features/follow", {"target": "far", **key}, far)
+    release.play(session(spec, [*BEFORE, ("heal",)]))
+    first = datetime.now()
+    release.play(session(spec, [*AFTER, ("heal",)]))
+    second = datetime.now()
+    for name in "ab":
+        shutil.rmtree(tmp_path / name)
+        (tmp_path / name).mkdir()
+
+    succeed(run, "restore", spec)
+    assert_whole(spec)
+    CURRENT.play(session(spec, [("rmtree", "/t"), *writes({"later": b"current"}), ("heal",)]))
+    third = datetime.now()
+
+    assert_same_files(state_at(first, CURRENT, "/first"), expanded(OLD_FILES))
+    assert_same_files(state_at(second, CURRENT, "/second"), NEW_FILES)
+    succeed(run, "heal", spec)
+    succeed(run, "restore", "--check", spec)
+    release.play(session(spec, [("rmtree", "/t"), ("heal",)]))
+    assert_same_files(state_at(third, release, "/third"), {"later": b"current"})
+    assert_same_files(state_at(first, release, "/first-again"), expanded(OLD_FILES))
+
+
+@each_layout({"afr": replace(MIRROR, versions=(THIRD, FOURTH))}, both_formats=["afr"])
 def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout, metadata, tmp_path):
     spec = layout.create(tmp_path, metadata)
     release.play(session(spec, [("write_bytes", path, b"old") for path in ("/written", "/edited")]))
@@ -696,7 +760,7 @@ def owned_by(checkout, spec):
         yield
 
 
-@pytest.fixture(params=list(product([SECOND, THIRD], ["old owner", "old client"])), ids="-".join)
+@pytest.fixture(params=list(product([SECOND, THIRD, FOURTH], ["old owner", "old client"])), ids="-".join)
 def owner_and_client(request, releases):
     """0.1.0 has no control socket."""
     version, role = request.param
@@ -726,12 +790,12 @@ def test_pool_is_drained_through_owner_of_another_version(owner_and_client, tmp_
 # --- clients and servers ---------------------------------------------------------------------------------------------
 
 
-def served_mirror(directory, *servers):
+def served_mirror(directory, *servers, mirror=None):
     clients = ""
     for name, server in zip("abc", servers, strict=False):
         address = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
         clients += volume(name, "protocol/client", address)
-    (directory / "mirror.vol").write_text(clients + afr("mirror", *"abc"[: len(servers)]))
+    (directory / "mirror.vol").write_text(clients + (mirror or afr("mirror", *"abc"[: len(servers)])))
     return directory / "mirror.vol"
 
 
@@ -739,7 +803,7 @@ def served_mirror(directory, *servers):
     ("version", "old"),
     soak_except(
         product(COMMITS, ["a", "b", "a b", "client", "a client"]),
-        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), *product([SECOND, THIRD], ["a b", "client"])],
+        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), *product([SECOND, THIRD, FOURTH], ["a b", "client"])],
     ),
 )
 def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, run):
@@ -765,7 +829,7 @@ def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, 
     assert ("first release" in (tmp_path / "b.log").read_text()) == (client.version == FIRST)
 
 
-@pytest.mark.parametrize(("version", "old"), [(THIRD, "leaves"), (THIRD, "inner"), (THIRD, "client")])
+@pytest.mark.parametrize(("version", "old"), list(product([THIRD, FOURTH], ["leaves", "inner", "client"])))
 def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
     leaves, inner, client = (release if name == old else CURRENT for name in ("leaves", "inner", "client"))
     files = {f"f{number}": f"contents {number}" for number in range(40)}
@@ -788,15 +852,15 @@ def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
         assert {path.name: path.read_text() for path in (leaf.directory / "tree").iterdir()} == files
 
 
-@pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), (THIRD, "server"), (THIRD, "client")])
+@pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), *product([THIRD, FOURTH], ["server", "client"])])
 def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old, tmp_path):
     server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
     text = ""
-    for name in ["a", "names"] + ["copy"] * (release.version == THIRD):
+    for name in ["a", "names"] + ["copy"] * (release.version != SECOND):
         (tmp_path / name).mkdir()
         text += f"volume {name}\n type storage/posix\n option directory {tmp_path / name}\nend-volume\n"
     text, top = text + unify("pool", "names", "a"), "pool"
-    if release.version == THIRD:
+    if release.version != SECOND:
         text, top = text + volume("offsite", "features/follow", {"target": "copy"}, "pool"), "offsite"
     listening = {"bind-address": "127.0.0.1", "listen-port": 0, f"auth.addr.{top}.allow": "127.0.0.1"}
     text += volume("server", "protocol/server", listening, top)
@@ -807,7 +871,8 @@ def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old,
         client.command("mkdir", f"{spec}:/d")
         (tmp_path / "a/orphan").touch()
         output = client.command("heal", spec, status=1)
-    assert all(word in output for word in (["pool", top] if old == "server" else ["/orphan"]))
+    is_omitted = old == "server" and release.version != FOURTH
+    assert all(word in output for word in (["pool", top] if is_omitted else ["/orphan"]))
 
 
 @pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
@@ -821,6 +886,153 @@ def test_accept_warns_about_first_release_servers(releases, name, tmp_path, run,
     assert "the server of a runs the first release and cannot detect clients with the old spec" in output
     assert "b is served" not in output
     assert_same_files(files_on_bricks(tmp_path, ["new"]), expanded(OLD_FILES))
+
+
+# --- strict writes: since the fourth release -------------------------------------------------------------------------
+
+STRICT_OPTIONS = {"strict-writes": "on", "strict-reads": "on", "self-heal-daemon": "off"}
+STRICT = Layout(volume("mirror", "cluster/afr", STRICT_OPTIONS, *"abc"), ("a", "b", "c"), "a")
+TERM_RECORD = struct.Struct(">BBHQQ")  # version, partial, holders, ballot, term; an intent may follow
+
+
+def term_record(path):
+    key = "trusted.volgraph.term"
+    return os.getxattr(path, key) if key in os.listxattr(path) else TERM_RECORD.pack(1, 0, 0, 0, 0)
+
+
+def terms(directory, path):
+    """Return the term of each replica's copy, read from the bricks."""
+    return [TERM_RECORD.unpack_from(term_record(directory / name / path))[-1] for name in "abc"]
+
+
+def parked(directory):
+    return list(directory.glob("?/.glusterfs/volgraph.parked/*"))
+
+
+@since_fourth
+@pytest.mark.parametrize("metadata", ["xattr", "sidecar"])
+def test_strict_outage_and_crash_of_another_version_are_healed(writer_and_reader, metadata, tmp_path, run):
+    """The replica a misses the changes, and their client dies before it has swept what it removed."""
+    (writer, reader), spec = writer_and_reader, STRICT.create(tmp_path, metadata)
+    last = [("write_bytes", "/t/last", b"parked"), ("unlink", "/t/last"), ("crash",)]
+    writer.play(session(spec, BEFORE), session(spec, AFTER + last, "a"), status=CRASH_STATUS)
+    assert files_on_bricks(tmp_path, "a")["a b/é1"] == OLD_FILES["a b/é1"]
+    assert b"parked" in [path.read_bytes() for path in parked(tmp_path) if path.is_file()]
+    if metadata == "xattr":
+        stale, *current = terms(tmp_path, "t/a b/é1")
+        assert stale < current[0] == current[1]
+    old, new = (json.loads(each.command("status", "--format", "json", spec)) for each in (writer, reader))
+    assert new["pending"] == old["pending"] > 0
+
+    (tmp_path / "c").rename(tmp_path / "offline")  # leaves one stale and one current copy, so the terms must decide
+    assert reader.command("cat", f"{spec}:/t/a b/é1") == "new bytes"
+    reader.command("cat", f"{spec}:/t/a b/removed1", status=1)
+    (tmp_path / "offline").rename(tmp_path / "c")
+    reader.command("heal", spec)
+
+    assert parked(tmp_path) == []
+    if metadata == "xattr":
+        assert len(set(terms(tmp_path, "t/a b/é1"))) == 1
+    assert_same_files(files_on_bricks(tmp_path, "a"), NEW_FILES)
+    assert_whole(spec)
+    assert_clean(run, spec, STRICT.replicas)
+
+
+@since_fourth
+@pytest.mark.parametrize("moved_on", ["", "a", "ab"], ids=["none", "minority", "majority"])
+def test_strict_move_interrupted_under_release_is_settled(release, moved_on, tmp_path, run):
+    """The client exits when only the bricks `moved_on` have the rename, which leaves an intent on both directories."""
+
+    def has_intent():
+        return {len(term_record(path)) > TERM_RECORD.size for path in tmp_path.glob("?/t/*")}
+
+    spec, crashing = STRICT.create(tmp_path, "xattr"), tmp_path / "crashing.vol"
+    files, moved = ({f"{parent}/f": b"moves", "new/other": b"stays"} for parent in ("old", "new"))
+    release.play(session(spec, writes(files)))
+    bricks = spec.read_text().removesuffix(STRICT.volumes)
+    for name in "abc".removeprefix(moved_on):
+        bricks = bricks.replace(f"volume {name}\n", f"volume disk-{name}\n")
+        bricks += volume(name, "debug/crash-on-rename", {}, f"disk-{name}")
+    crashing.write_text(bricks + STRICT.volumes)
+    release.play(session(crashing, [("rename", "/t/old/f", "/t/new/f")]), status=CRASH_STATUS)
+    assert has_intent() == {True}
+    assert [name for name in "abc" if (tmp_path / name / "t/new/f").exists()] == list(moved_on)
+
+    succeed(run, "heal", spec)
+
+    assert has_intent() == {False}
+    assert files_on_bricks(tmp_path, "a") in ([files, moved] if moved_on else [files])
+    assert_clean(run, spec, STRICT.replicas)
+
+
+@since_fourth
+def test_json_status_of_strict_mirror_keeps_its_keys(release, tmp_path):
+    spec = STRICT.create(tmp_path, "sidecar")
+    removal = [("unlink", "/t/f"), ("crash",)]
+    release.play(session(spec, writes({"f": b"old"})), session(spec, removal, "a"), status=CRASH_STATUS)
+
+    old, new = (key_paths(json.loads(each.command("status", "--format", "json", spec))) for each in (release, CURRENT))
+    assert any(path.endswith("parked") for path in old)
+    assert old - new == set()
+
+
+@since_fourth
+def test_strict_mirror_is_converted_back_by_another_version(writer_and_reader, tmp_path, run):
+    (writer, reader), spec = writer_and_reader, STRICT.create(tmp_path, "xattr")
+    writer.play(session(spec, writes({"f": b"old"})), session(spec, writes({"f": b"new"}), "a"))
+    spec.write_text(spec.read_text().replace("strict-writes on", "strict-writes off"))
+    reader.command("cat", f"{spec}:/t/f", status=1)
+
+    reader.command("convert", spec)
+
+    assert terms(tmp_path, "t/f") == [0, 0, 0]
+    assert writer.command("cat", f"{spec}:/t/f") == "new"
+    assert_clean(run, spec, STRICT.replicas)
+
+
+APPENDS = 30
+APPENDER = f"""
+import sys, time, volgraph
+spec, name = sys.argv[1:]
+with volgraph.open_sync(spec) as vol:
+    vol.write_bytes("/ready/" + name, b"")
+    while len(vol.listdir("/ready")) < 2:
+        time.sleep(0.01)
+    for number in range({APPENDS}):
+        with vol.open("/t/log", "at") as file:
+            file.write(f"{{name}} {{number}}\\n")
+"""
+
+
+@since_fourth
+@pytest.mark.parametrize("old", soak_except(["a b", "b c", "a b c", "c"], ci=["a b", "c"]))
+def test_mixed_version_clients_and_servers_share_strict_mirror(release, old, tmp_path, run):
+    """`old` lists the servers that run the release. Both clients append while c is offline, and read while a is."""
+    clients = {"old": release, "new": CURRENT}
+
+    def server(name, port=0):
+        return our_server(tmp_path, name, port, checkout=(release if name in old.split() else CURRENT).directory)
+
+    with ExitStack() as stack:
+        b = stack.enter_context(server("b"))
+        with server("a") as a:
+            with server("c") as c:
+                spec = served_mirror(tmp_path, a, b, c, mirror=STRICT.volumes)
+                release.play(session(spec, [("mkdir", "/ready"), *writes({"log": b""})]))
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(lambda name: clients[name].python("-c", APPENDER, spec, name), clients))
+        stack.enter_context(server("c", c.port))
+        assert (tmp_path / "c/t/log").read_text() == ""
+
+        (log,) = {client.command("cat", f"{spec}:/t/log") for client in clients.values()}
+        for name in clients:
+            assert re.findall(rf"^{name} (\d+)$", log, re.MULTILINE) == list(map(str, range(APPENDS)))
+        release.play(session(spec, writes({"old": b"by the release"})))
+        stack.enter_context(server("a", a.port))
+        succeed(run, "heal", spec)
+
+        assert files_on_bricks(tmp_path, "a") == {"log": log.encode(), "old": b"by the release"}
+        assert_clean(run, spec, STRICT.replicas)
 
 
 # --- lost specs ------------------------------------------------------------------------------------------------------
@@ -841,7 +1053,7 @@ def released_volume(release, cluster, directory):
 
 
 @pytest.mark.parametrize(
-    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD], [OLD_MIRROR, OLD_POOL])]
+    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD, FOURTH], [OLD_MIRROR, OLD_POOL])]
 )
 def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
     lost = released_volume(release, cluster, tmp_path)

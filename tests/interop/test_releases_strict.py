@@ -1,4 +1,7 @@
-"""Every earlier release is refused by a mirror with strict-writes, and can use it again after a conversion back."""
+"""A release before 0.3.0 is refused by a mirror with strict-writes, and can use it again after a conversion back.
+
+`test_releases.py` has the releases that support the mode.
+"""
 
 import errno
 from contextlib import ExitStack
@@ -26,7 +29,7 @@ for spec in sys.argv[1:]:
 """
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+@pytest.fixture(scope="module", params=[version for version in COMMITS if version < "0.3.0"])
 def release(request, tmp_path_factory):
     return extract(request.param, tmp_path_factory.mktemp("release"))
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-COMMITS = {"0.1.0": "c4fd224", "0.2.0": "53cf0147", "0.2.0+1f7b6c73": "1f7b6c73"}
+COMMITS = {"0.1.0": "c4fd224", "0.2.0": "53cf0147", "0.2.0+1f7b6c73": "1f7b6c73", "0.3.0": "25981a08"}
 """By version. The third release also reports 0.2.0, so a local version label distinguishes it here."""
 SCRIPTS = Path(__file__).parent
 

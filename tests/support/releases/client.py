@@ -2,7 +2,8 @@
 
 The argument is a Python literal: a sequence of sessions `(spec, offline, calls)`. Each session moves the `offline`
 brick directories aside, opens the volume, makes the calls and closes it. A call is the name of a `VolumeSync` method
-and its arguments. An argument `(pattern, count)` stands for `pattern * count`.
+and its arguments. An argument `(pattern, count)` stands for `pattern * count`. The call `("crash",)` exits without
+closing the volume.
 
 If the release has the example `FsspecBrick`, specs can use it as `storage/fsspec`.
 """
@@ -25,6 +26,11 @@ class CrashOnRename(volgraph.Translator):
         os._exit(CRASH_STATUS)
 
 
+def bring_back(directories):
+    for directory in directories:
+        os.rename(f"{directory}.offline", directory)
+
+
 def main():
     types = {"debug/crash-on-rename": CrashOnRename}
     if os.path.exists(FSSPEC_BRICK):
@@ -34,9 +40,11 @@ def main():
             os.rename(directory, f"{directory}.offline")
         with volgraph.open_sync(spec, types=types) as vol:
             for method, *arguments in calls:
+                if method == "crash":
+                    bring_back(offline)
+                    os._exit(CRASH_STATUS)
                 getattr(vol, method)(*(each[0] * each[1] if isinstance(each, tuple) else each for each in arguments))
-        for directory in offline:
-            os.rename(f"{directory}.offline", directory)
+        bring_back(offline)
 
 
 if __name__ == "__main__":
