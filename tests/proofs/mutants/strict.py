@@ -5,6 +5,7 @@ Each is found by the simulation's check of linearizability, in a schedule of `te
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from functools import partial
 from unittest import mock
 
@@ -36,8 +37,22 @@ def returning(owner, name, value=None):
     return partial(mock.patch.object, owner, name, return_value=value)
 
 
+@contextmanager
+def without_assertions():
+    """Disable the assertions that a planted bug would trip, so that the simulation has to find it by its effect."""
+    with (
+        mock.patch.multiple(Hold, assert_reservation=mock.DEFAULT, assert_committed=mock.DEFAULT),
+        mock.patch.multiple(Copier, assert_source=mock.DEFAULT, assert_flagged=mock.DEFAULT),
+    ):
+        yield
+
+
 def by_schedule(schedule):
-    return lambda: next(iter(failures(schedule)), "")
+    @without_assertions()
+    def detect():
+        return next(iter(failures(schedule)), "")
+
+    return detect
 
 
 def complete(copies):

@@ -134,6 +134,16 @@ class Copier:
         self.created: list[Gfid] = []
         """The placeholders that were created for entries."""
 
+    def assert_source(self, copies: rules.Copies) -> None:
+        """Rule 4: the source is a complete copy of the highest term, counting the terms of partial copies."""
+        record = copies[self.source].record
+        assert not record.partial, copies
+        assert all(copy.record.term <= record.term for copy in copies.values()), copies
+
+    def assert_flagged(self, sink: int) -> None:
+        """Rule 6: a sink is flagged as partial before it is overwritten."""
+        assert sink not in self._hold.live or self._hold.seen[sink].copy.record.partial
+
     async def image(self, replica: int) -> Image:
         if replica not in self._images:
             hold = self._hold
@@ -203,6 +213,7 @@ class Copier:
 
     async def overwrite(self, sink: int) -> None:
         hold = self._hold
+        self.assert_flagged(sink)
         good, old = await self.image(self.source), await self.image(sink)
         self._log_overwrite(sink, good, old)
         if good.iatt.is_dir:

@@ -147,7 +147,10 @@ def _chain(node: Translator, steps: Sequence[Step]) -> Awaitable[Sequence[Outcom
 
 
 class Hold:
-    """The lock and dirty flag of one object. `members <= seen.keys() <= live` always holds."""
+    """The lock and dirty flag of one object. `members <= seen.keys() <= live` always holds.
+
+    Assertions concern only this client's logic. No reply, stored record or loss of a replica can make one fail.
+    """
 
     def __init__(self, afr: ReplicaSet, gfid: Gfid, read_only: bool = False) -> None:
         self.afr, self.gfid, self.loc = afr, gfid, Loc(gfid)
@@ -177,7 +180,7 @@ class Hold:
 
     @property
     def settled(self) -> bool:
-        return self.is_majority(self.members)
+        return rules.is_majority(len(self.members), self.replicas)
 
     @property
     def reusable(self) -> bool:
@@ -234,6 +237,7 @@ class Hold:
         """Return a replica for one request. Raise `QuorumLost` if it may have lost the lock."""
         if replica not in self.live:
             raise self.lost()
+        assert replica in self._locked, "rule 1: requests are sent only under the lock"
         return self.afr.children[replica]
 
     async def ask(self, replica: int, request: Callable[[Translator], Awaitable[R]], *expected: int) -> R:
@@ -257,6 +261,8 @@ class Hold:
         return {replica: outcome.value for replica, outcome in outcomes.items() if replica in self.live}
 
     async def store(self, records: Mapping[int, Record], request: Request) -> None:
+        assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
+        assert all(record.term <= record.ballot for record in records.values()), records
         call = self.call.with_xdata(request.xdata)
 
         def send(replica: int) -> Awaitable[Any]:
@@ -283,6 +289,7 @@ class Hold:
 
     async def acquire(self) -> None:
         """Lock all online replicas. After a conflict they are awaited in the order that all clients use."""
+        assert not self._locked, "a hold is acquired once"
         if busy := await self._lock(self.live, LockCommand.SET):
             later = sorted(replica for replica in self.live if replica >= min(busy))
             await self._unlock([replica for replica in self._locked if replica > min(busy)])  # also those that failed
@@ -293,6 +300,7 @@ class Hold:
             for replica, error in damaged.items():  # they may be the only copies of the newest term
                 self.drop(replica, error)
         self.members = set(rules.current(self.copies))
+        assert self.members <= self.seen.keys() <= self.live <= self._locked
         if self.members != self.live:  # another client may have left out a copy that this one still reads
             self.afr.replicas.invalidate(self.gfid)
         if self.settled:
@@ -310,7 +318,7 @@ class Hold:
         ]
         self._locked.update(replicas)
         for replica, results in (await self.round(replicas, lambda each: _chain(self.node(each), steps))).items():
-            if results[0].errno == errno.EAGAIN:
+            if results[0].errno == errno.EAGAIN and command is LockCommand.SET:
                 self._locked.remove(replica)
                 busy.append(replica)
             elif not (results[0].ok and results[-1].errno in ABSENT):
@@ -323,6 +331,8 @@ class Hold:
     async def release(self) -> None:
         self.expired = True
         await self._unlock(set(self._locked))
+        self.live.clear()
+        assert not self.seen, "every copy was under the lock"
 
     async def _unlock(self, replicas: Collection[int]) -> None:
         afr, call = self.afr, self.call.with_xdata(Request.PLAIN.xdata)
@@ -341,6 +351,7 @@ class Hold:
         seen = self.seen.get(replica)
         if seen is None or not seen.withdraw or seen.copy.record.intent:
             return []
+        assert not self.read_only, "rule 7: a hold that has set no dirty flag clears none"
         values = {DIRTY_KEY: packed(Kind.DATA, -seen.withdraw)}
         if replica in self.members and not rules.lacks_holder(seen.copy.record, len(self.members), self.replicas):
             for other, key in enumerate(self.afr.replicas.keys.pending):
@@ -357,6 +368,7 @@ class Hold:
             each for each in step.replicas & self.live if step.action is Action.STAMP or not self.seen[each].damage
         ]
         records = {each: self.seen[each].copy.record for each in replicas}
+        self.assert_reservation(step.action, replicas, stamp.term)
         after = {each: rules.record_after(step.action, record, stamp) for each, record in records.items()}
         await self.store(after, rules.syncs(step.action))
 
@@ -372,6 +384,7 @@ class Hold:
 
         If some of them fail meanwhile, the rest begin another term.
         """
+        assert not self.in_flight, "no term begins beside a change or another term"
         copies = {replica: copy for replica, copy in self.copies.items() if replica in participants}
         with changing([self]):
             self.require_quorum(copies)
@@ -386,6 +399,7 @@ class Hold:
             self.members = self.live.intersection(copies)
             for replica in self.members:
                 seen = self.seen[replica]
+                assert seen.copy.record == stamp, "rule 6: every member has stored the stamp"
                 seen.copy, seen.withdraw = Copy(stamp), unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA]
             self.afr.replicas.invalidate(self.gfid)
         await self.commit()
@@ -401,6 +415,27 @@ class Hold:
                 await all_settled([*self.in_flight])
             else:
                 await self.begin_term(self.members, self.record.intent)
+        self.assert_committed()
+
+    # --- invariants that planted bugs disable, so that the simulation must find their effect --------------------------
+
+    def assert_reservation(self, action: Action, replicas: Collection[int], term: int) -> None:
+        """Rule 5: a new term exceeds every ballot seen, and is reserved on a copy before any other step there."""
+        if action is Action.RESERVE:
+            assert all(seen.copy.record.ballot < term for seen in self.seen.values()), (term, self.copies)
+        else:
+            assert all(self.seen[each].damage or self.seen[each].copy.record.ballot == term for each in replicas)
+
+    def assert_committed(self) -> None:
+        """Rule 3: the members are a majority, are all holders of one term, and are clean apart from an intent."""
+        assert self.members <= self.seen.keys() <= self.live
+        count, record = len(self.members), self.seen[min(self.members)].copy.record
+        assert 2 * count > self.replicas, self.members
+        assert count >= (record.holders or self.replicas), (self.members, record)
+        for replica in self.members:
+            copy = self.seen[replica].copy
+            assert (copy.record.term, copy.record.intent) == (record.term, record.intent), (copy, record)
+            assert not (copy.dirty or copy.unverified or copy.record.partial), copy
 
 
 @contextmanager

@@ -115,6 +115,7 @@ class Names:
             root = await self._recovery.settle(transaction, ROOT_GFID)
             await root.begin_term(root.members, above=max((c.record.ballot for c in new.copies.values()), default=0))
             term = root.record.term
+            assert all(copy.record.ballot < term for copy in new.copies.values()), "rule 22: it outranks old copies"
             parent.members &= new.live
             holders = await transaction.commit([parent])
         xattrs = {**self._first_xattrs(holders, term), DIRTY_KEY: ONE}

@@ -325,6 +325,7 @@ class Recovery:
         self, transaction: Transaction, hold: Hold, intent: Intent | None, everywhere: bool, chosen: int | None
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
+        assert not (transaction.is_shared or transaction.read_only), "a recovery has exclusive holds with dirty flags"
         sources = rules.sources(hold.copies)
         is_enough = not everywhere and not transaction.failed_before and hold.is_majority(sources)
         if hold.is_dir and not is_enough:
@@ -336,6 +337,7 @@ class Recovery:
             await self._correct_old_entry(transaction, copier, intent)
         trusted = hold.members & intact if copier.source in hold.members & intact else {copier.source}
         sinks = await copier.find_sinks(participants - trusted)
+        assert copier.source in participants - sinks, "rule 6: the source is stamped, and never overwritten"
         if sinks and is_enough and hold.live - participants:  # a partial and a stale copy could not serve together
             return await self._equalize(transaction, hold, intent, True, chosen)
         if not sinks and hold.members == participants:
@@ -364,7 +366,8 @@ class Recovery:
 
         Any of `rules.sources` is safe. Those that are clean and intact, and have not failed before, are preferred.
         """
-        sources, failed = rules.sources(hold.copies), transaction.failed_before
+        copies = hold.copies
+        sources, failed = rules.sources(copies), transaction.failed_before
         if not sources and chosen is not None and chosen in hold.seen:
             return Copier(transaction, hold, chosen), frozenset()
         if not sources:
@@ -377,6 +380,7 @@ class Recovery:
             copier.source = min(candidates or intact)
         if not hold.members and len(candidates) > 1:
             await copier.choose_among_dirty(candidates)
+        copier.assert_source(copies)
         return copier, intact
 
     async def _correct_old_entry(self, transaction: Transaction, copier: Copier, intent: Intent) -> None:
@@ -408,6 +412,9 @@ async def sync_entries(transaction: Transaction, directory: Hold) -> None:
 
 async def store_intent(transaction: Transaction, both: Sequence[Hold], intent: Intent | None) -> None:
     """Sync the directories of an intent, and commit it on them, or its removal."""
+    assert not transaction.is_shared, "no other change runs under an intent"
+    assert intent is None or {hold.gfid for hold in both} == {*intent.directories}, "rule 16: both store the intent"
     records = {hold: dict.fromkeys(hold.members, hold.record._replace(intent=intent)) for hold in both}
     await run_concurrently(lambda hold: hold.store(records[hold], Request.SYNC_BEFORE | Request.SYNC_AFTER), both)
     await transaction.commit(both)
+    assert all(hold.seen[each].copy.record.intent == intent for hold in both for each in hold.members)

@@ -76,7 +76,10 @@ class Transaction:
             for hold in changed:
                 hold.members &= members
                 await hold.commit()
-            if members == common_members(holds):
+            is_stable = members == common_members(holds)
+            for hold in changed:  # a term that a concurrent transaction was beginning may have restored a member
+                is_stable &= hold.members == members
+            if is_stable:
                 return members
 
     async def change(
@@ -86,6 +89,7 @@ class Transaction:
 
         Return those outcomes, which may be refusals. After an exception, the change may still take effect.
         """
+        assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         afr, members = self.afr, await self.commit(changed, unchanged)
         self.sent = True
         with finishing(changed):
@@ -96,6 +100,8 @@ class Transaction:
                     error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")
                     for hold in changed:
                         hold.drop(replica, error)
+                for hold in changed:
+                    assert hold.members <= agreed.keys(), "rule 3: every member has applied the change"
             await self.commit(changed)
         afr.changed()
         return agreed
@@ -168,6 +174,7 @@ class Queue:
                 return
             if not is_reusable:
                 ticket.claim = None
+            assert ticket.claim is not None or not self.running, "an exclusive ticket runs alone"
             self.running.append(self.waiting.pop(0))
             ticket.granted.resolve(None)
 
@@ -248,12 +255,15 @@ class Holds:
         tickets: dict[Gfid, Ticket] = {}
         try:
             for gfid in sorted(claims):
+                assert not tickets or gfid > max(tickets), "rule 12: holds are taken in gfid order"
                 ticket = tickets[gfid] = self._enqueue(gfid, claims[gfid])
                 await ticket.granted
                 queue = self._queues[gfid]
                 if queue.hold is None or (ticket.claim is None and not queue.hold.reusable):
+                    assert queue.running == [ticket], "no other transaction uses a hold that is replaced"
                     await self._renew(gfid, queue, transaction.read_only)
                 assert queue.hold is not None
+                assert transaction.read_only or not queue.hold.read_only, "a hold without a dirty flag is not reused"
                 transaction.holds[gfid], queue.used = queue.hold, True
                 transaction.is_shared |= ticket.claim is not None
             return await operation(transaction)
@@ -292,6 +302,8 @@ class Holds:
         (queue.running if ticket.granted.settled else queue.waiting).remove(ticket)
         queue.grant()
         if queue.hold is None and not queue.running:
+            assert not queue.waiting, "the first ticket of an idle queue is granted"
+            assert queue.closing is None, "a release has a ticket"
             del self._queues[gfid]
 
     def _close(self, gfid: Gfid) -> ReplyFuture[None]:
@@ -308,6 +320,7 @@ class Holds:
 
         async def release() -> None:
             await ticket.granted
+            assert queue.running == [ticket], "no transaction uses a hold that is released"
             if queue.hold is not None:
                 await queue.hold.release()
 
