@@ -8,8 +8,8 @@ import pytest
 
 import volgraph
 from tests.support.cluster.shared_mirror import shared_mirror
-from tests.support.cluster.strict_healing import strict_volume
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd
+from tests.support.cluster.strict_healing import new_stores, strict_volume
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc
 from volgraph.testing import LATE, OK, FaultInjector, failing, short
 from volgraph.translators import Afr, Posix
 from volgraph.translators.common.parking import RECORD_KEY
@@ -19,6 +19,41 @@ pytestmark = pytest.mark.anyio
 
 def on(fop, fate):
     return lambda moment: fate if moment.fop == fop else OK
+
+
+@pytest.mark.virtual_time
+async def test_concurrent_term_does_not_restore_a_replica_that_rmdir_leaves_out():
+    async with strict_volume(new_stores("abcde"), eager_entry_lock="on") as s, anyio.create_task_group() as tasks:
+        await s.vol.mkdir("/v")
+        await s.cut("d")
+        await s.vol.chmod("/v", 0o700)
+        await s.cut("")
+        victim = Loc(s.bricks["a"].image()["/v"].gfid, ROOT_GFID, b"v")
+        await s.vol.symlink("x", "/first")
+        s.refuse("e", "symlink")
+        s.links["a"].watch(lambda moment: LATE if moment.fop == "xattrop" and not s.links["a"].owing else OK)
+        tasks.start_soon(s.vol.symlink, "x", "/second")  # loses e, and begins a term with d
+        await anyio.sleep(0.01)
+        s.links["a"].watch(None)
+        tasks.start_soon(s.afr.rmdir, Call(), victim, 0)
+        await anyio.sleep(0.01)
+        s.links["a"].catch_up()
+        await anyio.sleep(0.01)
+        await s.cut("")
+        s.links["e"].watch(None)
+        await s.vol.heal()
+        await s.assert_converged()
+
+
+@pytest.mark.virtual_time
+async def test_replica_that_refuses_a_blocking_lock_leaves_the_hold():
+    async with strict_volume() as s:
+        await s.vol.write_bytes("/f", b"data")
+        await s.afr.rest()
+        for name in "ab":
+            s.refuse(name, "inodelk", errno.EAGAIN)
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EAGAIN):
+            await s.vol.chmod("/f", 0o600)
 
 
 @pytest.mark.virtual_time
