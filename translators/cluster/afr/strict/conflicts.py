@@ -9,17 +9,18 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
 from volgraph.graph.healing import Resolution
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import copy_sparse
 
 from ..mirror.heal.compare import compare_bytes
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
+from ..mirror.query import unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import GfidLocator, find_on, path_of_directory
 from .survey import Survey
@@ -28,16 +29,23 @@ log = get_logger("afr")
 
 
 async def choose_source(
-    afr: ReplicaSet, found: Survey, groups: Sequence[frozenset[int]], resolution: Resolution | None
+    afr: ReplicaSet,
+    found: Survey,
+    groups: Sequence[frozenset[int]],
+    unknown: Mapping[int, OSError],
+    resolution: Resolution | None,
 ) -> int | None:
     """Choose among groups of equal copies, and save the others. Return None if the operator has to decide.
 
     Without a named source, the largest group wins. No other rule applies, as a partial copy has any size and mtime.
+    An `unknown` copy could not be compared. It may belong to any group, or be a version that nothing would save.
     """
     choices = {afr.replicas.name_of(replica): group for group in groups for replica in group}
     winners, *others = sorted(groups, key=len, reverse=True)
-    is_outvoted = bool(others) and len(winners) > len(others[0])
+    is_outvoted = bool(others) and len(winners) > len(others[0]) + len(unknown)
     if resolution is not None and resolution.source in choices:
+        if unknown and not resolution.discard:
+            raise unchecked_error(afr, unknown)
         winners, why = choices[resolution.source], "the operator has chosen it"
     elif is_outvoted:
         why, resolution = "most copies agree with it", None
@@ -48,16 +56,21 @@ async def choose_source(
     source = min(winners)
     if not (resolution and resolution.discard):
         for loser in [min(each) for each in groups if each != winners]:
-            if not found.iatts.keys() >= {source, loser}:
-                raise fail(errno.ENOTCONN, found.gfid)
-            pair = {each: found.iatts[each] for each in (source, loser)}
-            if found.is_dir and resolution is not None:
-                await _require_no_other_entries(afr, found, source, loser)
-            has_data = pair[loser].is_file and pair[loser].size
-            if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
-                await _save(afr, loser, pair[loser])
+            await _preserve(afr, found, source, loser, is_requested=resolution is not None)
     afr.heal_log.record(Step.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
     return source
+
+
+async def _preserve(afr: ReplicaSet, found: Survey, source: int, loser: int, is_requested: bool) -> None:
+    """Save a losing file. Refuse the operator's choice of a directory if that would lose entries."""
+    if not found.iatts.keys() >= {source, loser}:
+        raise unchecked_error(afr, found.unknown) if found.unknown else fail(errno.ENOTCONN, found.gfid)
+    pair = {each: found.iatts[each] for each in (source, loser)}
+    if found.is_dir and is_requested:
+        await _require_no_other_entries(afr, found, source, loser)
+    has_data = pair[loser].is_file and pair[loser].size
+    if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
+        await _save(afr, loser, pair[loser])
 
 
 async def _require_no_other_entries(afr: ReplicaSet, found: Survey, source: int, loser: int) -> None:
@@ -84,7 +97,7 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
         await afr.fsync(call, Fd(gfid, os.O_RDWR), 0)
         await afr.fsyncdir(call, Fd(loc.parent, is_dir=True), 0)
     except OSError:
-        with ignoring(log):
+        with best_effort(log):
             await afr.unlink(call, loc)
         raise
     path = os.fsdecode(os.path.join(await path_of_directory(afr, place.parent), place.name))

@@ -7,7 +7,7 @@ import stat as mode_bits
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import NamedTuple
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
@@ -24,8 +24,9 @@ from ..mirror.changelog import ZEROS, Update
 from ..mirror.heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..mirror.heal.decisions import Step
 from ..mirror.journal import journal_from_above
+from ..mirror.query import query
 from . import rules
-from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_in
+from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, inspecting, seen_in, unknown_among
 from .rules import Action, Record
 from .transaction import Transaction
 
@@ -98,11 +99,12 @@ async def add_placeholders(hold: Hold) -> None:
 
     The recovery of its parent may have added a placeholder since the lock was taken.
     """
-    afr, asking = hold.afr, inspecting(hold.afr, hold.call)
-    found = await ask_each(afr, hold.live - hold.seen.keys(), lambda each: hold.node(each).lookup(asking, hold.loc))
-    for replica, seen in seen_in(afr, found, hold.gfid).items():
+    lookups = await query(hold.afr, inspecting(hold.afr, hold.call), hold.loc, hold.live - hold.seen.keys())
+    for replica, seen in seen_in(hold.afr, lookups, hold.gfid).items():
         if replica in hold.live:
             hold.seen[replica] = seen
+    for replica, error in unknown_among(lookups.partition().unknown).items():
+        hold.drop(replica, error)
     call = hold.call.with_xdata({"gfid-req": hold.gfid, **PLACEHOLDER_XATTRS})
     name = parked_name(hold.gfid, ROOT_GFID, hold.afr.seams.random.getrandbits(63))
     loc, lacking = Loc(parent=PARKING_GFID, name=name), hold.live - hold.seen.keys()
@@ -174,6 +176,20 @@ class Copier:
             if (image := self._images.get(replica)) and image.iatt.is_file and not copy.unverified
         }
         self.source = min((each for each in order if each in files), key=files.__getitem__, default=order[0])
+
+    async def choose_among_clean(self, candidates: Collection[int], dirty: Collection[int]) -> None:
+        """Prefer a source that a dirty copy equals.
+
+        A scrub leaves a copy dirty if it cannot read it. Overwriting that from a rotten one would give the rot a
+        majority.
+        """
+        order = sorted(candidates, key=lambda each: (each != self.source, each))
+        for source, witness in product(order, sorted(dirty)):
+            self.source = source
+            with suppress(QuorumLost):
+                if await self.is_equal(witness):
+                    return
+        self.source = order[0]
 
     async def is_equal(self, replica: int) -> bool:
         if (pair := frozenset((self.source, replica))) not in self._equal:

@@ -37,7 +37,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY
 
 from ..mirror.assembly import Assembly
@@ -243,7 +243,9 @@ class StrictFops(ProtocolFops):
         reply: Changed = await self._change(fop, call, there, with_current_time(self._afr, new))
         if (new.mode or 0) & S_ISVTX:  # `Names` reads this bit from the hold
             self._holds.expire(there.gfid)
-        reply.post = reply.post and await self._reader.with_links(reply.post)
+        if reply.post is not None:
+            with best_effort(log):  # the change itself has succeeded
+                reply.post = await self._reader.with_links(reply.post)
         return reply
 
     def change_xattrs(
@@ -333,7 +335,7 @@ class StrictFops(ProtocolFops):
     async def _current_attributes(self, call: Call, iatt: Iatt) -> Iatt:
         """Replace attributes that came from a replica of the directory, whose copy of the file may be stale."""
         if call.attributes and not iatt.is_dir and not self._afr.replicas.all_good(iatt.gfid):
-            with ignoring(log):  # the change itself has succeeded
+            with best_effort(log):  # the change itself has succeeded
                 return (await self._reader.lookup(call.with_xdata(None), Loc(iatt.gfid))).iatt
         return iatt
 

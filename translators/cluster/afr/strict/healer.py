@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 
@@ -16,6 +16,7 @@ from volgraph.graph import ROOT_GFID, Gfid, Loc, XattropKind, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.healing import HealCode, HealItem, HealReport, Resolution
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.walk import count_entries
 from volgraph.translators.common.parking import Request
@@ -28,6 +29,7 @@ from ..mirror.heal.service import HealService, OnHealed, ignore
 from ..mirror.heal.throttle import OBJECT_BYTES, HealProgress, Throttle
 from ..mirror.membership.resync import trust_rebuilt
 from ..mirror.policy import Policy
+from ..mirror.query import DEFINITE
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import QUICK_BYTES_MAX
 from ..mirror.report import replica_errors
@@ -35,8 +37,10 @@ from ..mirror.scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
 from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
-from .survey import Need, Survey, names, survey
+from .survey import Need, Survey, names, report_unknown, survey
 from .sweep import Sweeper
+
+log = get_logger("afr")
 
 PASSES_MAX = 8
 """One recovery may enable another, so a heal repeats its search. Busy clients could keep it going forever."""
@@ -99,11 +103,40 @@ class StrictHealer(HealService):
             found |= await unverified(afr, replica)
         return found
 
+    async def _indexed(self, unknown: dict[int, OSError]) -> set[Gfid]:
+        """Return the candidates of a heal. A minority that cannot list its indices is added to `unknown`."""
+        try:
+            return await self.candidates(False)
+        except OSError:
+            found, readable = set[Gfid](), set(self.afr.replicas.up)
+            for replica in sorted(readable):
+                try:
+                    found |= await self.candidates(False, [replica])
+                except OSError as error:
+                    unknown[replica] = error
+                    readable.remove(replica)
+            if not rules.is_majority(len(readable), len(self.afr.children)):
+                raise
+            return found
+
+    async def _undecided(self, unknown: dict[int, OSError]) -> Collection[Gfid]:
+        """Return the conflicts that scrubs have recorded. A replica whose root cannot be read is added to `unknown`."""
+        try:
+            return (await history_of(self.afr)).undecided
+        except OSError:
+            found = set[Gfid]()
+            for replica in sorted(self.afr.replicas.up):
+                try:
+                    found.update((await self.afr.replicas.root(replica).load("history")).history.undecided)
+                except OSError as error:
+                    unknown[replica] = error
+            return found
+
     async def outstanding(self) -> set[Gfid]:
         return {*await super().outstanding(), *await self.sweeper.parked()}
 
     async def unhealed(self, gfids: Iterable[Gfid], undecided: Collection[Gfid] = ()) -> list[Survey]:
-        """Survey objects, and return those that need a heal now or when a replica returns."""
+        """Survey objects, and return those that need a heal now or when a replica returns, or have an unknown copy."""
         found = list[Survey]()
 
         async def check(gfid: Gfid) -> None:
@@ -120,8 +153,9 @@ class StrictHealer(HealService):
         return sorted(found, key=lambda each: each.gfid)
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
-        found = await self.unhealed(await self.candidates(False, on), (await history_of(self.afr)).undecided)
-        return _report(each.as_item(self.afr) for each in found)
+        unknown = dict[int, OSError]()
+        found = await self.unhealed(await self.candidates(False, on), await self._undecided(unknown))
+        return _report(self.afr, {each.gfid: each.as_item(self.afr) for each in found}, unknown)
 
     # --- healing -----------------------------------------------------------------------------------------------------
 
@@ -160,10 +194,11 @@ class StrictHealer(HealService):
                     if not self.may_heal:
                         raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
                     if run.is_requested:
-                        run.suspects = {*run.suspects, *(await history_of(self.afr)).undecided}
+                        run.recorded = await self._undecided(run.unknown)
+                        run.suspects = {*run.suspects, *run.recorded}
                     await (self._heal_volume(run) if scope is None else self._heal_scope(run, scope))
                     if run.is_requested:
-                        await note_undecided(self.afr, run.undecided - run.compared, resolved=run.compared)
+                        await self._record_conflicts(run)
             except OSError as error:
                 if scope is None and error.errno != errno.ENOTCONN:  # `status` shows an outage anyway
                     self._set_trouble(f"failed: {error.strerror}")
@@ -171,12 +206,18 @@ class StrictHealer(HealService):
             finally:
                 self._progresses.remove(run.progress)
                 self.heal_progress = self._progresses[-1] if self._progresses else None
-        report = _report(run.left.values())
+        report = _report(self.afr, run.left, run.unknown)
         report.healed, report.unlisted = list(run.healed.values()), run.unlisted
         if report.healed:
             self.afr.changed()
         self.publish(None if scope is None else next(iter(scope), ROOT_GFID), run.verify, report)
         return report
+
+    async def _record_conflicts(self, run: HealRun) -> None:
+        """Update the recorded conflicts. The heal fails if a new one is not recorded, as `status` would miss it."""
+        found = run.undecided - run.compared
+        with nullcontext() if found.difference(run.recorded) else best_effort(log):
+            await note_undecided(self.afr, found, resolved=run.compared)
 
     async def _heal_scope(self, run: HealRun, scope: Collection[Gfid]) -> None:
         await run.heal_paths_to(scope)
@@ -208,9 +249,8 @@ class StrictHealer(HealService):
                     await afr.resync_markers.end([replica])
         self._set_trouble("")
         if run.healed or run.verify:
-            await heal_ended(
-                afr, run.verify and all(map(has_stayed, range(len(members)))), run.undecided - run.compared
-            )
+            is_scrubbed = run.verify and run.has_checked_all and all(map(has_stayed, range(len(members))))
+            await heal_ended(afr, is_scrubbed, run.undecided - run.compared)
             await prune_conflict_copies(afr)
 
     async def _drain_indices(self, run: HealRun) -> None:
@@ -218,11 +258,11 @@ class StrictHealer(HealService):
         afr = self.afr
         for _ in range(PASSES_MAX):
             before, destroyed = (run.repairs, afr.replicas.epoch), 0
-            await run.heal_all({*await self.candidates(False), *run.left, *run.suspects}, are_indexed=True)
+            await run.heal_all({*await self._indexed(run.unknown), *run.left, *run.suspects}, are_indexed=True)
             try:
                 destroyed = await self.sweeper.sweep()
             except OSError:
-                if not run.left and before[1] == afr.replicas.epoch:  # otherwise the cause is known
+                if not (run.left or run.unknown) and before[1] == afr.replicas.epoch:  # otherwise the cause is known
                     raise
             if before == (run.repairs, afr.replicas.epoch) and not (destroyed and run.left):
                 break
@@ -240,9 +280,12 @@ async def flag_unverified(afr: ReplicaSet, replica: int) -> None:
                 raise
 
 
-def _report(unhealed: Iterable[HealItem]) -> HealReport:
-    report = HealReport()
-    for item in unhealed:
+def _report(afr: ReplicaSet, unhealed: Mapping[Gfid, HealItem], unknown: Mapping[int, OSError]) -> HealReport:
+    """Sort the items by outcome. The root stands for what the `unknown` replicas have failed to list."""
+    report, items = HealReport(), dict(unhealed)
+    if unknown and not (root := items.setdefault(ROOT_GFID, HealItem(ROOT_GFID))).errors and not root.conflicts:
+        report_unknown(afr, root, unknown)
+    for item in items.values():
         has_failed = any(code != errno.ENOTCONN for _, code in item.errors)
         (report.split_brain if item.conflicts else report.failed if has_failed else report.pending).append(item)
     return report
@@ -272,6 +315,10 @@ class HealRun:
     compared: set[Gfid] = field(init=False, factory=set)
     undecided: set[Gfid] = field(init=False, factory=set)
     """The objects for which a comparison has left a `Need.DECISION`."""
+    recorded: Collection[Gfid] = field(init=False, default=())
+    """Those that earlier heals have left."""
+    unknown: dict[int, OSError] = field(init=False, factory=dict)
+    """The errors of the replicas whose indices or history could not be read."""
     progress: HealProgress = field(init=False)
     _queued: set[Gfid] = field(init=False, factory=set)
     _removed: set[Gfid] = field(init=False, factory=set)
@@ -280,6 +327,11 @@ class HealRun:
     def __attrs_post_init__(self) -> None:
         self._afr = self.healer.afr
         self.progress = HealProgress(self._afr.seams.clock, self.pace, waiting=self._queued)
+
+    @property
+    def has_checked_all(self) -> bool:
+        """Whether no error may have hidden a difference between copies."""
+        return not self.unknown and all(code in DEFINITE for item in self.left.values() for _, code in item.errors)
 
     def has_completed(self, replica: int) -> bool:
         name = self._afr.replicas.name_of(replica)
@@ -393,8 +445,12 @@ class HealRun:
             found = await survey(self._afr, gfid)
             if isinstance(error, OnlyPartialCopies) and (error.gfid != gfid or found.need is not Need.SOURCE):
                 raise
-            groups = error.groups if isinstance(error, CopiesDiffer) else [frozenset([each]) for each in found.copies]
-            if (chosen := await choose_source(self._afr, found, groups, resolution)) is None:
+            if isinstance(error, CopiesDiffer):
+                chosen = await choose_source(self._afr, found, error.groups, error.unknown, resolution)
+            else:
+                each_alone = [frozenset([each]) for each in found.copies]
+                chosen = await choose_source(self._afr, found, each_alone, found.unknown, resolution)
+            if chosen is None:
                 raise
         return await recovery.heal(gfid, verify, chosen)
 

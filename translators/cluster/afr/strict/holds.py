@@ -22,7 +22,6 @@ from volgraph.graph import (
     Loc,
     LockCommand,
     LockType,
-    LookedUp,
     Outcome,
     ReadyReply,
     ReplyFuture,
@@ -39,6 +38,7 @@ from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
 
 from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
+from ..mirror.query import DEFINITE, Lookups
 from ..mirror.replica_set import ReplicaSet
 from . import rules
 from .rules import Action, Copies, Copy, Intent, Record
@@ -100,11 +100,14 @@ def inspecting(afr: ReplicaSet, call: Call) -> Call:
     return call.with_xdata({**(call.xdata or {}), **dict.fromkeys(keys, 0)})
 
 
-def seen_in(afr: ReplicaSet, outcomes: Outcomes, gfid: Gfid) -> dict[int, Seen]:
-    """Return the copies of an object that lookups have found. One with a malformed record does not count."""
+def seen_in(afr: ReplicaSet, outcomes: Lookups, gfid: Gfid) -> dict[int, Seen]:
+    """Return the copies of an object that lookups have found. A malformed record turns its outcome into an error.
+
+    The other replicas may lack the object or have failed. Only a rule that needs a quorum of copies may ignore which.
+    """
     found = {}
     for replica, outcome in outcomes.items():
-        reply: LookedUp | None = outcome.value
+        reply = outcome.value
         if reply is not None and reply.iatt.gfid == gfid:
             try:
                 if (seen := Seen.of(afr, replica, reply.iatt, reply.xdata)).damage:
@@ -113,6 +116,11 @@ def seen_in(afr: ReplicaSet, outcomes: Outcomes, gfid: Gfid) -> dict[int, Seen]:
             except OSError as error:
                 outcome.value, outcome.error = None, error
     return found
+
+
+def unknown_among(errors: Mapping[int, OSError]) -> dict[int, OSError]:
+    """Return the errors that may hide a usable copy. A damaged one is known to need a heal."""
+    return {replica: error for replica, error in errors.items() if error.errno not in DEFINITE}
 
 
 def copies_in(seen: Mapping[int, Seen]) -> Copies:
@@ -435,7 +443,7 @@ class Hold:
         for replica in self.members:
             copy = self.seen[replica].copy
             assert (copy.record.term, copy.record.intent) == (record.term, record.intent), (copy, record)
-            assert not (copy.dirty or copy.unverified or copy.record.partial), copy
+            assert not any((copy.dirty, copy.unverified, copy.record.partial)), copy
 
 
 @contextmanager

@@ -177,7 +177,8 @@ class Names:
             return await self._send_link(transaction, [directory], *args)
 
         for _ in range(ATTEMPTS_MAX):
-            before = {replica: seen.iatt.nlink for replica, seen in (await self._holds.inspect(gfid)).items()}
+            copies, _ = await self._holds.inspect(gfid)  # a member whose count is unknown does not allow the link
+            before = {replica: seen.iatt.nlink for replica, seen in copies.items()}
             await self._recovery.heal_directories()
             await self._sweeper.sweep()  # a stale copy of a removed directory may still name the file
             if outcomes := await self._recovery.run({directory: None}, partial(operation, before)):

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 
-from volgraph.graph import Gfid, Loc, Translator, fan_out
+from volgraph.graph import Gfid, Loc
 from volgraph.graph.admin import Remaining
 from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
@@ -19,16 +19,17 @@ from ..mirror.assembly import Assembly
 from ..mirror.heal.history import history_of
 from ..mirror.heal.service import BLOCK_BYTES
 from ..mirror.membership.mode import RESIZE
+from ..mirror.membership.reconfigure import resync_sources
 from ..mirror.protocol import ReplicationProtocol
-from ..mirror.query import LOOKED_AT_MAX
+from ..mirror.query import LOOKED_AT_MAX, query, unchecked_error
 from ..mirror.status import check_again
 from . import rules
 from .fops import StrictFops
 from .healer import HealRun, StrictHealer
-from .holds import DIRTY_KEY
+from .holds import DIRTY_KEY, unknown_among
 from .reconfigure import accept_disk
 from .recovery import Recovery
-from .survey import Need, names
+from .survey import Need, names, require_known
 from .sweep import Sweeper
 from .transaction import Holds
 
@@ -80,15 +81,21 @@ class StrictProtocol(ReplicationProtocol):
         return attrs.evolve(report, healed=[item for each in (*since_accept, report) for item in each.healed])
 
     async def _objects_in(self, scope: Mapping[Gfid, bytes]) -> set[Gfid]:
-        """A scope has a directory entry in place of an object that the mirror cannot look up."""
-        replicas, found = self._afr.replicas, {gfid for gfid, name in scope.items() if not name}
+        """A scope has a directory entry in place of an object that the mirror cannot look up.
+
+        Only a majority is sure to include a current copy of the directory.
+        """
+        afr, found = self._afr, {gfid for gfid, name in scope.items() if not name}
         for entry in [Loc(parent=gfid, name=name) for gfid, name in scope.items() if name]:
-            outcomes = await fan_out(replicas.children_up(), Translator.lookup, replicas.own_call(), entry)
-            found |= {each.value.iatt.gfid for each in outcomes if each.value is not None} or {entry.parent}
+            replies, absent, errors = (await query(afr, afr.replicas.own_call(), entry, afr.replicas.up)).partition()
+            voters = {*replies, *absent} - afr.replicas.resyncing
+            if (unknown := unknown_among(errors)) and not rules.is_majority(len(voters), len(afr.children)):
+                raise unchecked_error(afr, unknown)
+            found |= {reply.iatt.gfid for reply in replies.values()} or {entry.parent}
         return found
 
     async def backlog(self) -> Backlog:
-        """Count the pending heals. Large totals are estimated from a sample."""
+        """Count the pending heals. Large totals are estimated from a sample. Raise an error if a copy is unknown."""
         afr, healer = self._afr, self.healer
         parked = await self.sweeper.parked()
         if (progress := healer.progress()) is not None:
@@ -96,6 +103,7 @@ class StrictProtocol(ReplicationProtocol):
         removed = {gfid for gfid, entries in parked.items() if entries.keys() >= afr.replicas.up}
         candidates = sorted(await healer.candidates(False) - removed)
         found = await healer.unhealed(candidates[:LOOKED_AT_MAX], (await history_of(afr)).undecided)
+        require_known(afr, found)
         scale = max(1, len(candidates) / LOOKED_AT_MAX)
         healable = [each for each in found if not each.as_item(afr).conflicts]
         missed, lacks = Counter[str](), Counter[str]()
@@ -141,16 +149,23 @@ class StrictProtocol(ReplicationProtocol):
         if not rules.is_majority(len(afr.replicas.up - afr.replicas.resyncing - {replica}), len(afr.children)):
             status = Remedy("to see why", ("volgraph", "status", SPEC))
             raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online and filled", status)
-        for each in await self.healer.unhealed(await self.healer.candidates(False)):
-            if rules.sources(each.copies) == {replica}:
+        found = await self.healer.unhealed(await self.healer.candidates(False))
+        for each in found:
+            if not each.unknown and rules.sources(each.copies) == {replica}:
                 heal = Remedy.run("to complete the other replicas", "heal")
                 raise refusal(errno.EBUSY, f"{name} has the only current copy of some files", heal)
+        require_known(afr, found)
 
     def check_accept(self, name: str) -> None:
-        """Raise ENODATA if the lost disks are a majority, which may have acknowledged changes on its own."""
+        """Raise ENODATA if the lost disks are a majority, which may have acknowledged changes on its own.
+
+        Raise ENOTCONN while a replica has not shown its disk, which may be lost too.
+        """
         afr, members = self._afr, self._afr.replicas.members
+        if name not in names(afr, members.quarantined):
+            return
         lost = members.quarantined | members.resyncing
-        if name in names(afr, members.quarantined) and rules.is_majority(len(lost), len(members)):
+        if rules.is_majority(len(lost), len(members)):
             raise refusal(
                 errno.ENODATA,
                 f"{name} is not accepted: only the former disks of {' and '.join(names(afr, lost))} may have"
@@ -158,6 +173,8 @@ class StrictProtocol(ReplicationProtocol):
                 Remedy("bring one of those disks back"),
                 Remedy.run("only if they are lost for good", "accept", name, "--anyway"),
             )
+        if len(members.identities) < len(members):
+            resync_sources(afr, afr.replicas.names.index(name), self.can_forget)
 
     async def accept(self, replica: int, sources: frozenset[int], join: bool) -> None:
         await accept_disk(self._afr, replica, sources)

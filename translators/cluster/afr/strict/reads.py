@@ -29,20 +29,20 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
-from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
+from volgraph.graph.features import HintedLoc, lookup_components
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import SETTLE_KEY
 
 from ..mirror.changelog import without_own
 from ..mirror.locks.open_fds import ANONYMOUS
-from ..mirror.query import nothing_is_pending
+from ..mirror.query import Lookups, nothing_is_pending, query, unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import version_of
 from ..mirror.resolve import alike
 from . import rules
-from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
+from .holds import Seen, copies_in, inspecting, seen_in
 from .recovery import Recovery, is_named
 from .sweep import Sweeper
 from .transaction import Claim, Holds, Transaction
@@ -134,10 +134,12 @@ class Reader:
 
     async def _inspect(self, target: Loc | Fd) -> frozenset[int]:
         since = self._now()
-        return self._learn(target, await self._holds.inspect(target.gfid), since)
+        seen, _ = await self._holds.inspect(target.gfid)  # no copy is readable unless a majority was found
+        return self._learn(target, seen, since)
 
     async def _confirm(self, target: Loc | Fd, replica: int, term: int) -> bool:
-        since, seen = self._now(), await self._holds.inspect(target.gfid)
+        since = self._now()
+        seen, _ = await self._holds.inspect(target.gfid)
         if replica not in self._learn(target, seen, since):
             return False
         return rules.confirms_read(replica, term, copies_in(seen), self._replicas, seen[replica].iatt.is_dir)
@@ -179,7 +181,7 @@ class Reader:
                 raise hold.lost()
             if not hold.settled:
                 raise hold.lost()
-            return failed[min(failed)].reply
+            return failed[min(failed, key=lambda each: (failed[each].errno in ABSENT, each))].reply
 
         is_new = not self._holds.is_open(target.gfid)
         try:
@@ -204,8 +206,16 @@ class Reader:
 
     def _learn_links(self, gfid: Gfid, seen: Mapping[int, Seen]) -> set[int]:
         counts = {each.iatt.nlink for each in seen.values()}
-        self._recovery.hints[gfid].links = max(counts) if len(counts) == 1 else None
+        is_agreed = len(counts) == 1 and 2 * len(seen) > self._replicas
+        self._recovery.hints[gfid].links = max(counts) if is_agreed else None
         return counts
+
+    async def _link_counts(self, gfid: Gfid) -> set[int]:
+        """Ask for the link counts. Raise an error if the replicas that have failed may have the only current one."""
+        seen, unknown = await self._holds.inspect(gfid)
+        if unknown and not rules.has_quorum(copies_in(seen), self._replicas):
+            raise unchecked_error(self._afr, unknown)
+        return self._learn_links(gfid, seen)
 
     async def with_links(self, iatt: Iatt) -> Iatt:
         """Correct the link count of a file, which depends on the replica's directories and not on the file's term.
@@ -215,13 +225,13 @@ class Reader:
         gfid, epoch = iatt.gfid, self._afr.replicas.epoch
         if iatt.is_dir or iatt.nlink == self._recovery.hints[gfid].links:
             return iatt
-        counts = self._learn_links(gfid, await self._holds.inspect(gfid))
+        counts = await self._link_counts(gfid)
         if len(counts) > 1 and self._links_healed_in != epoch:
             self._links_healed_in = epoch
-            with ignoring(log):  # the healer reports it, and it may not concern this file
+            with best_effort(log):  # the healer reports it, and it may not concern this file
                 await self._recovery.heal_directories()
                 await self._sweeper.sweep()  # a removed directory may still have entries
-            counts = self._learn_links(gfid, await self._holds.inspect(gfid))
+            counts = await self._link_counts(gfid)
         return iatt.replaced(nlink=max(counts, default=iatt.nlink))
 
     # --- lookups ------------------------------------------------------------------------------------------------------
@@ -232,7 +242,7 @@ class Reader:
         asking.xdata = {key: value for key, value in (asking.xdata or {}).items() if key != "gfid-req"}
         if not loc.name:
             since = self._now()
-            outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(asking, loc))
+            outcomes = await query(afr, asking, loc, afr.replicas.up)
             found = await self._attributes(asking, loc.gfid, outcomes, since)
             if found is None:
                 raise fail(errno.ENOENT, loc.gfid)
@@ -257,43 +267,37 @@ class Reader:
                 return found
         raise fail(errno.ESTALE, loc.name)
 
-    async def _is_disputed(self, entry: Loc, outcomes: Outcomes) -> bool:
+    async def _is_disputed(self, entry: Loc, outcomes: Lookups) -> bool:
         """Return whether only some current copies of a directory have an entry, as after an out-of-band change."""
         having = {replica for replica, each in outcomes.items() if each.ok}
         lacking = {replica for replica, each in outcomes.items() if each.errno in (errno.ENOENT, errno.ENODATA)}
         current = await self.current(Loc(entry.parent)) if having and lacking else frozenset()
         return bool(current & having and current & lacking)
 
-    async def _unanimous(self, call: Call, loc: Loc) -> tuple[Outcome[LookedUp], Outcomes] | None:
+    async def _unanimous(self, call: Call, loc: Loc) -> tuple[Outcome[LookedUp], Lookups] | None:
         """Look a name up without regard to its directory's state. Return None unless all replicas agree."""
         afr = self._afr
         if afr.strict_reads or not afr.replicas.all_online:
             return None
-
-        def ask(replica: int) -> Awaitable[LookedUp]:
-            node = afr.children[replica]
-            return lookup_path(node, call, loc.hint) if isinstance(loc, HintedLoc) else node.lookup(call, loc)
-
-        outcomes = await ask_each(afr, afr.replicas.up, ask)
+        outcomes = await query(afr, call, loc, afr.replicas.up, loc.hint if isinstance(loc, HintedLoc) else ())
         answers = {each.errno or each.reply.iatt.gfid for each in outcomes.values()}
         if len(answers) > 1 or not answers.isdisjoint(FAILURES):
             return None
         return outcomes[afr.choice.of(afr.replicas.known_readable(loc.parent) or outcomes, loc.parent)], outcomes
 
-    async def _read_entry(self, call: Call, entry: Loc) -> tuple[Outcome[LookedUp], Outcomes]:
+    async def _read_entry(self, call: Call, entry: Loc) -> tuple[Outcome[LookedUp], Lookups]:
         """Return what a current copy of the directory has at a name, and what all replicas have there."""
         afr = self._afr
 
-        async def ask(replica: int) -> tuple[Outcome[LookedUp], Outcomes]:
-            asked = afr.replicas.up | {replica}
-            outcomes = await ask_each(afr, asked, lambda each: afr.children[each].lookup(call, entry))
+        async def ask(replica: int) -> tuple[Outcome[LookedUp], Lookups]:
+            outcomes = await query(afr, call, entry, afr.replicas.up | {replica})
             if (error := outcomes[replica].error) is not None and error.errno in FAILURES:
                 raise error
             return outcomes[replica], outcomes
 
         return await self.read(Loc(entry.parent), ask, frozenset([entry.name]))
 
-    async def _attributes(self, call: Call, gfid: Gfid, outcomes: Outcomes, since: tuple[int, int]) -> LookedUp | None:
+    async def _attributes(self, call: Call, gfid: Gfid, outcomes: Lookups, since: tuple[int, int]) -> LookedUp | None:
         """Return the reply of a current copy, from `outcomes` if possible. Return None if the object is removed."""
         afr, loc = self._afr, Loc(gfid)
         seen = seen_in(afr, outcomes, gfid)
@@ -370,7 +374,7 @@ class Reader:
 
         async def look_up(entry: Entry, loc: Loc) -> None:
             since = self._now()
-            outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(call, loc))
+            outcomes = await query(afr, call, loc, afr.replicas.up)
             if self._holds.held(loc.gfid) or self._learn(loc, seen_in(afr, outcomes, loc.gfid), since):
                 found = await self._attributes(call, loc.gfid, outcomes, since)
                 entry.iatt, entry.xdata = (None, None) if found is None else (found.iatt, found.xdata)

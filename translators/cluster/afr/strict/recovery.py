@@ -22,7 +22,7 @@ from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import INDICES, unverified
 from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
-from .holds import Hold, Seen, abandoning
+from .holds import Hold, Seen, abandoning, unknown_among
 from .rules import Action, Intent
 from .transaction import Claim, Holds, Restart, Transaction, common_members
 
@@ -38,11 +38,11 @@ class OnlyPartialCopies(ReplicasDiffer):
 
 
 class CopiesDiffer(ReplicasDiffer):
-    """Clean copies of one term differ. Each of the `groups` has equal ones."""
+    """Clean copies of one term differ. Each of the `groups` has equal ones, and the `unknown` could not be read."""
 
-    def __init__(self, gfid: Gfid, groups: Sequence[frozenset[int]]) -> None:
+    def __init__(self, gfid: Gfid, groups: Sequence[frozenset[int]], unknown: Mapping[int, OSError]) -> None:
         super().__init__(gfid.text, "a copy was changed outside the volume")
-        self.groups = groups
+        self.groups, self.unknown = groups, unknown
 
 
 class StaleParent(Exception):
@@ -131,9 +131,9 @@ class Recovery:
         parents, removed = dict[Gfid, set[Gfid]](), set[Gfid]()
 
         async def inspect(gfid: Gfid) -> None:
-            copies = (await self._holds.inspect(gfid)).values()
-            if all(seen.iatt.is_dir for seen in copies):
-                parents[gfid] = {seen.state.parent for seen in copies}
+            copies, _ = await self._holds.inspect(gfid)  # an object of unknown type is visited
+            if all(seen.iatt.is_dir for seen in copies.values()):
+                parents[gfid] = {seen.state.parent for seen in copies.values()}
 
         async def attempt(gfid: Gfid) -> None:
             try:
@@ -167,7 +167,7 @@ class Recovery:
                 await self._require_existing(transaction, hold, by_name=False)
                 if verify and len(groups := await equal_members(transaction, hold)) > 1:
                     if chosen not in hold.members:
-                        raise CopiesDiffer(gfid, groups)
+                        raise CopiesDiffer(gfid, groups, unknown_among(hold.errors))
                     hold.members &= next(group for group in groups if chosen in group)
                 if hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
                     healed = await self._recover(transaction, hold, everywhere=True, chosen=chosen)
@@ -325,7 +325,7 @@ class Recovery:
         self, transaction: Transaction, hold: Hold, intent: Intent | None, everywhere: bool, chosen: int | None
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
-        assert not (transaction.is_shared or transaction.read_only), "a recovery has exclusive holds with dirty flags"
+        assert not transaction.is_shared, "no change runs beside a recovery"
         sources = rules.sources(hold.copies)
         is_enough = not everywhere and not transaction.failed_before and hold.is_majority(sources)
         if hold.is_dir and not is_enough:
@@ -380,6 +380,8 @@ class Recovery:
             copier.source = min(candidates or intact)
         if not hold.members and len(candidates) > 1:
             await copier.choose_among_dirty(candidates)
+        elif len(candidates) > 1 and (dirty := sources - hold.members):
+            await copier.choose_among_clean(candidates, dirty)
         copier.assert_source(copies)
         return copier, intact
 

@@ -1,22 +1,23 @@
-"""What an object needs from the healer, judged without a lock. Only reports and scheduling rely on it."""
+"""What an object needs from the healer, judged without a lock. Reports, guards and scheduling rely on it."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import errno
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 
 import attrs
 
 from volgraph.graph import Gfid, Iatt, Loc
-from volgraph.graph._attrs import frozen
-from volgraph.graph.errors import ABSENT
+from volgraph.graph._attrs import field, frozen
 from volgraph.graph.healing import Conflict, HealItem
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..mirror.changelog import unpacked
+from ..mirror.query import query, unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from . import rules
-from .holds import DOMAIN, Seen, ask_each, copies_in, inspecting, seen_in
+from .holds import DOMAIN, Seen, copies_in, inspecting, seen_in, unknown_among
 
 LOCKS_KEY = DOMAIN_PREFIX + DOMAIN
 ONLY_PARTIAL = "only partial copies of its newest version remain"
@@ -29,6 +30,7 @@ class Need(Enum):
     IN_USE = auto()
     """A live client is changing it on all online replicas."""
     RECOVERY = auto()
+    """A copy is not current, or is unknown."""
     SOURCE = auto()
     """All online copies of the highest term are partial."""
     DECISION = auto()
@@ -43,8 +45,10 @@ class Survey:
     """The dirty flag of a locked copy is ignored, since its client is alive."""
     iatts: Mapping[int, Iatt]
     stale: frozenset[int] = frozenset()
-    """The replicas, online or not, that are known to have missed something."""
+    """The replicas, online or not, that are known to have missed something, and those whose lookup has failed."""
     parents: frozenset[Gfid] = frozenset()
+    unknown: Mapping[int, OSError] = field(factory=dict)
+    """The errors of the online replicas that may have any copy, including the only current one."""
 
     @property
     def is_dir(self) -> bool:
@@ -62,6 +66,9 @@ class Survey:
         """Describe an unhealed object. It is a conflict only if no offline replica can have a complete copy."""
         item = HealItem(self.gfid, names(afr, self.stale), names(afr, rules.sources(self.copies) - self.stale))
         absent, choices = offline(afr), frozenset[int]()
+        if self.unknown:
+            report_unknown(afr, item, self.unknown)
+            item.sources = item.sources if rules.has_quorum(self.copies, len(afr.children)) else ()
         if self.need is Need.SOURCE and absent:
             item.reason = f"{ONLY_PARTIAL} without {' and '.join(names(afr, absent))}"
         elif self.need is Need.SOURCE:
@@ -72,7 +79,7 @@ class Survey:
             )
         elif self.need is Need.DECISION:
             item.reason, choices = "the copies differ: one was changed outside the volume", rules.sources(self.copies)
-        elif self.stale & absent:
+        elif self.stale & absent and not self.unknown:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
         empty = {each for each in choices if self.copies[each].record.partial and not self.iatts[each].size}
         if choices := choices - empty or choices:
@@ -85,6 +92,19 @@ def names(afr: ReplicaSet, replicas: Collection[int]) -> tuple[str, ...]:
     return tuple(map(afr.replicas.name_of, sorted(replicas)))
 
 
+def report_unknown(afr: ReplicaSet, item: HealItem, unknown: Mapping[int, OSError]) -> None:
+    """Add the errors of failed queries to the report on an object."""
+    item.reason = f"it could not be checked: {unchecked_error(afr, unknown).strerror}"
+    item.errors = tuple((afr.replicas.name_of(each), unknown[each].errno or errno.EIO) for each in sorted(unknown))
+
+
+def require_known(afr: ReplicaSet, surveys: Iterable[Survey]) -> None:
+    """Raise the error of an unknown copy. A verdict or a guard must not rest on the other copies alone."""
+    for each in surveys:
+        if each.unknown:
+            raise unchecked_error(afr, each.unknown)
+
+
 def offline(afr: ReplicaSet) -> frozenset[int]:
     return frozenset(range(len(afr.children))) - afr.replicas.up
 
@@ -93,11 +113,12 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     """Look an object up on the online replicas. This recalls no eager lock."""
     online = frozenset(afr.replicas.up)
     call = inspecting(afr, afr.replicas.own_call().with_xdata({LOCKS_KEY: 0}))
-    outcomes = await ask_each(afr, online, lambda each: afr.children[each].lookup(call, Loc(gfid)))
-    seen = seen_in(afr, outcomes, gfid)
+    lookups = await query(afr, call, Loc(gfid), online)
+    seen = seen_in(afr, lookups, gfid)
+    errors = lookups.partition().unknown
+    unknown = unknown_among(errors)
     copies, iatts = copies_in(seen), {replica: each.iatt for replica, each in seen.items()}
-    all_replied = online and all(each.ok or each.errno in ABSENT for each in outcomes.values())
-    if all_replied and all(each.state.parked for each in seen.values()):
+    if online and not errors and all(each.state.parked for each in seen.values()):
         return Survey(gfid, Need.REMOVED, copies, iatts)
     in_use = _copies_in_use(copies, seen)
     copies = {**copies, **in_use}
@@ -105,13 +126,13 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     stale = online - complete
     for replica in complete:
         stale |= _blamed_by(afr, seen[replica])
-    if copies and not complete:
+    if copies and not complete and not unknown:
         need = Need.SOURCE
     elif not online or rules.current(copies) != online or (stale & online and not in_use):
         need = Need.RECOVERY
     else:
         need, stale = Need.IN_USE if in_use else Need.NOTHING, stale - online
-    return Survey(gfid, need, copies, iatts, stale, frozenset(each.state.parent for each in seen.values()))
+    return Survey(gfid, need, copies, iatts, stale, frozenset(each.state.parent for each in seen.values()), unknown)
 
 
 def _blamed_by(afr: ReplicaSet, seen: Seen) -> set[int]:

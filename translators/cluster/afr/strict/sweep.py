@@ -15,7 +15,8 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 
 from ..mirror.assembly import Assembly
-from ..mirror.scan import UNDER_CHANGE, find_on
+from ..mirror.query import query, unchecked_error
+from ..mirror.scan import UNDER_CHANGE
 from . import rules
 from .copying import find, own_entries, park, set_aside
 from .holds import Seen, ask_each, inspecting
@@ -113,7 +114,9 @@ class Sweeper:
         if not is_complete:
             for gfid in {seen.iatt.gfid for seen in copies if seen.damage}:
                 del before[gfid]  # only an offline replica may still know its ballot
-            await self._recovery.heal_directories(await afr.healer.marked([UNDER_CHANGE]) or ())
+            if (dirty := await afr.healer.marked([UNDER_CHANGE])) is None:
+                return {}  # a brick has not shown which removals are undecided
+            await self._recovery.heal_directories(dirty)
             await self._recovery.top_down({seen.state.parent for seen in copies}, self._commit)
         if ballot := max(seen.copy.record.ballot for seen in copies):
             await self._recovery.run({ROOT_GFID: None}, partial(self._raise_root_term, ballot))
@@ -131,14 +134,16 @@ class Sweeper:
                 raise outcome.error
 
     async def _nameless(self, replicas: frozenset[int]) -> Parked:
-        """Return the objects that are parked or absent on each of these replicas."""
+        """Return the objects that are parked or absent on each of these replicas. Raise an error if unknown."""
         afr, parked = self._afr, await self.parked(replicas)
 
         async def check(gfid: Gfid) -> None:
-            for replica in sorted(replicas - parked[gfid].keys()):
-                if await find_on(afr.children[replica], afr.replicas.own_call(), Loc(gfid)) is not None:
-                    del parked[gfid]
-                    return
+            lookups = await query(afr, afr.replicas.own_call(), Loc(gfid), replicas - parked[gfid].keys())
+            found, _, unknown = lookups.partition()
+            if found:
+                del parked[gfid]
+            elif unknown:
+                raise unchecked_error(afr, unknown)
 
         await run_concurrently(check, [gfid for gfid, entries in parked.items() if len(entries) < len(replicas)])
         return parked

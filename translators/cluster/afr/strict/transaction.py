@@ -16,10 +16,23 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
 
+from ..mirror.query import query
 from ..mirror.quorum import combined_error
 from ..mirror.replica_set import OPEN_MAX, RENEWALS_MAX, ReplicaSet
 from . import rules
-from .holds import DOMAIN, Hold, Outcomes, QuorumLost, Seen, ask_each, changing, finishing, inspecting, seen_in
+from .holds import (
+    DOMAIN,
+    Hold,
+    Outcomes,
+    QuorumLost,
+    Seen,
+    ask_each,
+    changing,
+    finishing,
+    inspecting,
+    seen_in,
+    unknown_among,
+)
 
 R = TypeVar("R")
 
@@ -193,12 +206,12 @@ class Holds:
         queue = self._queues.get(gfid)
         return queue.hold if queue is not None and queue.hold is not None and queue.hold.reusable else None
 
-    async def inspect(self, gfid: Gfid) -> dict[int, Seen]:
-        """Return the copies of an object on the online replicas, without a lock."""
+    async def inspect(self, gfid: Gfid) -> tuple[dict[int, Seen], Mapping[int, OSError]]:
+        """Return the copies of an object on the online replicas, and the errors of the unknown ones. Take no lock."""
         afr = self._afr
-        call = inspecting(afr, afr.replicas.own_call())
-        outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(call, Loc(gfid)))
-        return seen_in(afr, outcomes, gfid)
+        lookups = await query(afr, inspecting(afr, afr.replicas.own_call()), Loc(gfid), afr.replicas.up)
+        seen = seen_in(afr, lookups, gfid)
+        return seen, {} if len(seen) == len(lookups) else unknown_among(lookups.partition().unknown)
 
     async def run(
         self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
