@@ -73,8 +73,8 @@ async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -
 
 
 async def remembered(members: Members, found: Found) -> Remembered | None:
-    """Return what the namespace records about an offline or lost file, or None if the file blames no replica."""
-    if found.location is None or not (found.is_offline or found.is_lost):
+    """Return what the namespace records about a file that cannot be reached, or None if it blames no replica."""
+    if found.location is None or found.failure is None or found.duplicates:
         return None
     reported = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
     keys = frozenset(
@@ -84,7 +84,7 @@ async def remembered(members: Members, found: Found) -> Remembered | None:
 
 
 async def raise_if_blaming(members: Members, found: Found) -> None:
-    """Raise `UnreachableFile` for an offline or lost file that is recorded as blaming a replica."""
+    """Raise `UnreachableFile` for an offline, lost or failing file that is recorded as blaming a replica."""
     if found.failure is not None and (known := await remembered(members, found)) is not None:
         raise UnreachableFile(found.failure, known)
 
