@@ -174,13 +174,21 @@ async def remaining_without(afr: DefaultMirror, name: str) -> Remaining:
     incomplete |= {afr.replicas.name_of(child): [] for child in sorted(behind)}
     left |= behind
     if left:
-        report = await afr.pending(on=left)
-        report.pending = [item for item in report.pending if item.errors or (item.blamed and not item.sources)]
-        for item in (await fill_paths(afr, report, UNAVAILABLE)).pending:
-            if item.path is not None:
-                for replica in item.blamed or [name for name, _ in item.errors]:
-                    incomplete.setdefault(replica, []).append(bytes(item.path))
+        for replica, path in await _without_source(afr, left):
+            incomplete.setdefault(replica, []).append(path)
     return Remaining(incomplete={replica: sorted(paths) for replica, paths in incomplete.items()})
+
+
+async def _without_source(afr: DefaultMirror, replicas: Collection[int]) -> list[tuple[str, bytes]]:
+    """Return the paths that may have no current copy on these replicas, each with a replica that may lack it."""
+    report = await afr.pending(on=replicas)
+    report.pending = [item for item in report.pending if item.errors or (item.blamed and not item.sources)]
+    return [
+        (replica, bytes(item.path))
+        for item in (await fill_paths(afr, report, UNAVAILABLE)).pending
+        if item.path is not None
+        for replica in item.blamed or [name for name, _ in item.errors]
+    ]
 
 
 async def _changed_since(replica: Translator, time_ns: int) -> list[bytes]:
