@@ -537,7 +537,7 @@ async def test_unreadable_directory_affects_only_itself():
         await anyio.sleep(3)
 
         assert await site.files() == {"private/f": b"y", "new": b"z"}
-        assert await diagnosis(volume) == ("degraded", ["lagging", "held-back"])
+        assert await diagnosis(volume) == ("degraded", ["lagging", "unchecked"])
 
 
 @virtual_time
