@@ -40,6 +40,8 @@ class Code(StrEnum):
     """Another disk is where the brick was."""
     DISK_FAILED = "disk-failed"
     """The disk of a brick returns errors."""
+    UNREADABLE = "unreadable"
+    """A pool does not use a disk, because the lookup of its root fails."""
     EJECTED = "ejected"
     READ_ONLY = "read-only"
     FULL = "full"

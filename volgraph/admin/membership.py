@@ -9,14 +9,23 @@ from functools import partial
 from typing import TypeVar
 
 from volgraph.graph import Graph, Translator, children_first
-from volgraph.graph.admin import Following, LocalDisk, Membership, Remaining, find_all, members_of, mirrors_in
+from volgraph.graph.admin import (
+    Checkable,
+    Following,
+    LocalDisk,
+    Membership,
+    Remaining,
+    find_all,
+    members_of,
+    mirrors_in,
+)
 from volgraph.graph.errors import errno_of
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import Remedy, refusal, remedies_of
-from volgraph.graph.status.diagnosis import retried
+from volgraph.graph.status import Code, Remedy, refusal, remedies_of
+from volgraph.graph.status.diagnosis import quarantines, retried
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import nodes_of, with_served
 
@@ -181,11 +190,22 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
             await disk.undo_eject()
         return []
     points = {_mount_point(disk) for disk in disks}
+    _require_readable_pools(graph.node(name))
     for cluster in parents:
         await _guard(partial(cluster.prepare_eject, name), f"{name} is not ejected")
     for disk in disks:
         await disk.eject()
     return sorted(points - {"/"})
+
+
+def _require_readable_pools(replica: Translator) -> None:
+    """Raise EBUSY if an active replica has a pool that cannot read a disk, which hides its pending heals."""
+    if any(members_of(mirror)[replica.name].active for mirror in mirrors_in(replica.parents)):
+        for pool in find_all(children_first(replica), Checkable):
+            for disk, problem in quarantines(pool).items():
+                if problem.code == Code.UNREADABLE:
+                    fact = f"{replica.name} is not ejected: {disk} cannot be read, and may have the newest files"
+                    raise refusal(errno.EBUSY, fact, REPEAT)
 
 
 def _mount_point(disk: LocalDisk) -> str:

@@ -48,7 +48,7 @@ class Cause(StrEnum):
     CLONED = "cloned"
     SAME_MIRROR = "same-mirror"
     SINGLE_REPLICA = "single-replica"
-    UNREADABLE = "unreadable"
+    UNREADABLE = Code.UNREADABLE.value
 
 
 @frozen
