@@ -192,7 +192,8 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     points = {_mount_point(disk) for disk in disks}
     _require_readable_pools(graph.node(name))
     for cluster in parents:
-        await _guard(partial(cluster.prepare_eject, name), f"{name} is not ejected")
+        failing = Remedy(f"if the disk of {name} itself fails, stop every process that uses the volume, and unmount it")
+        await _guard(partial(cluster.prepare_eject, name), f"{name} is not ejected", failing)
     for disk in disks:
         await disk.eject()
     return sorted(points - {"/"})

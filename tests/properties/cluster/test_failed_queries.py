@@ -280,6 +280,17 @@ async def test_needed_replica_is_not_ejected(state, stack, name):
     assert_only(False, answers)
 
 
+@pytest.mark.parametrize("stack", [mirror_of_three, strict_mirror], ids=name_of)
+async def test_failing_stale_replica_is_ejected_beside_a_current_majority(stack):
+    bricks = await prepared(missed_entry, stack)
+    bricks.brick_type = Ejectable
+    async with bricks.opened() as vol:
+        gfid = (await vol.stat("/g")).gfid
+        bricks.fails = lambda query: query == ("a", "lookup", gfid)
+        assert (await vol.health()).verdict == "degraded"
+        assert await passes(vol.admin.eject("a"), errno.EBUSY)
+
+
 @cases((half_healed, mirror_of_two, mirror_of_three, nested_mirror, *OVER_POOLS))
 async def test_only_complete_replica_is_not_forgotten(state, stack):
     async def is_forgotten(vol):
@@ -312,6 +323,24 @@ async def test_blank_disk_is_not_filled_from_stale_replicas(stack):
                 bricks.fails = None
 
     expected, answers = await sweep(await prepared(current, stack), ask)
+    assert expected is False
+    assert_only(False, answers)
+
+
+@pytest.mark.parametrize(
+    ("stack", "blank", "offline", "refusal"),
+    [(mirror_of_three, "a", "c", errno.ENOTCONN), (strict_mirror, "ac", "", errno.ENODATA)],
+    ids=["default", "strict"],
+)
+async def test_blank_disk_is_not_filled_from_a_minority(stack, blank, offline, refusal):
+    async def is_accepted(vol):
+        return await passes(vol.admin.accept("a", anyway=False), refusal)
+
+    bricks = await prepared(current, stack)
+    bricks.offline = list(offline)
+    for name in blank:
+        del bricks.stores[name]
+    expected, answers = await sweep(bricks, on_volume(is_accepted, opening=True))
     assert expected is False
     assert_only(False, answers)
 

@@ -20,7 +20,7 @@ from ..mirror.heal.throttle import Throttle
 from ..mirror.members import Reject
 from ..mirror.membership.reconfigure import were_never_filled
 from ..mirror.policy import Policy
-from ..mirror.query import UNAVAILABLE, copies_with_counters, query
+from ..mirror.query import UNAVAILABLE, query, read_counters, unchecked_error
 from ..mirror.quorum import lacking
 from ..mirror.superblock import ResyncMarker
 from .heal.conflicts import entry_conflicts
@@ -137,9 +137,14 @@ async def require_complete_replica(afr: DefaultMirror, leaving: int) -> None:
         raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online", status)
     complete = others - replicas.resyncing - afr.suspects.children - replicas.keys.arbiters
     marked, has_conflict = sorted(await afr.healer.candidates(False)), False
-    async for _, found in copies_with_counters(afr, marked):
+    dispensable = (
+        {leaving} if replicas.quorum.is_decisive(complete) else set()
+    )  # the others know all that it could report
+    async for _, found, unknown in read_counters(afr, marked):
+        if unknown.keys() - dispensable:
+            raise unchecked_error(afr, unknown)
         complete -= lacking(found)
-        has_conflict = has_conflict or is_conflict(afr, found)
+        has_conflict = has_conflict or (not unknown and is_conflict(afr, found))
     if any(others.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
         more = Remedy.run("raise the replica count of these files with option replicate", "heal")
         raise refusal(errno.EBUSY, f"only {name} has the contents of some files", more)

@@ -149,12 +149,13 @@ class StrictProtocol(ReplicationProtocol):
         if not rules.is_majority(len(afr.replicas.up - afr.replicas.resyncing - {replica}), len(afr.children)):
             status = Remedy("to see why", ("volgraph", "status", SPEC))
             raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online and filled", status)
-        found = await self.healer.unhealed(await self.healer.candidates(False))
-        for each in found:
+        for each in await self.healer.unhealed(await self.healer.candidates(False)):
             if not each.unknown and rules.sources(each.copies) == {replica}:
                 heal = Remedy.run("to complete the other replicas", "heal")
                 raise refusal(errno.EBUSY, f"{name} has the only current copy of some files", heal)
-        require_known(afr, found)
+            has_source = rules.has_quorum(each.copies, len(afr.children)) and rules.sources(each.copies)
+            if each.unknown.keys() != {replica} or not has_source:
+                require_known(afr, [each])
 
     def check_accept(self, name: str) -> None:
         """Raise ENODATA if the lost disks are a majority, which may have acknowledged changes on its own.
