@@ -50,7 +50,7 @@ async def may_be_newer(
 async def _may_blame(afr: DefaultMirror, child: int, gfid: Gfid) -> bool:
     """Return whether a replica's index lists an object. Without that, return whether it is known to blame any object.
 
-    A disk that fails every request then counts like an offline one, and does not take the mirror down with it.
+    A disk that fails every request thus counts like an offline one: the others serve unless they are known to be stale.
     """
     try:
         if (marked := await afr.healer.marked([XATTROP_KEY], [child])) is not None:
@@ -86,7 +86,7 @@ async def _reject_if_unread_is_newer(
         names, error = " and ".join(map(afr.replicas.name_of, newer)), unknown[newer[0]]
         if error.errno in DAMAGED:
             raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
-        raise OSError(error.errno, f"its newest version may be on {names}, where a lookup fails")
+        raise OSError(error.errno, f"its newest version may be on {names}, where a lookup fails; check that disk")
 
 
 async def _remembered(
