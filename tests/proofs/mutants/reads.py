@@ -23,6 +23,7 @@ from volgraph.translators.cluster.afr.default.reconcile.entry import DirEntry, J
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror import replicas as suspects
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
+from volgraph.translators.cluster.afr.mirror.query import Lookups, Partition
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection, Replicas
 
@@ -269,6 +270,25 @@ async def replica_misses_extending_write() -> None:
         require(size == 12, "no-stale-reads", f"the size is {size}, not 12")
 
 
+def takes_unknown_for_absent() -> AbstractContextManager[object]:
+    partition = Lookups.partition
+
+    def lossy(self: Lookups) -> Partition:
+        found, absent, unknown = partition(self)
+        return Partition(found, absent | unknown.keys(), {})
+
+    return mock.patch.object(Lookups, "partition", lossy)
+
+
+async def only_current_copy_fails_its_lookup() -> None:
+    async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
+        fd = await one.make(b"f", b"old")
+        one.connections[0].go_down()
+        await one.write_and_flush(fd, b"new")
+        two.connections[1].refuses["lookup"] = failing(errno.EIO)
+        require(await fails(two.afr.stat(two.call, Loc(fd.gfid))), "no-stale-reads", "the stale copy was read")
+
+
 # --- unlinked files and listings -------------------------------------------------------------------------------------
 
 
@@ -444,5 +464,11 @@ READS = (
         "a removed entry is taken for an out-of-band addition once a heal has cleared the journal",
         trusts_a_reply_from_before_the_heal,
         by_scenario(heal_overtakes_lookup),
+    ),
+    Mutant(
+        "L88",
+        "a replica whose lookup fails counts as lacking the object",
+        takes_unknown_for_absent,
+        by_scenario(only_current_copy_fails_its_lookup),
     ),
 )

@@ -29,6 +29,7 @@ from tests.support.cluster.failed_queries import (
     sweep,
 )
 from volgraph.cli import heal_wait
+from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.admin import members_of
 from volgraph.graph.status import Code
 from volgraph.testing import OK, FaultInjector, failing, simulated
@@ -285,7 +286,7 @@ async def test_failing_stale_replica_is_ejected_beside_a_current_majority(stack)
     bricks = await prepared(missed_entry, stack)
     bricks.brick_type = Ejectable
     async with bricks.opened() as vol:
-        gfid = (await vol.stat("/g")).gfid
+        gfid = (await vol.graph.top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"g"))).iatt.gfid
         bricks.fails = lambda query: query == ("a", "lookup", gfid)
         assert (await vol.health()).verdict == "degraded"
         assert await passes(vol.admin.eject("a"), errno.EBUSY)
