@@ -24,6 +24,7 @@ from ..mirror.query import UNAVAILABLE, query, read_counters, unchecked_error
 from ..mirror.quorum import lacking
 from ..mirror.superblock import ResyncMarker
 from .heal.conflicts import entry_conflicts
+from .heal.lost_files import reports_loss
 from .heal.pending import is_conflict
 from .state import DefaultMirror
 
@@ -187,6 +188,9 @@ async def remaining_without(afr: DefaultMirror, name: str) -> Remaining:
 async def _without_source(afr: DefaultMirror, replicas: Collection[int]) -> list[tuple[str, bytes]]:
     """Return the paths that may have no current copy on these replicas, each with a replica that may lack it."""
     report = await afr.pending(on=replicas)
+    for item in report.pending:  # a pool that confirms the loss of a file has answered
+        nodes = [(each, afr.children[afr.replicas.names.index(each[0])]) for each in item.errors]
+        item.errors = tuple([each for each, node in nodes if not await reports_loss(afr, node, Loc(item.gfid))])
     report.pending = [item for item in report.pending if item.errors or (item.blamed and not item.sources)]
     return [
         (replica, bytes(item.path))
