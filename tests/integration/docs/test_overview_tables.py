@@ -6,7 +6,15 @@ from tests.support.paths import ROOT
 from volgraph.cli import COMMANDS
 
 # The abstract classes that are not asked of a node. A new one belongs either here or on the architecture page.
-NOT_PROTOCOLS = {"BaselineTable", "ChangeJournal", "CopySession", "HealService", "Stamps", "Target"}
+NOT_PROTOCOLS = {
+    "BaselineTable",
+    "ChangeJournal",
+    "CopySession",
+    "HealService",
+    "ReplicationProtocol",
+    "Stamps",
+    "Target",
+}
 
 
 def first_column(page, heading):

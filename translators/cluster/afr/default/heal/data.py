@@ -11,7 +11,6 @@ import math
 import os
 import stat
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Set
-from contextlib import suppress
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -38,6 +37,7 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
+from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
@@ -129,8 +129,7 @@ async def run_shielded(afr: DefaultMirror, heal: Coroutine[Any, Any, R], seconds
     async with anyio.create_task_group() as group:
         group.start_soon(run)
         try:
-            with suppress(Exception):  # raised below, outside an exception group
-                await ended
+            await all_settled([ended])  # its error is raised below, outside an exception group
         except anyio.get_cancelled_exc_class():
             left = seconds_left()
             if LOGGED_DELAY_SECONDS < left <= EXIT_DELAY_SECONDS:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..lock_types import EntryLock, FcntlLock, InodeLock, Lock
@@ -226,10 +226,12 @@ class LockAcquisition:
             outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up), (), withdrawal)
         except Exception:  # a bug in a child, which may nevertheless have granted the lock
             unsure = {afr.replicas.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
-            with suppress(Exception):
+            try:
                 await wait_for_unlocks(
                     afr, unlock(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain)
                 )
+            except Exception as error:  # the first bug is the one to raise
+                log_ignored(log, error)
             raise
         self.outcomes |= {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
