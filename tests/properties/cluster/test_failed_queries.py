@@ -361,10 +361,8 @@ async def test_replicas_of_one_mirror_are_not_accepted_as_disks_of_a_pool():
 
 # --- heal --until-healthy ---------------------------------------------------------------------------------------------
 
-WAITS = [(stale, *MIRRORS, mirror_over_pool), (lost_file, pool), (unsent, follower)]
 
-
-async def sweep_until_healthy(bricks, monkeypatch, once):
+async def sweep_until_healthy(bricks, monkeypatch, only=None):
     """Sweep the command. If it succeeds, its answer is the verdict that a check without faults then gives."""
 
     async def ask(bricks, fault):
@@ -383,21 +381,25 @@ async def sweep_until_healthy(bricks, monkeypatch, once):
             return (await vol.health()).verdict
 
     monkeypatch.setattr(heal_wait, "spec_options_of", lambda args: ())
-    expected, answers = await sweep(bricks, ask, once)
+    expected, answers = await sweep(bricks, ask, only)
     assert expected == ("fails" if bricks.stack is pool else "healthy")  # no heal brings a pool's lost file back
     assert_only("healthy", {fault: None if answer == "fails" else answer for fault, answer in answers.items()})
 
 
-@cases(*WAITS)
+@cases((stale, mirror_of_two, mirror_of_three, strict_mirror), (lost_file, pool), (unsent, follower))
 async def test_until_healthy_succeeds_only_on_healthy_volume(state, stack, monkeypatch):
-    """Success takes two clean checks, so CI has only the failures that persist."""
-    await sweep_until_healthy(await prepared(state, stack), monkeypatch, once=False)
+    await sweep_until_healthy(await prepared(state, stack), monkeypatch)
+
+
+@pytest.mark.parametrize("brick", "abc")
+async def test_until_healthy_succeeds_only_on_healthy_nested_mirror(brick, monkeypatch):
+    await sweep_until_healthy(await prepared(stale, nested_mirror), monkeypatch, brick)
 
 
 @pytest.mark.soak
-@cases(*WAITS, (stale, mirror_over_served_pool))
-async def test_until_healthy_with_every_single_failure(state, stack, monkeypatch):
-    await sweep_until_healthy(await prepared(state, stack), monkeypatch, once=True)
+@cases((stale, *OVER_POOLS))
+async def test_until_healthy_succeeds_only_on_healthy_mirror_over_pool(state, stack, monkeypatch):
+    await sweep_until_healthy(await prepared(state, stack), monkeypatch)
 
 
 # --- on disks ---------------------------------------------------------------------------------------------------------

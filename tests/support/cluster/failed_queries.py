@@ -195,11 +195,12 @@ def follower(bricks):
 # --- the sweep --------------------------------------------------------------------------------------------------------
 
 
-async def sweep(bricks, ask, once=True):
+async def sweep(bricks, ask, only=None):
     """Run `ask(bricks, fault)` on a copy of the bricks for each fault. `ask` installs the fault as their `fails`.
 
-    With `once`, each query fails once. Each distinct query also keeps failing from its first occurrence in each phase.
+    Each query fails once. Each distinct query also keeps failing from its first occurrence in each phase.
     Return the answer without a fault, and the other answers by a description of their fault. An error is None.
+    `only` names the one brick that fails, to divide a long sweep.
     """
 
     async def answer(fault):
@@ -211,9 +212,10 @@ async def sweep(bricks, ask, once=True):
     expected = await answer(baseline := Fault())
     answers, persisted = {}, set()
     for number, query in enumerate(baseline.seen):
+        if only not in (None, query.brick):
+            continue
         name = f"query {number}, {query.fop} on {query.brick},"
-        if once:
-            answers[f"{name} fails once"] = await answer(Fault(number))
+        answers[f"{name} fails once"] = await answer(Fault(number))
         if (key := (bisect_right(baseline.phases, number), query)) not in persisted:
             persisted.add(key)
             answers[f"{name} keeps failing"] = await answer(Fault(number, persists=True))
