@@ -12,7 +12,7 @@ from unittest import mock
 
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, violated
-from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Outcome, Renamed, Translator, fail
+from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Renamed, Translator, fail
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import inspection
@@ -111,14 +111,14 @@ async def read_in_metadata_split_brain() -> None:
 
 @contextmanager
 def one_eio_fails_lookup() -> Iterator[None]:
-    copies_of = inspection.copies_of
+    reject_if_stale = lookup.reject_if_stale
 
-    def strict(keys: Any, outcomes: dict[int, Outcome[Any]]) -> Any:
-        if any(outcome.errno == errno.EIO for outcome in outcomes.values()):
+    async def strict(afr: ReplicaSet, gfid: Gfid, unknown: dict[int, OSError], copies: Any) -> None:
+        if any(error.errno == errno.EIO for error in unknown.values()):
             raise fail(errno.EIO, "split-brain?")
-        return copies_of(keys, outcomes)
+        await reject_if_stale(afr, gfid, unknown, copies)
 
-    with mock.patch.object(lookup, "copies_of", strict):
+    with mock.patch.object(lookup, "reject_if_stale", strict):
         yield
 
 
