@@ -407,7 +407,7 @@ class DefaultFops(ProtocolFops):
     def _trusts_changelog(self) -> bool:
         """Whether the changelog can be fully trusted, as in a GlusterFS cluster.
 
-        There, every client records what a replica misses and nobody edits the bricks. False with `strict-reads`, which
+        There, every client records what a replica misses and no brick is edited. False with `strict-reads`, which
         always consults a quorum.
         """
         afr = self._afr

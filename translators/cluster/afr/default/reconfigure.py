@@ -207,7 +207,7 @@ class OlderDisk:
 # version is newer.
 #
 # Its own counters still show what the others had missed before its removal. If such an object now differs, all replicas
-# are made to blame each other, and the operator resolves the split-brain. Where its counters blame nobody, it has no
+# are made to blame each other, and the operator resolves the split-brain. Where it blames no replica, it has no
 # unique changes and is resynced like any other replica.
 
 

@@ -213,7 +213,7 @@ class OutdatedMarkers:
     def _lacks_nothing(self, child: int, report: HealReport) -> bool:
         """Return whether all remaining heals concern other replicas.
 
-        Objects that this replica's own disk reports as damaged are ignored. They cannot be read there, so nobody will
+        Objects that this replica's own disk reports as damaged are ignored. No client can read them there, and
         mistake them for the right version.
         """
         name = self._afr.replicas.name_of(child)

@@ -128,7 +128,7 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
     """Handle the notice from an afr above that it has healed this one and trusts it again.
 
-    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any brick is told.
+    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any is trusted.
     Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
     """
     if not call.internal:
