@@ -40,17 +40,32 @@ class SparseBytes:
     remainder reads as zeros.
     """
 
-    __slots__ = ("pages", "size")
+    __slots__ = ("pages", "size", "unwritten")
 
     def __init__(self) -> None:
         self.pages: dict[int, bytes] = {}
         self.size = 0
+        self.unwritten: dict[int, bytes] = {}
+        """The pages whose writeback failed, each with what the disk holds instead. A write to a page removes it."""
 
     def copy(self) -> SparseBytes:
         twin = SparseBytes()
         twin.pages = self.pages.copy()
         twin.size = self.size
         return twin
+
+    def written_back(self) -> SparseBytes:
+        """Return what the disk holds after a successful sync."""
+        twin = self.copy()
+        twin.pages |= self.unwritten
+        return twin
+
+    def fail_writeback(self, on_disk: SparseBytes) -> bool:
+        """Treat the dirty pages as clean without writing them. Return whether there were any."""
+        stored = {page: on_disk.pages.get(page, b"") for page in self.pages if page not in self.unwritten}
+        dirty = {page: old for page, old in stored.items() if old != self.pages[page]}
+        self.unwritten |= dirty
+        return bool(dirty)
 
     def read(self, offset: int, size: int) -> bytes:
         """Return `size` bytes from `offset`, or fewer at the end of the file."""
@@ -86,6 +101,8 @@ class SparseBytes:
         self.size = max(self.size, offset + size)
 
     def _put(self, page: int, start: int, piece: bytes) -> None:
+        if self.unwritten:
+            self.unwritten.pop(page, None)
         old = self.pages.get(page)
         if not old:
             self.pages[page] = bytes(start) + piece if start else piece
@@ -111,6 +128,7 @@ class SparseBytes:
         last, keep = divmod(size, PAGE)
         for page in [page for page in self.pages if page > last or (page == last and not keep)]:
             del self.pages[page]
+        self.unwritten = {page: old for page, old in self.unwritten.items() if page < last}
         if last in self.pages:
             self.pages[last] = self.pages[last][:keep]
 
@@ -123,6 +141,7 @@ class SparseBytes:
             start, stop = max(offset - page * PAGE, 0), min(end - page * PAGE, PAGE)
             if start == 0 and (stop == PAGE or end == self.size):
                 del self.pages[page]
+                self.unwritten.pop(page, None)
             else:
                 self._put(page, start, bytes(stop - start))
 
@@ -294,7 +313,7 @@ class Inode:
 
     def pin(self) -> None:
         """Make the current state durable, as fsync does. This includes a directory's entries."""
-        self.durable = Durable(self.st, self.contents.copy(), self.xattrs.copy(), self.names.copy())
+        self.durable = Durable(self.st, self.contents.written_back(), self.xattrs.copy(), self.names.copy())
 
     def has_durable_entry(self, child: Inode) -> bool:
         """Return whether `child` would still have an entry in this directory after a power loss."""

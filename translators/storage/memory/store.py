@@ -207,6 +207,13 @@ class Journal:
         pinned = {id(inode) for inode in inodes}
         self.changes = [change for change in self.changes if not any(id(inode) in pinned for inode in change.inodes)]
 
+    def drop_writes(self, inode: Inode) -> None:
+        """Drop the data of a file's writes after a failed writeback. The size that they gave it may still persist."""
+        for change in self.changes:
+            if isinstance(change, Contents) and change.inode is inode and change.is_write:
+                offset, data = change.args
+                change.how, change.args = SparseBytes.extend, (offset + len(data),)
+
     def lose(self, keep: Keep, rng: random.Random) -> None:
         """Simulate a power loss: apply the surviving changes to the durable states, and clear the journal."""
         changes, self.changes = self.changes, []
@@ -374,6 +381,9 @@ class MemoryStore:
     With `journal`, the store tracks every unsynced change, so that a crash can lose some of them. Without it, a crash
     loses all or none. `xattr_bytes_max` limits the xattrs of each object, and `faults` selects calls that fail. While
     `lying` is true, fsync reports success without syncing.
+
+    While `writeback_error` is an errno, the sync of a file with unsynced data fails with it. As on Linux, that data
+    stays readable until `drop_caches` or a power loss, and no later sync writes it unless it is written again.
     """
 
     def __init__(
@@ -383,6 +393,7 @@ class MemoryStore:
         self.xattr_bytes_max = xattr_bytes_max
         self.faults = faults
         self.lying = False
+        self.writeback_error = 0
         self.suspect = False
         """True after a power loss, until the healer reports that the lost changes have been healed."""
         self.root = Inode(ROOT_GFID, Stat(mode_bits.S_IFDIR | 0o755, 2, os.geteuid(), os.getegid(), st_size=PAGE))
@@ -540,9 +551,20 @@ class MemoryStore:
 
     def sync(self, inode: Inode) -> None:
         """Implement fsync: make a file's contents, size, attributes and xattrs durable."""
-        if not self.lying:
-            inode.pin()
-            self._cannot_be_lost([inode])
+        if self.lying:
+            return
+        assert inode.durable is not None
+        if self.writeback_error and inode.contents.fail_writeback(inode.durable.contents):
+            if self.journal is not None:
+                self.journal.drop_writes(inode)
+            raise fail(self.writeback_error, inode.gfid)
+        inode.pin()
+        self._cannot_be_lost([inode])
+
+    def drop_caches(self) -> None:
+        """Evict the pages whose writeback failed, so that reads return what the disk holds."""
+        for inode in (*self.inodes.values(), *self.unlinked.values()):
+            inode.contents = inode.contents.written_back()
 
     def persist(self, inode: Inode) -> None:
         """Make an object of any type durable, including its existence but not its names."""

@@ -8,7 +8,7 @@ import pytest
 from tests.support.storage.memory_stores import opened
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, XattropKind
 from volgraph.testing.conformance.harness import at
-from volgraph.translators.storage.memory import Fault, Faults, MemoryStore
+from volgraph.translators.storage.memory import PAGE, Fault, Faults, MemoryStore
 from volgraph.translators.storage.memory import memory as memory_module
 
 pytestmark = pytest.mark.anyio
@@ -76,3 +76,27 @@ async def test_fops_are_not_wrapped_without_fault_plan() -> None:
     async with opened(MemoryStore()) as (memory, _):
         assert "writev" not in vars(memory)
         assert memory.writev.__func__ is memory_module.Memory.writev  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("eviction", ["drop_caches", "synced", "prefix"])
+async def test_data_of_failed_sync_is_readable_but_durable_only_if_rewritten(eviction) -> None:
+    store = MemoryStore(journal=True)
+    async with opened(store) as (memory, bench):
+        fd = Fd(await bench.file(b"f", b"o" * PAGE))
+        await memory.fsync(Call(), fd)
+        await memory.fsyncdir(Call(), Fd(ROOT_GFID))
+        await memory.writev(Call(), fd, b"n" * 3 * PAGE, 0)
+        store.writeback_error = errno.ENOSPC
+        with pytest.raises(OSError) as caught:
+            await memory.fsync(Call(), fd)
+        assert caught.value.errno == errno.ENOSPC
+
+        store.writeback_error = 0
+        await memory.writev(Call(), fd, b"n" * PAGE, 2 * PAGE)
+        await memory.fsync(Call(), fd)
+        assert memory.image()["/f"].content == b"n" * 3 * PAGE
+        if eviction == "drop_caches":
+            store.drop_caches()
+        else:
+            memory.crash(eviction)
+        assert memory.image()["/f"].content == b"o" * PAGE + bytes(PAGE) + b"n" * PAGE
