@@ -105,11 +105,11 @@ class InodeState:
         self.versions = [version_of(child, copy.iatt) for child, copy in inspection.good.items()]
         return True
 
-    def cache_all_good(self, epoch: int, moment: int, copies: frozenset[int], version: Version) -> None:
+    def cache_all_good(self, epoch: int, moment: int, copies: frozenset[int], *versions: Version) -> None:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.epoch, self.readable, self.split = epoch, copies, False
-            self.inspected_at, self.versions = moment, (version,)
+            self.inspected_at, self.versions = moment, versions
             self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = self.stale_links = NO_REPLICAS
 
 
