@@ -198,6 +198,10 @@ class Inodes(Generic[C]):
         self._pins[gfid] = self._pins.get(gfid, 0) + 1
         return context
 
+    def is_pinned(self, gfid: Gfid) -> bool:
+        """Return whether a `pin` of the object is in effect."""
+        return gfid in self._pins
+
     def unpin(self, gfid: Gfid) -> None:
         """Undo one `pin`."""
         left = self._pins[gfid] - 1

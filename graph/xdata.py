@@ -30,11 +30,14 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     stood                  unlink, rmdir, rename      pre-images      afr               brick
     strict                 several                    flags           afr               brick
     suspect                lookup of the root         0 or 1          clusters, status  brick
+    sync-failed            lookup, fsync              1, step         afr               brick
     unadopted              readdirp                   packed stat     afr, init         posix
+    verifier               lookup of the root         8 bytes each    afr               brick, afr below it
     way                    lookup                     path hint       client            server
     withdraw               an unlock                  any             afr, client       brick
 """
 
+from enum import IntEnum
 from struct import Struct
 
 # --- fast paths (see `graph.features`) --------------------------------------------------------------------------------
@@ -84,6 +87,32 @@ SUSPECT_KEY = "volgraph.suspect"
 
 An internal call (negative pid) sets it to `0` on the root once a heal has restored them.
 """
+
+VERIFIER_KEY = "volgraph.verifier"
+"""In a root lookup: the write verifier, which changes whenever the brick may have lost unsynced data.
+
+Unlike `SUSPECT_KEY`, it still shows that after a heal. A mirror returns those of all its bricks.
+"""
+VERIFIER_BYTES = 8
+
+SYNC_FAILED_KEY = "volgraph.sync-failed"
+"""In the reply to a lookup with any xdata: a sync of this file has failed, so its disk may lack what a read returns.
+
+In the xdata of a healer's fsync, the value is a `Rewrite` step. See `translators.storage.failed_syncs`.
+"""
+
+
+class Rewrite(IntEnum):
+    """The syncs of a rewrite. Every block of the file is written between `BEGIN` and `END`."""
+
+    BEGIN = 1
+    CONTINUE = 2
+    END = 3
+
+    @property
+    def xdata(self) -> dict[str, int]:
+        return {SYNC_FAILED_KEY: int(self)}
+
 
 STRICT_KEY = "volgraph.strict"
 """Marks the requests of a mirror with `strict-writes`; see `translators.common.parking`."""

@@ -27,6 +27,7 @@ Services:
 
     lock_types     inode, entry and fcntl locks
     locks          locks on all replicas, and open fds
+    unsynced       writes that no fsync has covered, and whether they were lost
     resolve        `Features`, and stat by path
     heal           the heal service and its log, comparison and conflict copies
     trigger        polling for what other clients have left unhealed
