@@ -67,7 +67,14 @@ class Creation:
         """Create the object. Raises EEXIST if the name or gfid exists, and EINVAL if `gfid-req` is missing.
 
         If the caller did not ask for attributes, the returned ctime is slightly too early.
+
+        The placeholder of a strict recovery may use the ballast: until a directory is recovered, none of its files can
+        be removed to free space.
         """
+        is_placeholder = self.call.internal and self.file is None and self.call.asked(RECORD_KEY) is not None
+        return self.brick.ballast.lend(self._create, is_new=True) if is_placeholder else self._create()
+
+    def _create(self) -> Iatt:
         brick, loc = self.brick, self.loc
         self.gfid, self.xattrs = requested_gfid(self.call), requested_xattrs(self.call)
         self._keeps_group = self.parent_st.st_mode & S_ISGID != 0

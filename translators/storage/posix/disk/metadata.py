@@ -266,7 +266,7 @@ class InodeMetadata:
         """Make separately stored metadata durable. May be called on any thread."""
 
     def free_space(self) -> None:
-        """Free the temporary space of separately stored metadata, because the disk is full."""
+        """Free the temporary space of separately stored metadata, because the disk is full. May raise ENOSPC."""
 
     def close(self) -> None:
         """Close the store. No other call may follow."""

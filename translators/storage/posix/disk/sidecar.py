@@ -24,7 +24,6 @@ from typing import Any, ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import is_visible_xattr
@@ -32,8 +31,6 @@ from volgraph.translators.storage.changelog import index_of
 
 from .metadata import InodeMetadata
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, Where
-
-log = get_logger("posix")
 
 FILE_NAME = "volgraph.sidecar"
 NAME_MAX = 255
@@ -367,8 +364,7 @@ class SidecarMetadata(InodeMetadata):
     def free_space(self) -> None:
         """Checkpoint and truncate the write-ahead log, which otherwise grows to several megabytes."""
         if not self.read_only and not self._database.in_transaction:
-            with best_effort(log):
-                self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+            self._one("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def close(self) -> None:
         try:

@@ -49,7 +49,7 @@ class Ballast:
     disk: Disk
     fd: int
     free_temporary: Callable[[], None]
-    """Frees space that is only in temporary use elsewhere."""
+    """Frees space that is only in temporary use elsewhere. That may itself need some, and raise ENOSPC."""
     held: int = field(init=False, default=0)
     """The current size of the ballast file."""
     short: bool = field(init=False, default=False)
@@ -73,7 +73,7 @@ class Ballast:
     def lend(self, change: Callable[[], R], is_new: bool = False) -> R:
         """Run `change`, releasing ballast and retrying while the disk is full.
 
-        `is_new` marks the write of a counter that must be cleared later, which may use only half of the ballast.
+        `is_new` marks a counter that must be cleared later, or a new object. They may use only half of the ballast.
         """
         tries = 0
         while True:
@@ -83,9 +83,27 @@ class Ballast:
                 if error.errno not in FULL:
                     raise
                 tries, self.short = tries + 1, True
-                if not self._give(is_new) and tries > 1:
+                if tries > 1 and not self._give(is_new):
                     raise
+                with best_effort(log):
+                    self._reclaim()
+
+    def _reclaim(self) -> None:
+        """Call `free_temporary`, and release ballast only for as long as it runs.
+
+        A sidecar's log takes all free space, and its checkpoint must first grow the database. If the log kept what was
+        released for that, it would use up the ballast, and then no checkpoint could ever succeed.
+        """
+        held = self.held
+        while True:
+            try:
                 self.free_temporary()
+                break
+            except OSError as error:
+                if error.errno not in FULL or not self._give(is_new=False):
+                    raise
+        if self.held < held:
+            self._resize(held)
 
     def _give(self, is_new: bool) -> bool:
         """Release one piece of the ballast. Return False if none is available for this kind of write."""

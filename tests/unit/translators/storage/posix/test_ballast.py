@@ -13,7 +13,7 @@ from tests.support.storage.disk_faults import seams_with
 from tests.support.waiting import until
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.posix.disk.space import FILE
+from volgraph.translators.storage.posix.disk.space import FILE, PIECES, Ballast
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 
@@ -98,3 +98,29 @@ async def test_disk_with_ample_space_gets_no_ballast(tmp_path: Path, mode: str) 
             pytest.skip("the disk of this machine is nearly full")
         await bench.file(b"f", b"1")
         assert not (tmp_path / ".glusterfs" / os.fsdecode(FILE)).exists()
+
+
+async def test_log_that_keeps_filling_the_disk_does_not_use_up_ballast(tmp_path: Path, mode: str) -> None:
+    disk, log = SmallDisk(), [BLOCK] * 50
+
+    def allocate() -> None:
+        if disk.free <= 0:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        disk.free -= 1
+
+    def append() -> None:
+        allocate()
+        log.append(BLOCK)
+
+    def checkpoint() -> None:
+        allocate()  # the database grows first
+        disk.free += len(log)
+        log.clear()
+
+    async with running(tmp_path, mode, seams_with(disk)) as bench:
+        ballast = Ballast(disk, bench.brick.brick.fd, checkpoint)
+        ballast.hold(80 * BLOCK, 1000 * BLOCK, 4000 * BLOCK)
+        disk.free = 0
+        for _ in range(2 * PIECES * len(log)):
+            ballast.lend(append, is_new=True)
+        assert ballast.held == 80 * BLOCK
