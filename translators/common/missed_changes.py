@@ -371,6 +371,14 @@ def part_of(gfid: Gfid, copy: str = ALL_REPLICAS) -> bytes:
     return gfid + PART + copy.encode()
 
 
+def tombstone_id(gfid: Gfid) -> Gfid:
+    """Return the id under which a journal lists the replicas that missed the removal of an object's last name.
+
+    A tombstone is stored and read like the entry for a file's contents. The id contains the version of this format.
+    """
+    return Gfid(blake2s(gfid, digest_size=len(NULL_GFID), person=b"removed1").digest())
+
+
 def addressed_to(directory: Gfid, entry: MissedChange) -> MissedChange:
     """Redirect an xattrop entry to the journal of a removed directory, which no fop can address.
 

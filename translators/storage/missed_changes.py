@@ -2,7 +2,7 @@
 
 `common.missed_changes` explains its purpose. Each directory entry has one part for each replica that missed a change to
 it. A part holds the pre-image: the object that was at that name before the first missed change. A file's contents are
-journaled in the same way, under the empty name.
+journaled in the same way, under the empty name. So is the tombstone of a removed object, under its `tombstone_id`.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from ..common.missed_changes import (
     pack,
     pack_pre_image,
     replica_tag,
+    tombstone_id,
     unpack,
 )
 from . import permissions
@@ -130,14 +131,23 @@ class ChangeJournal(ABC):
         change, so a crash in between cannot leave blame without its entries.
         """
         if XATTROP in map(index_of, wanted):
-            if not blaming:  # every replica has been healed
-                self._named = {}
-                for file in self.files()[:FORGET_FILES_BATCH]:
-                    self._drop(file, b"")
+            if not blaming:
+                self._forget_files()
             self.drop_leftovers(gfid, stored, wanted)
         if call.xdata and MISSED_KEY in call.xdata and permissions.exempt(call):
             for owner, entry in (addressee(gfid, each) for each in unpack(call.xdata[MISSED_KEY])):
                 self.add(owner, [entry])
+
+    def _forget_files(self) -> None:
+        """Delete some content pre-images and tombstones, because no object blames a replica.
+
+        They stay if the last blame has just been removed with its directory, and is about to be stored on the parent.
+        """
+        files = self.files()
+        if not files or not any(directory in self._gone for directory in self.directories()):
+            self._named = {}
+            for file in files[:FORGET_FILES_BATCH]:
+                self._drop(file, b"")
 
     def answer(self, call: Call) -> bytes:
         """Handle a getxattr of the root: return one journal page of the object named in xdata. May raise EINVAL."""
@@ -188,20 +198,22 @@ class ChangeJournal(ABC):
                     self._note_named(entry.copy, entry.pre_image)
                 parts = self._parts(gfid, entry.name)
                 known = parts.get(entry.copy, parts.get(ALL_REPLICAS))
-                if known is not None and entry.pre_image.gfid in self._gone:
-                    self._keep_last_state(entry)
+                is_removal = entry.pre_image.gfid in self._gone
+                if is_removal and known is not None:
+                    self._keep_last_state(entry.pre_image.gfid, entry)
                 ours = entry.pre_image.is_ours and not entry.name
                 if known is None or (entry.pre_image != known and (known in (NOTHING, LACKED) or ours)):
                     self._replace(gfid, entry.name, parts, {**parts, entry.copy: entry.pre_image})
+                if is_removal and known is None and entry.name:
+                    self._keep_last_state(tombstone_id(entry.pre_image.gfid), entry)
 
-    def _keep_last_state(self, removed: MissedChange) -> None:
-        """Journal the final state of a removed object under the object itself.
+    def _keep_last_state(self, gfid: Gfid, removed: MissedChange) -> None:
+        """Journal the final state of a removed object under `gfid`, where it can be found without its name.
 
-        The replica missed an earlier change to this name, and has now missed the removal of an object from it. What it
-        has at the name is unknown, because it may have applied changes in between, and it may have the object under
-        this name or another.
+        That is normally its `tombstone_id`, which no heal reads. It is the object's own gfid if the replica missed an
+        earlier change to this name. A heal then needs the state: the replica may have applied changes in between, and
+        may have the object under this name or another.
         """
-        gfid = removed.pre_image.gfid
         known = self._parts(gfid, b"")
         last = _either(known.get(removed.copy, removed.pre_image), removed.pre_image)
         self._replace(gfid, b"", known, {**known, removed.copy: last})
@@ -225,27 +237,34 @@ class ChangeJournal(ABC):
                 self.forget(gfid, copy)
 
     def forget(self, gfid: Gfid, copy: str = ALL_REPLICAS, most: int | None = None) -> bool:
-        """Delete the entries of one replica, or of all.
+        """Delete the entries of one replica, or of all, and the tombstones of the objects that they name.
 
         For one replica, stop after `most` names and return False if entries remain.
         """
         left, forgotten = False, 0
-        if copy:
-            for name in self._names(gfid):
-                parts = self._parts(gfid, name)
-                rest = {other: pre_image for other, pre_image in parts.items() if other != copy}
-                forgotten += len(rest) < len(parts)
-                if most is not None and forgotten > most:
-                    return False
-                if not rest:
-                    self._drop(gfid, name)
-                elif len(rest) < len(parts):
-                    self._replace(gfid, name, parts, rest)
-                left = left or bool(rest)
+        for name in self._names(gfid):
+            parts = self._parts(gfid, name)
+            tags = parts.keys() & {copy} if copy else set(parts)
+            forgotten += bool(tags)
+            if copy and most is not None and forgotten > most:
+                return False
+            for tag in sorted(tags):
+                if name and parts[tag].gfid != NULL_GFID:
+                    self._drop_parts(tombstone_id(parts[tag].gfid), b"", {tag})
+            self._drop_parts(gfid, name, tags)
+            left = left or len(tags) < len(parts)
         if not left:
             self._drop_all(gfid)
         self._listing = None
         return True
+
+    def _drop_parts(self, gfid: Gfid, name: bytes, tags: Collection[str]) -> None:
+        parts = self._parts(gfid, name)
+        rest = {tag: pre_image for tag, pre_image in parts.items() if tag not in tags}
+        if not rest:
+            self._drop(gfid, name)
+        elif len(rest) < len(parts):
+            self._replace(gfid, name, parts, rest)
 
     def forget_contents(self, gfid: Gfid) -> None:
         """Like `forget`, for a file whose blame of all replicas is about to be cleared."""

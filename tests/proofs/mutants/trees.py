@@ -13,12 +13,13 @@ from typing import Any
 from unittest import mock
 
 from tests.proofs.mutants.detectors import Detector, Mutant
+from tests.support.simulation import removal_scenarios
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr.default import fops, journal, reconfigure
+from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, tombstones
 from volgraph.translators.cluster.afr.default.heal import data, resync
 from volgraph.translators.cluster.afr.default.read import lookup
-from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
+from volgraph.translators.cluster.afr.default.txn import change, dir_write, inode_write, transaction
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
@@ -181,5 +182,17 @@ TREES = (
             "auto",
             "accept",
         ),
+    ),
+    Mutant(
+        "L101",
+        "a removed object is found by gfid on the replica that missed the removal",
+        replacing(tombstones, "may_be_removed", lambda *_: False),
+        by_test("no-resurrection", removal_scenarios.upper_heal_does_not_restore_removed_object, "rename"),
+    ),
+    Mutant(
+        "L102",
+        "an xattrop of zeros blames an offline replica",
+        replacing(change.Change, "_only_reads", lambda _: False),
+        by_test("sound-blame", removal_scenarios.xattrop_of_zeros_blames_no_replica),
     ),
 )

@@ -5,6 +5,7 @@
     fops           the fops
     txn            write transactions
     inspection     which copies of an object are good
+    tombstones     objects that are left only on replicas that missed their removal
     read           lookups, listings and reads from a good replica
     journal        the entries that a replica missed, and their pre-images
     reconcile      which object belongs at a name when replicas differ

@@ -24,6 +24,7 @@ from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unbla
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Inspection
 from .state import DefaultMirror
+from .tombstones import RemovedObject, reject_if_removed
 
 log = get_logger("afr")
 
@@ -257,6 +258,8 @@ async def inspect(afr: DefaultMirror, call: Call, gfid: Gfid) -> Inspection:
                 await _reject_if_unread_is_newer(afr, gfid, unknown, copies)
             error = combined_error(list(outcomes.values()))
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
+        if absent or unknown:
+            await reject_if_removed(afr, gfid, outcomes)
         if unknown:
             await reject_if_stale(afr, gfid, unknown, copies)
         inspection = inspection_of(afr, gfid, epoch, moment, copies)
@@ -306,7 +309,10 @@ async def readable_for(afr: DefaultMirror, call: Call, target: Loc | Fd, fresh: 
             raise
         gone = error
     state = afr.replicas.inodes.known(target.gfid)
-    if state is None:
+    if state is not None and isinstance(gone, RemovedObject):  # by another client
+        state.missed_removal |= gone.holders
+        state.readable -= gone.holders
+    if state is None or (state.missed_removal and not state.readable):
         raise gone or fail(errno.ESTALE, target.gfid)
     if not state.readable:
         raise_no_good_copy(afr, target.gfid)

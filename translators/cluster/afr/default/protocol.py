@@ -22,6 +22,7 @@ from .heal.repairs import CallerRepairs
 from .read.inode_read import settle_inode
 from .reconfigure import accept, clear_disk_blame, require_removable, take_out
 from .state import DefaultMirror, DefaultState, ListingCache
+from .tombstones import may_be_removed, require_existing
 from .txn.eager_lock import OpenTransactions
 
 
@@ -70,6 +71,10 @@ class DefaultProtocol(DefaultState):
             afr.tasks.start_daemon(watch(afr))
         if afr.monitor.checking:
             self.healer.markers.mark_where_needed()
+
+    async def require_existing(self, gfid: Gfid, holders: Collection[int]) -> None:
+        if may_be_removed(self._afr, holders):
+            await require_existing(self._afr, gfid)
 
     async def lock_granted(self, gfid: Gfid) -> None:
         await settle_inode(self._afr, gfid)

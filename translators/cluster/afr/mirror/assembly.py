@@ -95,7 +95,7 @@ class Assembly(ReplicaSet):
         self.choice = ReadChoice.from_options(self)
         self.choice.set_client_salt(salt[0])
         self.files = OpenFiles(self)
-        self.caller_locks = CallerLocks(self, self.protocol.lock_granted)
+        self.caller_locks = CallerLocks(self, self.protocol.lock_granted, self.protocol.require_existing)
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
         self.changed = self.monitor.generations.changed

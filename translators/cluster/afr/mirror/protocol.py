@@ -140,6 +140,10 @@ class ReplicationProtocol(ABC):
         """Handle a change of the replicas' states."""
         return
 
+    async def require_existing(self, gfid: Gfid, holders: Collection[int]) -> None:
+        """Raise ESTALE if a quorum of `holders` has an object only because it missed the removal. No majority can."""
+        return
+
     async def lock_granted(self, gfid: Gfid) -> None:
         """Settle changes of unknown outcome to an object that a caller has just locked, unless every read does that."""
         return

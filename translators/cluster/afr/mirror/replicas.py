@@ -72,7 +72,9 @@ class InodeState:
     incomplete: frozenset[int] = frozenset()
     """The replicas with a partial copy."""
     missed_removal: frozenset[int] = NO_REPLICAS
-    """The replicas that missed this client's removal or replacement of a name of the object."""
+    """The replicas that are known to have missed the removal or replacement of a name of the object."""
+    named_in: int = NO_EPOCH
+    """The membership epoch in which a lookup found the object under a name, although it has a tombstone."""
     missed_link: frozenset[int] = NO_REPLICAS
     """The replicas that missed a new hard link made by this client."""
     stale_links: frozenset[int] = NO_REPLICAS
@@ -361,6 +363,14 @@ class Replicas:
             state.witnesses -= frozenset(children)
             if not state.readable:
                 state.epoch = NO_EPOCH
+
+    def missed_removal(self, gfid: Gfid, children: frozenset[int]) -> None:
+        """Note that replicas missed the removal of a name. The next read checks whether it was the object's last."""
+        state = self.inodes[gfid]
+        state.missed_removal |= children
+        state.named_in = NO_EPOCH
+        if children & self.up:
+            self.expire(gfid)
 
     def invalidate(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, as after a change with an unknown outcome."""

@@ -65,6 +65,7 @@ from ..journal import LACKING, blame_contents, blame_missing_entries, merged_jou
 from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
 from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..state import DefaultMirror
+from ..tombstones import note_found_by_name, reject_if_removed
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 
@@ -700,6 +701,9 @@ async def _reply(
     lacking = [child for child, each in outcomes.items() if each.value is None or each.value.iatt.gfid != gfid]
     if loc.named and lacking:
         outcomes = Lookups(outcomes | await _at_other_names(afr, call, gfid, asked, lacking))
+        await note_found_by_name(afr, gfid, outcomes)
+    elif lacking:
+        await reject_if_removed(afr, gfid, outcomes)
     found, _, unknown = outcomes.partition()
     same_object = {child: copy for child, copy in copies_of(afr.replicas.keys, found).items() if copy.iatt.gfid == gfid}
     if unknown:

@@ -65,6 +65,7 @@ from ..journal import merged_journal, pre_images_at
 from ..read.inode_read import read
 from ..read.lookup import disagree, lookup
 from ..state import DefaultMirror
+from ..tombstones import require_existing
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .fast_paths import FastTransaction, may_use_compound
@@ -273,7 +274,7 @@ class NameChange(Change[R]):
             return  # `create` opened an existing file, so no entry changed
         keys, pre_images = self.transaction.afr.replicas.keys, self._pre_images_from(self._done_anywhere())
         if (gone := pre_images.get(GONE, {}).get("")) is not None:
-            self.transaction.afr.replicas.inodes[gone.gfid].missed_removal |= self.blame
+            self.transaction.afr.replicas.missed_removal(gone.gfid, self.blame)
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
             reported = self._with_arbiters(which, pre_images.get(which, {}))
             otherwise = NOTHING if pre_images or isinstance(done, Made) else UNKNOWN
@@ -374,9 +375,13 @@ class EntryWriter:
         return done if isinstance(done, Made) else self.learn(await done)
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
+        afr = self._afr
+        may_be_outdated = afr.may_have_other_clients and not afr.replicas.quorum.overlaps
+        if may_be_outdated or afr.replicas.known_readable(old.gfid) != afr.replicas.up:
+            await require_existing(afr, old.gfid)  # the transaction checks only the directory
         done = await self.change((new,), None, None, Translator.link, call, old, new)
         if done.blame:
-            self._afr.replicas.inodes[old.gfid].missed_link |= done.blame
+            afr.replicas.inodes[old.gfid].missed_link |= done.blame
         return await self.reply_for_existing(call, done)
 
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:

@@ -61,6 +61,7 @@ from volgraph.translators.common.missed_changes import PreImage, page_of
 from ..inspection import partial_copy_error
 from ..journal import contents_pre_images
 from ..state import DefaultMirror
+from ..tombstones import may_be_removed, require_existing
 from .participants import Participants
 from .runner import Outcomes, Phase, Phases, Steps, sent
 
@@ -426,6 +427,7 @@ class Transaction:
         - They missed its creation. The others continue without them.
         - Another client removed it everywhere while this transaction waited for the lock, which a brick grants anyway.
           Continuing on those bricks would blame replicas that missed nothing.
+        - The others missed its removal. Continuing on them would restore the object.
         - Another client was creating it, and these replicas were the last to do so. They have it now, and for the same
           reason the change must include them.
 
@@ -440,12 +442,21 @@ class Transaction:
             outcomes = yield self.phase("look", asked & self.afr.replicas.up, ask)
             late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in participants.live}
             self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in participants.live})
+            if not late and may_be_removed(self.afr, participants.live):
+                yield from self._drop_removed_copies(target.gfid)
         if not late or not self._may_proceed():
             return False
         yield from self._unlock()
         participants.live |= late & self.afr.replicas.up
         self.failures.clear()
         return True
+
+    def _drop_removed_copies(self, gfid: Gfid) -> Phases[None]:
+        """Drop all replicas if they have the object only because they missed its removal."""
+        live, answers = self.participants.live, Answers[None]()
+        answers.expect(self.afr.children[min(live)], require_existing(self.afr, gfid))
+        (outcome,) = (yield sent("look", answers)).values()
+        self.drop({child: Outcome(self.afr.children[child], error=outcome.error) for child in live})
 
     def ask_for_attributes(self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd) -> None:
         if isinstance(target, Fd):

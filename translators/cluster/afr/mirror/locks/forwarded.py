@@ -247,9 +247,14 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
 class CallerLocks:
     """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
 
-    def __init__(self, afr: ReplicaSet, settle: Callable[[Gfid], Awaitable[None]]) -> None:
-        """`settle` decides unknown outcomes of an object's changes."""
-        self._afr, self._settle = afr, settle
+    def __init__(
+        self,
+        afr: ReplicaSet,
+        settle: Callable[[Gfid], Awaitable[None]],
+        require_existing: Callable[[Gfid, Sequence[int]], Awaitable[None]],
+    ) -> None:
+        """The callbacks are `lock_granted` and `require_existing` of the `ReplicationProtocol`."""
+        self._afr, self._settle, self._require_existing = afr, settle, require_existing
         self.waiters = Waiters()
 
     async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
@@ -291,8 +296,10 @@ class CallerLocks:
                 await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
             if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
                 try:
+                    if not isinstance(lock.target, Fd):
+                        await self._require_existing(lock.target.gfid, asking.granted.children)
                     await self._revalidate(lock, wait)
-                except Exception:  # a bug in a child
+                except Exception:
                     await asking.unlock()
                     raise
         if waiter.gave_up:
