@@ -24,13 +24,14 @@ from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import clocks_below
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
-from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.graph.xdata import SUSPECT_KEY, VERIFIER_KEY
 from volgraph.translators.common.missed_changes import PreImage
 
 from . import superblock
 from .changelog import NO_REPLICAS, NONE, Counters, Keys, Kind, added, one_miss
 from .members import Members
 from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, is_unsettled, readable, unblamed
+from .unsynced import UnsyncedWrites
 
 R = TypeVar("R")
 
@@ -243,12 +244,14 @@ class Replicas:
     """
     unverified: dict[Gfid, int] = field(init=False, factory=dict)
     """The sizes of the files that were seen with `Changelog.unverified`. Each is compared before it is changed."""
+    unsynced: UnsyncedWrites = field(init=False)
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}
         self.members = Members([child.name for child in self.children], self.name)
         self.up, self.resyncing = self.members.online, self.members.resyncing
+        self.unsynced = UnsyncedWrites(self.inodes.is_pinned)
 
     # --- replicas ----------------------------------------------------------------------------------------------------
 
@@ -535,6 +538,8 @@ class SuspectReplicas:
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
+        if xdata and VERIFIER_KEY in xdata:
+            xdata = {**xdata, VERIFIER_KEY: self._replicas.unsynced.verifiers(range(len(self._replicas.children)))}
         if self.decisive or self.key in (xdata or {}):
             return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.rebuilt else UNRECONCILED}
         if xdata is None or SUSPECT_KEY not in xdata:
