@@ -258,10 +258,11 @@ class DefaultFops(ProtocolFops):
         afr = self._afr
         good = await good_copies(afr, call, loc.gfid)
         outcomes = await afr.files.open_on_all(fd, Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
-        reply = self._opened(outcomes, good)
+        reply, missing = self._opened(outcomes, good), not_open(afr.replicas, outcomes)
+        await afr.protocol.require_existing(loc.gfid, afr.replicas.up - missing)
         if flags & os.O_TRUNC:
             await afr.ftruncate(call, fd, 0)
-        return reply, not_open(afr.replicas, outcomes)
+        return reply, missing
 
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> Awaitable[Acknowledged]:
         return self._afr.files.opening(fd, os.O_DIRECTORY, self._opendir(call, loc, fd))
