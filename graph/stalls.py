@@ -1,6 +1,6 @@
 """Holding back an application's calls after its process has stalled.
 
-A process that was suspended, or whose event loop was blocked, may have lost its sessions without knowing it yet. Its
+After a suspend of the process or its host, or a blocked event loop, sessions may be gone without any sign yet. The
 next call would go to a dead connection and fail. The call must wait above the graph: inside, a translator further up
 may already have chosen to make it under a lock that is gone.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from .graph import children_first
-from .runtime.seams import monotonic_here
+from .runtime.seams import boottime_here
 from .translator import Translator
 
 RECHECK_SECONDS = 0.1
@@ -26,7 +26,7 @@ class StallGuard:
 
     def __init__(self, top: Translator) -> None:
         self._top = top
-        self._now = monotonic_here(top.seams.clock)
+        self._now = boottime_here(top.seams.clock)
         self._valid_until = -math.inf
 
     def must_wait(self) -> bool:

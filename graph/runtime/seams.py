@@ -8,11 +8,13 @@ from __future__ import annotations
 import queue
 import random
 import signal
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import anyio
@@ -163,6 +165,26 @@ def monotonic_here(clock: Clock) -> Callable[[], float]:
         return clock.monotonic
     # uvloop reads the same clock, but only once per iteration, so its time stands still while the loop is blocked.
     return time.monotonic if type(loop).__module__ == "uvloop" else loop.time
+
+
+def boottime_here(clock: Clock) -> Callable[[], float]:
+    """Like `monotonic_here`, but the time includes system suspend, during which a peer's timers keep running.
+
+    Its values cannot be compared with those of `clock.monotonic`.
+    """
+    if type(clock) is Clock and hasattr(time, "CLOCK_BOOTTIME") and _runs_in_real_time():
+        return partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+    return monotonic_here(clock)
+
+
+def _runs_in_real_time() -> bool:
+    """Return whether the event loop has its library's own clock, rather than that of a test or simulation."""
+    if (loop := running_loop()) is not None:
+        return type(loop).__module__ == "uvloop" or loop.time.__module__ == "asyncio.base_events"
+    if trio := sys.modules.get("trio"):
+        with suppress(RuntimeError):  # no event loop runs here
+            return type(trio.lowlevel.current_clock()).__name__ == "SystemClock"
+    return True
 
 
 class Blocking(Protocol):

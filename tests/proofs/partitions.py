@@ -17,7 +17,7 @@ def lock_keeps_cached_state():
     """
 
     def read_cached_copy(afr, call, fd, *args):
-        return read(afr, call, fd, lambda child: child.readv(call, fd, *args))
+        return read(afr, call, fd, lambda child: child.readv(call, fd, *args), spread=True)
 
     with mock.patch.object(CallerLocks, "_revalidate"), mock.patch.object(fops, "read_shared_file", read_cached_copy):
         yield

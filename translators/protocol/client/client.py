@@ -67,7 +67,7 @@ from volgraph.graph.features import (
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline, Outlined
-from volgraph.graph.runtime.seams import monotonic_here
+from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server
@@ -453,7 +453,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         )
 
     def _new_calls(self) -> Calls:
-        self._tried = Calls(self, monotonic_here(self.seams.clock), self.ping_timeout, self.frame_timeout, self._lease)
+        self._tried = Calls(self, boottime_here(self.seams.clock), self.ping_timeout, self.frame_timeout, self._lease)
         return self._tried
 
     @property
@@ -504,6 +504,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
     @property
     def session_in_doubt(self) -> bool:
         if self._attached is not None and self._attached.in_doubt:
+            self._attached.check_for_stall()
             return True
         return self.seams.clock.monotonic() < self._resuming_until and not (self._reopened and _settled_above(self))
 
@@ -976,11 +977,16 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         return self._wind(BY_FOP["fsetattr"], call, fd, self._with_own_time(new))
 
     def _with_own_time(self, new: NewAttributes) -> NewAttributes:
-        """Replace `NOW_NS` with this client's time, because a GlusterFS brick takes the time from the sender."""
+        """Replace `NOW_NS` with this client's time, because a GlusterFS brick takes the time from the sender.
+
+        A volgraph server sets the atime and mtime by its own clock, so that a `touch` is in order with the writes.
+        """
         if NOW_NS not in (new.atime_ns, new.mtime_ns, new.ctime_ns):
             return new
         now = self.seams.clock.time_ns()
-        times = {name: now for name in ("atime_ns", "mtime_ns", "ctime_ns") if getattr(new, name) == NOW_NS}
+        is_native = self._ready is not None and self._ready.limits.known
+        names = ("ctime_ns",) if is_native else ("atime_ns", "mtime_ns", "ctime_ns")
+        times = {name: now for name in names if getattr(new, name) == NOW_NS}
         return attrs.evolve(new, **times)
 
     async def getspec(self, call: Call, key: str, flags: int = 0) -> Volfile:

@@ -141,6 +141,7 @@ class Calls:
         self._pinged_at = -FOREVER
         self._lease = lease or FOREVER
         self._sent_at = now()
+        self._stall_seconds = FOREVER
         self._stalled_after = FOREVER
         """If `watch` has not run again by this time, the process was suspended or its event loop was blocked."""
         self._excused_at = -FOREVER
@@ -396,14 +397,21 @@ class Calls:
         """Enforce the timeouts until the connection ends, using one timer that is set to the earliest deadline."""
         while not self.ended.settled:
             seconds = self._seconds_to_next_check()
-            self._stalled_after = self._now() + (seconds or 0) + self._lease / 4
+            self._stall_seconds = (seconds or 0) + self._lease / 4
+            self._stalled_after = self._now() + self._stall_seconds
             with anyio.move_on_after(seconds):
                 await self.ended
-            if self._now() > self._stalled_after and not self.ended.settled:
-                self._after_stall()
+            self.check_for_stall()
             self._check_time_limits()
 
-    def _after_stall(self) -> None:
+    def check_for_stall(self) -> None:
+        """After a stall, ask the server to confirm the session.
+
+        A waiting caller need not leave this to `watch`, whose timer stands still during a system suspend.
+        """
+        if self._now() <= self._stalled_after or self.ended.settled:
+            return
+        self._stalled_after = self._now() + self._stall_seconds
         # The server could not be heard meanwhile. Each silence is excused only once, so a dead server still times out.
         if self._silent_since() != self._excused_at:
             self._heard_at = self._excused_at = self._now()

@@ -230,7 +230,7 @@ class LongWaits:
         """Watch a request. Call this for every blocking lock request."""
         if fop == "lk":
             return
-        self._waiting[request] = request.sent_at, _subject(fop, args)
+        self._waiting[request] = self.client.seams.clock.monotonic(), _subject(fop, args)
         request.when_settled(lambda: self._forget(request))
         if not self._watching:
             self._watching = True

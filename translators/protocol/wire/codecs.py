@@ -7,6 +7,8 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, NamedTuple
 
+import attrs
+
 from volgraph.graph import NOW_NS, NULL_GFID, Gfid, Iatt, NewAttributes, ProtocolError, Xdata
 
 from .xdr import PADDING, WORD, Reader, from_text, opaque, text
@@ -135,8 +137,12 @@ SET_ATIME, SET_MTIME, SET_CTIME, ATIME_NOW, MTIME_NOW = 0x10, 0x20, 0x40, 0x80, 
 
 
 def pack_new(new: NewAttributes) -> bytes:
-    """Encode the iatt and the valid bits of a setattr. The caller must first replace `NOW_NS` with a real time."""
+    """Encode the iatt and the valid bits of a setattr. `NOW_NS` is allowed for the atime and the mtime."""
     valid = 0
+    if new.atime_ns == NOW_NS:
+        valid, new = valid | ATIME_NOW, attrs.evolve(new, atime_ns=None)
+    if new.mtime_ns == NOW_NS:
+        valid, new = valid | MTIME_NOW, attrs.evolve(new, mtime_ns=None)
     for bit, value in (
         (SET_MODE, new.mode),
         (SET_UID, new.uid),

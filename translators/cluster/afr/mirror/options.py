@@ -119,8 +119,8 @@ class AfrSettings(Translator, ModeUser):
     read_hash_mode: int = option(
         kinds.integer(low=0, high=3),
         default=1,
-        help="how reads are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and client; 3:"
-        " the one with the fewest outstanding reads",
+        help="how reads of file data are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and"
+        " client; 3: the one with the fewest outstanding reads. Attributes and listings always come from the first",
     )
     strict_reads: bool = option(
         kinds.boolean,

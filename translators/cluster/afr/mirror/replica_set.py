@@ -58,8 +58,11 @@ class ReadChoice:
     """Chooses among good copies.
 
     The child `preferred` is read if its copy is good. It is the one named by the option `read-subvolume`, or else a
-    shared child. Otherwise `mode` chooses among the local children in `near`, or among all if none of those has a good
-    copy. An arbiter is never in `near`, since its listings would lack the file sizes.
+    shared child. Otherwise the candidates are the local children in `near`, or all if none of those has a good copy.
+    An arbiter is never in `near`, since its listings would lack the file sizes.
+
+    Each replica dates changes by its own clock, so the first candidate supplies every reply that carries times.
+    Otherwise a later write could look older. `mode` spreads only the reads of data whose caller needs no attributes.
     """
 
     preferred: int | None
@@ -95,18 +98,18 @@ class ReadChoice:
             near = near & holding or holding
         return cls(preferred, near, HashMode(afr.read_hash_mode), len(names), shared)
 
-    def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID) -> int:
-        """Return the child to read from."""
+    def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID, spread: bool = False) -> int:
+        """Return the child to read from. Set `spread` only if no caller uses the times in the reply."""
         if len(copies) == 1:
             return next(iter(copies))
         if self.preferred in copies:
             return self.preferred  # type: ignore[return-value]
         candidates = (self.near.intersection(copies) or copies) if self.near else copies
-        if self._hashed:
+        if spread and self._hashed:
             hashed = (gfid[15] ^ gfid[14] ^ self._salt) % self.children
             if hashed in candidates:
                 return hashed
-        if self.mode is HashMode.FEWEST_READS:
+        if spread and self.mode is HashMode.FEWEST_READS:
             return min(sorted(candidates), key=self.in_flight.__getitem__)
         return min(candidates)
 
@@ -261,12 +264,12 @@ class ReplicaSet(AfrSettings):
             self.mirrors_above.observe(call, call.xdata)
             self.is_inner = self.is_inner or call.client in self.mirrors_above
 
-    def read_child(self, good: Collection[int], gfid: Gfid) -> int:
+    def read_child(self, good: Collection[int], gfid: Gfid, spread: bool = False) -> int:
         """Choose the good copy that supplies a reply, preferably one with the current link count."""
         state = self.replicas.inodes.known(gfid)
         if state is not None and state.stale_links:
             good = set(good) - state.stale_links or good
-        return self.choice.of(good, gfid)
+        return self.choice.of(good, gfid, spread)
 
 
 OPEN_MAX = 1024
@@ -279,6 +282,8 @@ Some children do not report lock contention, so this limit keeps other clients f
 
 
 def with_current_time(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
-    """Replace `NOW_NS` with the current time, so that replicas do not each use their own clock."""
+    """Replace `NOW_NS` with this host's time, except for volgraph servers: they use the clock that dates writes."""
+    if afr.reaches_only_our_servers:
+        return new
     now = {name: afr.seams.clock.time_ns() for name in ("atime_ns", "mtime_ns") if getattr(new, name) == NOW_NS}
     return attrs.evolve(new, **now) if now else new

@@ -134,8 +134,8 @@ async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[Pat
     for query, found in zip(queries, zip(*replies, strict=True), strict=True):
         iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in query.path else None
         if iatt is not None and iatt is not NO_OBJECT:
-            version = version_of(afr.choice.of(everyone, iatt.gfid), iatt)
-            replicas.inodes[iatt.gfid].cache_all_good(epoch, moment, everyone, version)
+            versions = [version_of(child, each) for child, each in enumerate(found)]
+            replicas.inodes[iatt.gfid].cache_all_good(epoch, moment, everyone, *versions)
         results.append(iatt)
     return results
 

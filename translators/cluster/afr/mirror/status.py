@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Seque
 from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Diagnosable
+from volgraph.graph.features import features_of
+from volgraph.graph.helpers import clocks_below
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import checked
@@ -56,6 +58,7 @@ RESURRECTS = "files that only it has will reappear, even if they were deleted si
 """The caveat of accepting a disk that holds an earlier state of the volume."""
 OVERWRITES = "files that only it has will be removed, and those that differ overwritten"
 """The same caveat if the protocol merges no disks."""
+SKEW_NS_MAX = 2 * 10**9
 RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
 
@@ -293,7 +296,22 @@ class AfrStatus(Diagnosable):
         for what, check in checks.items():
             found = await checked(afr, what, check, problems)
             problems += found or ()
-        return problems
+        return problems + await self._clock_skew()
+
+    async def _clock_skew(self) -> list[Problem]:
+        """Note if the clocks of this host and of the online replicas' volgraph servers differ."""
+        afr, ahead = self.afr, list[tuple[int, str]]()
+        for server in afr.servers:
+            is_used = any(server in children_first(child) for child in afr.replicas.children_up())
+            if is_used and server.state is State.UP and features_of(server).native_server:
+                ahead += [(offset, server.name) for offset in await clocks_below(server)]
+        clocks = sorted([(0, "this host"), *ahead])
+        (earliest, slow), (latest, fast) = clocks[0], clocks[-1]
+        if latest - earliest <= SKEW_NS_MAX:
+            return []
+        fact = f"the clock of {fast} is {(latest - earliest) / 1e9:,.1f} s ahead of that of {slow}"
+        synchronize = Remedy("synchronize the clocks, or file times may jump when a replica goes offline")
+        return [Problem("clock-skew", afr.name, fact, (synchronize,), Impact.NOTICE)]
 
     async def _differences(self) -> list[Problem]:
         problems = await self._mismatched_disks()

@@ -46,9 +46,9 @@ def fast_lookup(
         return None
     if afr.protocol.transactions.own_dirty_counts(gfid, moment) or afr.fencing.readable(gfid, good) != good:
         return None
-    chosen = afr.choice.of(good, gfid)
-    reply = outcomes[chosen].reply
-    replicas.inodes[gfid].cache_all_good(epoch, moment, good, version_of(chosen, reply.iatt))
+    reply = outcomes[afr.choice.of(good, gfid)].reply
+    versions = [version_of(child, outcome.reply.iatt) for child, outcome in outcomes.items()]
+    replicas.inodes[gfid].cache_all_good(epoch, moment, good, *versions)
     xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
     return LookedUp(reply.iatt, reply.postparent, without_own(replicas.keys, xdata))
 

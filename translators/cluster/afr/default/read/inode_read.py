@@ -204,12 +204,14 @@ async def good_copies(afr: DefaultMirror, call: Call, gfid: Gfid) -> frozenset[i
     return await (quorum_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
 
 
-async def read(afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
-    """Call `ask` on one good copy of `target`, and on the next if that fails."""
+async def read(
+    afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]], spread: bool = False
+) -> R:
+    """Call `ask` on one good copy of `target`, and on the next if that fails. For `spread`, see `ReadChoice.of`."""
     if afr.strict_reads:
-        return await _read_strictly(afr, call, target, ask)
+        return await _read_strictly(afr, call, target, ask, spread)
     good = afr.replicas.known_readable(target.gfid) or await _inspect_for_read(afr, call, target)
-    first = afr.read_child(good, target.gfid)
+    first = afr.read_child(good, target.gfid, spread)
     in_flight = afr.choice.in_flight
     in_flight[first] += 1
     try:
@@ -240,7 +242,7 @@ async def read_shared_file(afr: DefaultMirror, call: Call, fd: Fd, size: int, of
         return afr.replicas.index[node], await node.readv(asking, fd, size, offset, flags)
 
     for attempt in range(INSPECTIONS_MAX):
-        child, reply = await read(afr, call, fd, ask)
+        child, reply = await read(afr, call, fd, ask, spread=not call.attributes)
         state = afr.replicas.inodes[fd.gfid]
         if reply.iatt is None or (version := version_of(child, reply.iatt)) in state.versions:
             return reply
@@ -253,7 +255,7 @@ async def read_shared_file(afr: DefaultMirror, call: Call, fd: Fd, size: int, of
 
 
 async def _read_strictly(
-    afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]
+    afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]], spread: bool
 ) -> R:
     """Read from a copy that a quorum agrees on.
 
@@ -262,7 +264,7 @@ async def _read_strictly(
     """
 
     async def ask_one_of(copies: Set[int]) -> R:
-        chosen = afr.read_child(copies, target.gfid)
+        chosen = afr.read_child(copies, target.gfid, spread)
         return await _read_with_failover(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
 
     certain = await strict_copies_for(afr, call, target)
@@ -280,7 +282,7 @@ async def _read_strictly(
         if not isinstance(error, ReplicasDiffer) and error.errno not in ABSENT:
             raise
     # Just before the lock, a write failed or the file was unlinked. A new attempt heals it or reads the open file.
-    return await _read_strictly(afr, call, target, ask)
+    return await _read_strictly(afr, call, target, ask, spread)
 
 
 async def _read_with_failover(

@@ -1,0 +1,63 @@
+"""A mirror whose hosts have different clocks, or are suspended."""
+
+from functools import partial
+
+import anyio
+import pytest
+
+from tests.support.simulation.clock_scenarios import seconds_measured_across_suspend, skewed_servers, times_are_in_order
+from volgraph.graph import stalls
+from volgraph.testing.runtime.loop import run
+from volgraph.translators.protocol.client import client
+
+MODES = {"default": {}, "strict-reads": {"strict_reads": True}, "strict-writes": {"strict_writes": True}}
+STACKS = {**MODES, "nested": {"nested": True, "skews": (30, -30, 90, 0)}, "by-client": {"read_hash_mode": 2}}
+
+
+def simulate(scenario):
+    results = []
+
+    async def main():
+        results.append(await scenario())
+
+    run(main, 1)
+    return results[0]
+
+
+@pytest.mark.parametrize("stack", STACKS)
+def test_writes_and_touches_keep_their_order_despite_skew(stack):
+    assert simulate(partial(times_are_in_order, **STACKS[stack]))
+
+
+@pytest.mark.parametrize("mode", ["default", "strict-writes"])
+@pytest.mark.parametrize(
+    ("skews", "is_noted"), [((0, 1.9, 1), False), ((0, 0, -2.2), True), ((1.5, 0, -1.5), True), ((9, 9, 9), True)]
+)
+def test_status_notes_skew_of_over_two_seconds(mode, skews, is_noted):
+    async def scenario():
+        async with skewed_servers(*skews) as connect, connect(**MODES[mode]) as vol:
+            return await vol.status()
+
+    assert ("clock-skew" in [problem.code for problem in simulate(scenario).problems]) == is_noted
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_session_timers_include_system_suspend(backend):
+    assert anyio.run(seconds_measured_across_suspend, 600, backend=backend) == 600
+
+
+def test_first_call_after_suspend_confirms_session_without_waiting_for_a_timer(monkeypatch):
+    suspends = []
+    for module in (stalls, client):
+        monkeypatch.setattr(module, "boottime_here", lambda clock: lambda: clock.monotonic() + sum(suspends))
+
+    async def scenario():
+        async with skewed_servers(0, 0) as connect, connect() as vol:
+            await vol.write_bytes("/f", b"before")
+            suspends.append(600)
+            began = anyio.current_time()
+            assert all(server.session_in_doubt for server in vol.graph.top.children)
+            await vol.write_bytes("/f", b"after")
+            return anyio.current_time() - began
+
+    assert simulate(scenario) < 1  # in virtual time
