@@ -9,6 +9,7 @@ import errno
 from collections.abc import Collection, Mapping
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Iatt, Loc, LookedUp, Outcome, Xdata
+from volgraph.graph.xdata import SYNC_FAILED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import ZEROS, Keys, without_own
 from volgraph.translators.cluster.afr.mirror.replicas import SAME_TIME_NS, version_of
 from volgraph.translators.cluster.afr.mirror.resolve import alike
@@ -80,4 +81,4 @@ def fast_enoent(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[in
 
 def _has_counters(keys: Keys, xdata: Xdata) -> bool:
     """Return whether a copy has any nonzero changelog counter."""
-    return not ZERO_COUNTERS.issuperset(map(xdata.get, keys.asked))
+    return SYNC_FAILED_KEY in xdata or not ZERO_COUNTERS.issuperset(map(xdata.get, keys.asked))
