@@ -75,7 +75,9 @@ def _algorithm(reply: Checksums) -> str:
 
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """Matches an extension such as `.jpg`, but not the whole of `.profile` or the `.12` of a date."""
-KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
+KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?((?:\.[A-Za-z\d]{1,10})?(?:-wal|-journal)?)\Z", re.DOTALL)
+DATABASE_LOGS, DATABASE_INDEX = (b"-wal", b"-journal"), b"-shm"
+"""The suffixes of the files that SQLite keeps beside a database."""
 PART_OF_TABLE = re.compile(rb"\w+=.*|.+\.(?:parquet|orc|arrow|feather|avro)", re.DOTALL | re.IGNORECASE)
 """Matches the parts of a partitioned table, such as `part-0.parquet` and `city=Oslo`.
 
@@ -134,6 +136,12 @@ def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
     while length and name[length] & 0xC0 == 0x80:
         length -= 1
     return name[:length]
+
+
+def database_of(name: bytes) -> bytes:
+    """Return the name of the database if this is its log or index, and otherwise the name itself."""
+    database = name.rpartition(b"-")[0]
+    return database if name.endswith((*DATABASE_LOGS, DATABASE_INDEX)) and database not in (b"", b".", b"..") else name
 
 
 def is_conflict_copy(name: bytes) -> bool:

@@ -68,6 +68,8 @@ async def versions(args: argparse.Namespace) -> int:
             await _list_or_discard(volume, path, st, risks.get(path), args.discard)
         version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
         file = version and await _real_file_of(volume, version)
+        if file and await _has_database_log(volume, (version, file)):
+            file = ""
         directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
         own_name = directory and await _free_name_for(volume, directory)
         strays = [each for each in await volume.admin.check(where.path, change=False) if each.kind == "stray"]
@@ -103,12 +105,14 @@ def _advice(
 ) -> Iterator[Remedy]:
     """Yield the commands that restore or remove conflict copies.
 
-    `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
-    version: its files may exist nowhere else.
+    `file` is the original of the first one, unless that is part of a database. `own_name` is an unused name for the
+    first directory, which is more than a version: its files may exist nowhere else.
     """
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
-    if files:
+    if files and not file:
+        yield Remedy("a database and its -wal or -journal file belong together: open them in place, or move them all")
+    elif files:
         yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{files[0]}", f"{SPEC}:{file}"))
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
@@ -119,6 +123,14 @@ def _advice(
     at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
     purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"
     yield Remedy.run(purpose, "versions", "--discard", path=where.path)
+
+
+async def _has_database_log(volume: Volume, paths: Sequence[str]) -> bool:
+    """Return whether one of these files, which share a directory, is the log of a database or has one."""
+    from volgraph.translators.common.cluster import DATABASE_LOGS, database_of
+
+    logs = {database_of(os.fsencode(os.path.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
+    return not logs.isdisjoint(map(os.fsencode, await volume.listdir(os.path.dirname(paths[0]))))
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:

@@ -15,13 +15,7 @@ STACKS = {**MODES, "nested": {"nested": True, "skews": (30, -30, 90, 0)}, "by-cl
 
 
 def simulate(scenario):
-    results = []
-
-    async def main():
-        results.append(await scenario())
-
-    run(main, 1)
-    return results[0]
+    return run(scenario, 1).value
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -36,7 +30,7 @@ def test_writes_and_touches_keep_their_order_despite_skew(stack):
 def test_status_notes_skew_of_over_two_seconds(mode, skews, is_noted):
     async def scenario():
         async with skewed_servers(*skews) as connect, connect(**MODES[mode]) as vol:
-            return await vol.status()
+            return await vol.admin.status()
 
     assert ("clock-skew" in [problem.code for problem in simulate(scenario).problems]) == is_noted
 

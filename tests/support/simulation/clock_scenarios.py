@@ -18,12 +18,16 @@ async def skewed_servers(*skews):
     """Serve one brick for each skew in seconds. Yield a function that opens a client."""
     network = SimNetwork(1)
 
-    def connect(host="client", nested=False, **options):
+    def connect(host="client", nested=False, offline=(), **options):
+        ports = dict.fromkeys(offline, 1)  # nothing listens there
         names = [f"s{number}" for number in range(len(skews))]
-        children = [Client(name, remote_host=name, remote_port=24007, remote_subvolume="brick") for name in names]
+        children = [
+            Client(name, remote_host=name, remote_port=ports.get(name, 24007), remote_subvolume="brick")
+            for name in names
+        ]
         if nested:
             children = [Afr("left", children[:2]), Afr("right", children[2:])]
-        return volgraph.open(Graph(Afr("mirror", children, **options), simulated(1, host, network)))
+        return volgraph.open(Afr("mirror", children, **options), seams=simulated(1, host, network))
 
     async with AsyncExitStack() as stack:
         for number, skew in enumerate(skews):

@@ -1,39 +1,184 @@
-"""A heal warns if it puts an SQLite log beside a database that was changed on the other replica."""
+"""An SQLite database and its log are one conflict if the replicas were used separately."""
 
+import errno
+import os
+import sqlite3
+import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.support.scenarios.disk_mirrors import healed_files, open_disk_mirror, unmounted, write_replicated
+from tests.support.scenarios.disk_mirrors import (
+    common_files,
+    files,
+    healed_files,
+    open_disk_mirror,
+    unmounted,
+    write_replicated,
+)
 
 
-def warnings_about(name: str, caplog: pytest.LogCaptureFixture) -> int:
-    return sum(record.levelname == "WARNING" and name in record.getMessage() for record in caplog.records)
+def download(vol, name: str, local: Path) -> dict[str, bytes]:
+    found = {each: vol.read_bytes(f"/{each}") for each in vol.listdir("/") if each.startswith(name)}
+    for each, data in found.items():
+        (local / each).write_bytes(data)
+    return found
 
 
-@pytest.mark.parametrize(("log", "full"), [("db-wal", False), ("db-journal", True)])
-@pytest.mark.parametrize("change", ["transaction", "overwrite", "replacement"])
-def test_heal_warns_of_log_from_other_replica(a: Path, b: Path, caplog, log: str, full: bool, change: str) -> None:
-    write_replicated(a, b, db=b"old")
+def commit(vol, row: str | None, killed: bool = False, mode: str = "wal") -> None:
+    """Run SQLite on a local copy, and apply its changes to the volume. If `killed`, its log stays behind."""
+    with tempfile.TemporaryDirectory() as directory:
+        local = Path(directory)
+        before = download(vol, "app.db", local)
+        with closing(sqlite3.connect(local / "app.db", isolation_level=None)) as db:
+            db.executescript(f"pragma synchronous=off; pragma journal_mode={mode}; create table if not exists t(who)")
+            if row:
+                db.execute("insert into t values(?)", (row,))
+            if killed and mode == "delete":  # a transaction that has spilled into the database
+                db.executescript("pragma cache_size=1; begin; insert into t values(zeroblob(100000))")
+            running = files(local)
+        after = running if killed else files(local)
+    for name, data in (running | after).items():
+        if before.get(name) != data:
+            vol.write_bytes(f"/{name}", data)
+    for name in (before | running).keys() - after.keys():
+        vol.unlink(f"/{name}")
+
+
+def rows(vol, name: str = "app.db") -> set[str]:
+    with tempfile.TemporaryDirectory() as directory:
+        download(vol, name, Path(directory))
+        with closing(sqlite3.connect(Path(directory, name))) as db:
+            assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+            return {who for (who,) in db.execute("select who from t")}
+
+
+def diverge(a: Path, b: Path, killed: str, mode: str = "wal") -> None:
+    """Commit a row on both replicas, and then on each. `killed` names the commits that leave their log."""
+    with open_disk_mirror(a, b) as vol:
+        commit(vol, "both", "both" in killed.split(), mode)
+    for row, offline in (("a", b), ("b", a)):
+        with unmounted(offline), open_disk_mirror(a, b) as vol:
+            commit(vol, row, row in killed.split(), mode)
+
+
+def conflict_names(report) -> list[str]:
+    return [os.fsdecode(conflict.name) for item in report.split_brain for conflict in item.conflicts]
+
+
+@pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
+@pytest.mark.parametrize(
+    ("killed", "mode"), [("a", "wal"), ("a b", "wal"), ("both a", "wal"), ("both a b", "wal"), ("a", "delete")]
+)
+def test_diverged_database_is_one_conflict_and_both_versions_survive(a, b, killed, mode, winner, loser) -> None:
+    diverge(a, b, killed, mode)
+    before = files(a), files(b)
+    with open_disk_mirror(a, b) as vol:
+        for full in (False, True):
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+                rows(vol)
+            assert len(conflict_names(vol.pending())) == 1
+            assert len(conflict_names(vol.heal(full=full))) == 1
+            assert (files(a), files(b)) == before
+        assert vol.status().conflicts == 1
+        assert vol.heal("/app.db", resolve=f"source={winner}").clean
+        (saved,) = [name for name in vol.listdir("/") if ".conflict-" in name and name.endswith(".db")]
+        assert (rows(vol), rows(vol, saved)) == ({"both", winner}, {"both", loser})
+        assert not list(vol.pending().items)
+    kept = {name: data for name, data in common_files(a, b).items() if name.startswith("app.db")}
+    assert kept == before["ab".index(winner)]
+
+
+@pytest.mark.parametrize("killed", ["a", "b", "both a b"])
+def test_newest_with_discard_keeps_one_whole_version(a, b, killed) -> None:
+    diverge(a, b, killed)
+    newest = files(b)
+    with open_disk_mirror(a, b) as vol:
+        assert vol.heal(resolve="newest", discard=True).clean
+    assert common_files(a, b) == newest
+
+
+def test_favorite_child_policy_resolves_whole_database(a, b) -> None:
+    diverge(a, b, "b")
+    with open_disk_mirror(a, b, favorite_child_policy="mtime") as vol:
+        assert vol.heal().clean
+        assert rows(vol) == {"both", "b"}
+
+
+@pytest.mark.parametrize("change", ["remove", "rename", "replace"])
+def test_log_keeps_its_database_if_other_replica_changed_the_entry(a, b, change) -> None:
+    with open_disk_mirror(a, b) as vol:
+        commit(vol, "both")
     with unmounted(b), open_disk_mirror(a, b) as vol:
-        if change == "replacement":
-            vol.unlink("/db")
-        elif change == "transaction":
-            vol.write_bytes(f"/{log}", b"log of a")
-            vol.unlink(f"/{log}")
-        vol.write_bytes("/db", b"newer")
-    with unmounted(a):
-        write_replicated(a, b, **{log: b"log of b"})
-    assert healed_files(a, b, full=full) == {"db": b"newer", log: b"log of b"}
-    assert warnings_about(f"/{log}", caplog) == 1
+        commit(vol, "a", killed=True)
+    with unmounted(a), open_disk_mirror(a, b) as vol:
+        commit(vol, "b")
+        vol.unlink("/app.db") if change == "remove" else vol.rename("/app.db", "/old.db")
+        if change == "replace":
+            commit(vol, "new")
+    with open_disk_mirror(a, b) as vol:
+        assert conflict_names(vol.heal()) == ["app.db"]
+        assert vol.heal(resolve="source=a").clean
+        assert rows(vol) == {"both", "a"}
+        assert change == "remove" or {"both", "b"} in [
+            rows(vol, name) for name in vol.listdir("/") if name.startswith("old")
+        ]
+    assert healed_files(a, b, full=True)
 
 
-def test_heal_copies_matching_log_without_warning(a: Path, b: Path, caplog) -> None:
-    changes = {"db": b"newer", "db-wal": b"log", "travel-journal": b"text", "-wal": b"text"}
-    write_replicated(a, b, db=b"old")
+def test_database_moved_to_another_directory_is_not_overwritten_beside_its_log(a, b) -> None:
+    with open_disk_mirror(a, b) as vol:
+        for name in ("/one", "/two"):
+            vol.mkdir(name)
+            vol.write_bytes(f"{name}/db", b"old")
+    with unmounted(b):
+        write_replicated(a, b, **{"one/db-wal": b"log", "two/db-wal": b"log"})
+    with unmounted(a), open_disk_mirror(a, b) as vol:
+        for old, new in (("/one/db", "/two/moved"), ("/two/db", "/one/moved")):
+            vol.write_bytes(old, b"newer")
+            vol.rename(old, new)
+    with open_disk_mirror(a, b) as vol:
+        vol.heal("/one")
+        assert conflict_names(vol.heal(full=True)).count("db") == 2
+    assert files(a)["one/db"] == files(a)["two/db"] == b"old"
+
+
+def test_database_that_other_replica_only_read_is_no_conflict(a, b) -> None:
+    with open_disk_mirror(a, b) as vol:
+        commit(vol, "both")
+    with unmounted(b), open_disk_mirror(a, b) as vol:
+        commit(vol, "a", killed=True)
+    with unmounted(a), open_disk_mirror(a, b) as vol:
+        commit(vol, None)
+    with open_disk_mirror(a, b) as vol:
+        assert rows(vol) == {"both", "a"}
+        assert vol.heal().clean
+        assert rows(vol) == {"both", "a"}
+
+
+def test_names_that_only_resemble_logs_are_merged(a, b) -> None:
+    changes = {"travel-journal": b"text", "-wal": b"text", "..-wal": b"text", "x" * 255: b"text"}
+    write_replicated(a, b, **{"x" * 255: b"old"})
     with unmounted(b):
         write_replicated(a, b, **changes)
     with unmounted(a):
         write_replicated(a, b, other=b"other")
     assert healed_files(a, b) == {**changes, "other": b"other"}
-    assert warnings_about("-wal", caplog) == warnings_about("-journal", caplog) == 0
+
+
+@pytest.mark.parametrize(
+    ("on_a", "on_b", "remarks"),
+    [("new", "other", 1), ("x", "y", 1), ("x", "new", 1), ("new", "d/new", 0), ("x", "d/x", 0)],
+)
+def test_heal_reports_directory_with_changes_from_both_replicas(a, b, on_a, on_b, remarks) -> None:
+    with open_disk_mirror(a, b) as vol:
+        vol.mkdir("/d")
+    write_replicated(a, b, **dict.fromkeys(["x", "y", "d/x"], b"old"))
+    for name, offline in ((on_a, b), (on_b, a)):
+        with unmounted(offline):
+            write_replicated(a, b, **{name: b"changed"})
+    with open_disk_mirror(a, b) as vol:
+        report = vol.heal()
+    assert report.clean
+    assert len([item for item in report.healed if item.reason]) == remarks

@@ -15,6 +15,7 @@
 - `sources`: which copy is the source when contents or attributes differ without changelog counters.
 - `compare`: sparse and unreadable copies, and the keys of mirrors above.
 - `conflict_copies`: saving a losing version under another name.
+- `databases`: a database and its logs as one conflict, and the report of merged directories.
 - `resync`: the full heal after a power loss, and nested split-brain.
 - `lost_files`: files that a replica has lost with one disk of its pool.
 - `replica_count`: per-file replica counts and arbiters.

@@ -19,12 +19,15 @@ from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import conflic
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import COPYING
 from volgraph.translators.cluster.afr.mirror.report import on_replicas
-from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS
+from volgraph.translators.common.cluster import DATABASE_LOGS, UPPER_LAYER_XATTRS, cut
 from volgraph.translators.common.missed_changes import LACKED
 
 from .context import HealContext
 
 log = get_logger("afr")
+
+DATABASE_NAME_BYTES_MAX = 150
+"""Leaves space in a name for the conflict tag and the suffix of a log."""
 
 
 async def set_attributes(
@@ -82,6 +85,29 @@ async def save_data_as_conflict(healing: HealContext, child: int, winners: Colle
     log_saved(healing, child, place, conflict_entry.name, winners, rule)
     healing.afr.replicas.invalidate(place.parent)
     return place.parent
+
+
+async def save_database_as_conflict(
+    healing: HealContext, child: int, database: bytes, files: Mapping[bytes, Iatt], winner: int, rule: str
+) -> dict[bytes, Iatt]:
+    """Save a replica's database and logs, under names by which SQLite opens them together. Return the new entries.
+
+    The database comes last, so that it never appears without its log.
+    """
+    if not files:
+        return {}
+    node, saved = healing.child(child), dict[bytes, Iatt]()
+    base = await _free_name(
+        healing, child, Loc(parent=healing.gfid, name=cut(database, DATABASE_NAME_BYTES_MAX)), DATABASE_LOGS
+    )
+    for name, iatt in sorted(files.items(), reverse=True):
+        new = Loc(parent=healing.gfid, name=base + name.removeprefix(database))
+        await record_conflict_copies(healing.afr, healing.gfid, [new.name])
+        async with _copied(healing, child, healing.loc, iatt, healing.afr.seams.new_gfid()) as unfinished:
+            await node.rename(healing.call, unfinished, new)
+        log_saved(healing, child, Loc(parent=healing.gfid, name=name), new.name, [winner], rule)
+        saved[new.name] = (await node.lookup(healing.call, new)).iatt
+    return saved
 
 
 def log_saved(healing: HealContext, child: int, place: Loc, name: bytes, winners: Collection[int], rule: str) -> None:
@@ -149,10 +175,10 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         raise
 
 
-async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
-    """Return a conflict name that no online replica has, and add it to the list that `status` checks."""
+async def _free_name(healing: HealContext, child: int, at: Loc, suffixes: Collection[bytes] = ()) -> bytes:
+    """Return a conflict name that no online replica has, even with one of the `suffixes`. List it for `status`."""
     for name in conflict_names(healing.afr, healing.name(child), at.name):
-        if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
+        if not any([await _is_taken(healing, Loc(parent=at.parent, name=name + each)) for each in (b"", *suffixes)]):
             await record_conflict_copies(healing.afr, at.parent, [name])
             return name
     raise fail(errno.EEXIST, "this name already has 999 conflict copies from today; remove some")

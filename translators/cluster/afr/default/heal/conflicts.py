@@ -36,6 +36,7 @@ from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, differ
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
 from ..inspection import look
+from ..reconcile.databases import DivergedDatabase, diverged_databases
 from ..reconcile.queries import has_competing_versions
 from ..state import DefaultMirror
 from .pending import count
@@ -74,6 +75,8 @@ async def with_versions(afr: DefaultMirror, report: HealReport, asked: Collectio
     items = {item.gfid: item for item in report.items} | {gfid: HealItem(gfid) for gfid in scan.unmarked}
     split = {item.gfid for item in report.split_brain}
     for gfid, item in items.items():
+        if gfid in scan.database_files:
+            continue
         item.conflicts = tuple(scan.conflicts.get(gfid, ()))
         if gfid in split and not item.conflicts:
             item.conflicts = (await _versions(afr, item.gfid),)
@@ -108,7 +111,9 @@ async def entry_conflicts(afr: DefaultMirror, marked: Collection[Gfid]) -> list[
     async for gfid, copies in copies_with_counters(afr, sorted(marked)[:LOOKED_AT_MAX]):
         if direction(copies, Kind.ENTRY, afr.replicas.quorum.majority).split:
             directory = {child.name: gfid for child in afr.replicas.children_up()}
-            for name, holding in (await scan.names_in(directory, UNAVAILABLE)).items():
+            names = await scan.names_in(directory, UNAVAILABLE)
+            found += [{gfid, *database.gfids} for database in await scan.take_databases(gfid, names)]
+            for name, holding in names.items():
                 if await scan.is_in_conflict(directory, name, holding):
                     found.append({gfid, *[each for iatt in holding.values() for each in await _some_below(afr, iatt)]})
     return found
@@ -188,6 +193,8 @@ class ConflictScan:
     paths: dict[Gfid, bytes] = field(init=False, factory=lambda: {ROOT_GFID: b"/"})
     """The path of each object that is pending or in conflict."""
     conflicts: dict[Gfid, list[Conflict]] = field(init=False, factory=dict)
+    database_files: set[Gfid] = field(init=False, factory=set)
+    """The files of diverged databases. Their directory has the conflict."""
 
     @property
     def unmarked(self) -> list[Gfid]:
@@ -199,7 +206,11 @@ class ConflictScan:
         while todo:
             await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             path, directory = todo.pop()
-            for name, copies in sorted((await self.names_in(directory)).items()):
+            names = await self.names_in(directory)
+            for parent in sorted(set(directory.values())):
+                for database in await self.take_databases(parent, names):
+                    self._note(parent, path, database.conflict(self.afr))
+            for name, copies in sorted(names.items()):
                 below = os.path.join(path, name)
                 self.paths.update({iatt.gfid: below for iatt in copies.values() if iatt.gfid in named})
                 if await self.is_in_conflict(directory, name, copies):
@@ -210,6 +221,18 @@ class ConflictScan:
                 directories = {child: iatt.gfid for child, iatt in copies.items() if iatt.is_dir}
                 if directories:
                     todo.append((below, directories))
+        await self._compare_attributes()
+
+    async def take_databases(self, parent: Gfid, names: dict[bytes, dict[str, Iatt]]) -> list[DivergedDatabase]:
+        """Return the diverged databases of a directory, and remove their files from its `names`."""
+        databases = await diverged_databases(self.afr, parent, names)
+        for database in databases:
+            self.database_files |= database.gfids
+            for name in database.files:
+                names.pop(name, None)
+        return databases
+
+    async def _compare_attributes(self) -> None:
         for gfid in set(self.undecided).difference(self.conflicts):
             if gfid in self.marked and not await self._lacks_only_entries(gfid):
                 continue

@@ -42,16 +42,17 @@ from volgraph.translators.cluster.afr.mirror.listing import (
 )
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of
-from volgraph.translators.cluster.afr.mirror.quorum import accusers, conflict, contents_of, lacking, with_entry_pre_op
+from volgraph.translators.cluster.afr.mirror.quorum import conflict, contents_of, lacking, with_entry_pre_op
 from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import path_of_directory
-from volgraph.translators.common.cluster import is_conflict_copy
+from volgraph.translators.common.cluster import DATABASE_LOGS, database_of, is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
 from ..inspection import look, may_be_newer
 from ..journal import blame_contents, forget, merged_journal
 from ..read.lookup import is_abandoned
+from ..reconcile.databases import diverged_databases
 from ..reconcile.entry import (
     Absent,
     Action,
@@ -75,7 +76,8 @@ from ..reconcile.queries import Prober, directory_state
 from ..state import DefaultMirror
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, save_entry_as_conflict
-from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, name_in_report
+from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain
+from .databases import choose_version, keep_version, record_conflict, report_merge
 from .entry_actions import EntryActions, Verdict
 from .exposure import WouldExpose, awaiting_attributes, restrict_path
 from .renames import (
@@ -424,12 +426,6 @@ STEPS_PER_YIELD = 16
 """The number of per-entry steps after which the heal yields to other tasks."""
 QUICK_STEP = 1 / 8
 """The weight of a step that rarely calls a child."""
-DATABASE_LOGS = (b"-wal", b"-journal")
-"""SQLite applies a file with one of these suffixes to its database, without checking that they belong together."""
-MIXED_DATABASE = (
-    "%s: %s from %s may not match its database, which was used separately on another replica\n"
-    "hint: copy both files aside before you open the database, because SQLite may lose transactions or corrupt it"
-)
 RULE_TEXTS = {
     Rule.PARKED: "a heal had hidden it, and it does not belong here",
     Rule.REMOVED: "{sink} missed its removal or replacement",
@@ -456,6 +452,8 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     entries = await _begin(healing, found)
     await entries.plan()
     await _apply_with_batches(entries)
+    if entries.changed or not entries.split:  # the journal stays while there is a conflict
+        await report_merge(healing, healing.gfid, entries.receivers())
     winners = {name: each.iatt for name, each in entries.winners.items()}
     healing.run.findings.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in winners.items()}
     if entries.split:
@@ -567,6 +565,8 @@ class DirectoryHeal:
     """By name and object, the name of its conflict copy."""
     _filled: dict[Gfid, None] = field(init=False, factory=dict)
     """The objects that a replica lacked at a name. They are healed next."""
+    _database_names: set[bytes] = field(init=False, factory=set)
+    """The files of diverged databases."""
     _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
@@ -589,7 +589,10 @@ class DirectoryHeal:
         self.next_to_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
         await self._unpark()
         await self._drop_dataless_files()
+        await self._plan_databases(name)
         for name, holding in list(self.holders.items()):
+            if name in self.plans:
+                continue
             await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
             if len(holding) > 1:
                 await self._separate_gfids(name, holding)
@@ -606,6 +609,34 @@ class DirectoryHeal:
                 self.plans[name] = plan
         for name, holding in self.next_to_damaged.items():
             self._decide_damaged_name(name, holding)
+
+    async def _plan_databases(self, only: bytes) -> None:
+        """Decide the files of each diverged database together, or leave them all unchanged as one conflict."""
+        healing = self.healing
+        names = [database_of(only) + DATABASE_LOGS[0]] if only else self.holders
+        for database in await diverged_databases(healing.afr, healing.gfid, names):
+            await record_conflict(healing, database)
+            self._database_names.update(database.files)
+            for name in database.files:
+                self.holders.pop(name, None)
+            try:
+                winner = await choose_version(healing, database)
+            except Undecided as undecided:
+                self.split.append(database.conflict(healing.afr, healing.run.request.name, str(undecided)))
+                continue
+            for name, holding in (await keep_version(healing, database, winner)).items():
+                if holding:
+                    source = winner if winner in holding else min(holding)
+                    self.holders[name], self.plans[name] = holding, Keep(holding[source], frozenset(holding))
+                    self._filled[holding[source].gfid] = None
+            self.changed = healing.progress = True
+
+    def receivers(self) -> set[int]:
+        """Return the replicas that have missed a change of an entry here, other than one in conflict."""
+        names = self.judge.missed.keys() - self.undecided.keys() - self._database_names - {b""}
+        return {
+            child for child in self.healing.members if any(self.judge.entry(name).has_missed(child) for name in names)
+        }
 
     async def _skip_unusable(self, adoption: Adoption) -> None:
         """Report the entries that a brick cannot use, and leave their names unchanged on every replica.
@@ -715,7 +746,6 @@ class DirectoryHeal:
         """
         await self._protect_private_entries()
         await self._keep_chosen_trees()
-        await self._warn_of_mixed_databases()
         for name in sorted(self.holders):
             if self.healing.misplaced or self.plans[name].losers:
                 await self._for_each(self._clear, [name])
@@ -728,6 +758,8 @@ class DirectoryHeal:
             self.healing.on_healed_along(batch.begun)
         if self._missing_names():
             await self._fill_missing_names()
+        for gfid in self._filled:  # not earlier, since its heal may start immediately and needs all copies
+            self.found(gfid)
         if versions := list(filter(is_conflict_copy, self.holders)):
             await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.misplaced.items():
@@ -776,8 +808,6 @@ class DirectoryHeal:
         if renamed:
             await self._for_each(split, [name for name in self._new_names_first() if name in renamed])
         await self._for_each(self._fill, self._missing_names(), limit)
-        for gfid in self._filled:  # not earlier, since its heal may start immediately and needs all copies
-            self.found(gfid)
 
     async def _keep_chosen_trees(self) -> None:
         """Keep a directory that has won a split-brain intact, although the other replica has removed its entries."""
@@ -786,42 +816,6 @@ class DirectoryHeal:
             others = self.directory.members - plan.holders
             if plan.by_policy and plan.iatt.is_dir and not await healing.any_has(others, plan.iatt.gfid):
                 await forget_tree(healing, plan.iatt.gfid, plan.holders)
-
-    async def _warn_of_mixed_databases(self) -> None:
-        """Warn before a database's log is copied from replicas that have missed a use of that database.
-
-        The log keeps its name: a process may have it open, or the database may need it for a rollback.
-        """
-        healing, afr = self.healing, self.healing.afr
-        if afr.replicas.quorum.overlaps:
-            return
-        for name, plan in self.winners.items():
-            is_copied_log = name.endswith(DATABASE_LOGS) and plan.holders < self.directory.members
-            if not (is_copied_log and plan.iatt.is_file and plan.iatt.size):
-                continue
-            with best_effort(log):  # a warning must not fail the heal
-                if plan.holders <= await self._missed_database_use(name):
-                    path = printable(_text(os.path.join(await path_of_directory(afr, healing.gfid), name)))
-                    log.warning(MIXED_DATABASE, afr.name, path, healing.names(plan.holders))
-
-    async def _missed_database_use(self, log_name: bytes) -> set[int]:
-        """Return the replicas that have missed a change of this log's database, or the creation of another log."""
-        healing, afr, name = self.healing, self.healing.afr, log_name.rpartition(b"-")[0]
-        copies = (
-            copies_of(healing.keys, (await look(afr, healing.call, self.actions.at(name))).definite(DEFINITE))
-            if name
-            else {}
-        )
-        if not any(copy.iatt.is_file for copy in copies.values()):
-            return set()
-        entries = [self.judge.entry(name + suffix) for suffix in (b"", *DATABASE_LOGS)]
-
-        def missed_writes(child: int) -> bool:
-            earlier = healing.run.results.by_object.get(copies[child].iatt.gfid)  # the file may be healed already
-            was_blamed = earlier is not None and name_in_report(afr, child) in earlier.item.blamed
-            return was_blamed or bool(accusers(copies, child))
-
-        return {child for child in copies if missed_writes(child) or any(each.has_missed(child) for each in entries)}
 
     def _missing_names(self) -> list[bytes]:
         """Return the sorted names that some replica lacks."""

@@ -15,6 +15,7 @@ from volgraph.translators.cluster.afr.mirror.scan import TreeSearch
 from ..state import DefaultMirror
 from .context import Damaged, HealContext, HealDeferred
 from .data import heal_data, heal_metadata
+from .databases import check_file_merge
 from .entry import heal_entries, note_damage
 from .exposure import WouldExpose
 from .pending import is_local
@@ -111,6 +112,7 @@ async def _heal_kind(healing: HealContext, kind: Kind, found: Callable[[Gfid], N
             return False  # the dirty flag was that of a live client, which has released its lock for this heal
         if kind is Kind.DATA:
             await agree_on_arbiters(healing)
+            await check_file_merge(healing, found)
         return await HEALERS[kind](healing, found)
 
 

@@ -164,6 +164,10 @@ class Findings:
     """By object, the children that may lack it because its entry or an ancestor is damaged."""
     unreadable: dict[Gfid, set[int]] = field(factory=dict)
     """By directory, the children whose file system cannot list it."""
+    receivers: dict[Gfid, set[int]] = field(factory=dict)
+    """By directory, the replicas that have received changes there, if replicas were used separately."""
+    journaled_logs: list[tuple[Gfid, bytes]] | None = None
+    """The directory and name of each database log in any journal, once they have been needed."""
     edits: EditLimit = field(factory=EditLimit)
     """The files that were edited out of band."""
     cannot_create_with_data: bool = False

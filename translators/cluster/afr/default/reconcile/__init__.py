@@ -2,4 +2,5 @@
 
 - `entry`: the rules. They do no I/O.
 - `queries`: answers their queries from the replicas.
+- `databases`: finds a database and its logs that must not be judged name by name.
 """

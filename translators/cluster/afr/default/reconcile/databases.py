@@ -1,0 +1,146 @@
+"""Detection of a database whose files have diverged between replicas.
+
+SQLite applies a `-wal` or `-journal` file to the database beside it, without checking that they belong together. A heal
+of each file by itself could combine two histories, so the files are one conflict if a log has contents and no replica
+has the latest state of them all. That cannot happen if any two quorums overlap.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Iterable, Mapping
+
+from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc
+from volgraph.graph._attrs import frozen
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.healing import Conflict
+from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.types import NAME_BYTES_MAX
+from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.query import DEFINITE, Lookups, copies_of
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
+from volgraph.translators.cluster.afr.mirror.scan import MISSED, index_of
+from volgraph.translators.common.cluster import DATABASE_INDEX, DATABASE_LOGS, database_of
+from volgraph.translators.common.missed_changes import LACKED
+
+from ..inspection import look
+from ..journal import pre_images_at
+from ..state import DefaultMirror
+
+log = get_logger("afr")
+
+DIVERGED = "the database and its log were changed separately"
+
+
+@frozen
+class DivergedDatabase:
+    """The files of one database on all online replicas."""
+
+    name: bytes
+    files: Mapping[bytes, Mapping[int, Copy]]
+    """The copies by name and replica: the database, its index, and then its logs."""
+    disputed: bytes
+    """The first name that differs. Its lookup fails, so the operator can address the conflict by it."""
+
+    @property
+    def gfids(self) -> set[Gfid]:
+        return {copy.iatt.gfid for copies in self.files.values() for copy in copies.values()}
+
+    def version_on(self, child: int) -> dict[bytes, Iatt]:
+        """Return a replica's database and logs. The index holds no data."""
+        names = [name for name in self.files if name != self.name + DATABASE_INDEX]
+        return {name: self.files[name][child].iatt for name in names if child in self.files[name]}
+
+    def conflict(self, afr: DefaultMirror, name: bytes = b"", detail: str = "") -> Conflict:
+        """Describe the conflict, under `name` if that is one of its files."""
+        versions = {afr.children[child].name: copy.iatt for child, copy in sorted(self.files[self.name].items())}
+        reason = f"{DIVERGED}; {detail}" if detail else DIVERGED
+        return Conflict.between(reason, versions, name if name in self.files else self.disputed)
+
+
+def may_diverge(afr: DefaultMirror) -> bool:
+    """Return whether the online replicas can have been used separately, and keep the journal that shows it."""
+    return len(afr.replicas.up) > 1 and not afr.replicas.quorum.overlaps and afr.has_only_our_bricks
+
+
+async def diverged_databases(afr: DefaultMirror, parent: Gfid, names: Iterable[bytes]) -> list[DivergedDatabase]:
+    """Return the diverged databases of a directory, given the names that any replica has in it."""
+    databases = sorted({database_of(name) for name in names if name.endswith(DATABASE_LOGS)})
+    return [found for name in databases if (found := await diverged_database(afr, parent, name))]
+
+
+async def diverged_database(afr: DefaultMirror, parent: Gfid, member: bytes) -> DivergedDatabase | None:
+    """Return the diverged database that a name belongs to, or None. Raise the error of an unknown answer."""
+    if not may_diverge(afr):
+        return None
+    name = database_of(member)
+    logs = {name + suffix: await _files_at(afr, parent, name + suffix) for suffix in DATABASE_LOGS}
+    if not any(copy.iatt.size for copies in logs.values() for copy in copies.values()):
+        return None
+    main = await _files_at(afr, parent, name)
+    if not main or file_arbiters(main):
+        return None
+    behind = {each: await _behind(afr, parent, each, copies) for each, copies in {name: main, **logs}.items()}
+    if not afr.replicas.up <= set[int]().union(*behind.values()):
+        return None
+    index = name + DATABASE_INDEX
+    files = {name: main, index: await _files_at(afr, parent, index), **logs}
+    disputed = next(each for each in behind if behind[each])
+    return DivergedDatabase(name, {each: copies for each, copies in files.items() if copies}, disputed)
+
+
+async def _files_at(afr: DefaultMirror, parent: Gfid, name: bytes) -> dict[int, Copy]:
+    if len(name) > NAME_BYTES_MAX:
+        return {}
+    outcomes = await look(afr, afr.replicas.own_call(), Loc(parent=parent, name=name))
+    copies = copies_of(afr.replicas.keys, outcomes.definite((*DEFINITE, errno.ENODATA, errno.ENAMETOOLONG)))
+    return {child: copy for child, copy in copies.items() if copy.iatt.is_file}
+
+
+async def _behind(afr: DefaultMirror, parent: Gfid, name: bytes, copies: Mapping[int, Copy]) -> set[int]:
+    """Return the replicas that lack another's change at a name. A log that came and went is no change."""
+    behind = _missed_writes(afr, copies)
+    gfids = {child: copies[child].iatt.gfid if child in copies else NULL_GFID for child in afr.replicas.up}
+    if len(set(gfids.values())) > 1:
+        for child, pre_image in (await pre_images_at(afr, afr.replicas.own_call(), parent, name)).items():
+            if child not in gfids or pre_image == LACKED:
+                continue
+            missed_removal = child in copies and any(each.gfid == gfids[child] for each in pre_image.each)
+            if missed_removal or set(gfids.values()) - {NULL_GFID, gfids[child], pre_image.gfid}:
+                behind.add(child)
+    return behind
+
+
+def _missed_writes(afr: DefaultMirror, copies: Mapping[int, Copy]) -> set[int]:
+    return {child for child in afr.replicas.up for copy in copies.values() if copy.record.pending[child][Kind.DATA]}
+
+
+async def refuse_diverged_database(afr: DefaultMirror, loc: Loc, outcomes: Lookups) -> None:
+    """Raise EIO if a lookup has met a file of a diverged database, so that no reader combines them before a heal."""
+    if not loc.named or not may_diverge(afr):
+        return
+    found, absent, _ = outcomes.partition()
+    files = {child: copy for child, copy in copies_of(afr.replicas.keys, found).items() if copy.iatt.is_file}
+    differ = absent or _missed_writes(afr, files) or len({copy.iatt.gfid for copy in files.values()}) > 1
+    if not files or not differ:
+        return
+    try:
+        database = await diverged_database(afr, loc.parent, loc.name)
+    except OSError as error:
+        if await _each_blames_another(afr, outcomes.keys()):
+            raise
+        log_ignored(log, error)  # a reader does not depend on a replica that is merely stale
+        return
+    if database is not None:
+        raise ReplicasDiffer(f"{afr.name}: {DIVERGED}")
+
+
+async def _each_blames_another(afr: DefaultMirror, children: Collection[int]) -> bool:
+    """Return whether each heal index lists something. A replica that cannot list it counts as offline."""
+    if not afr.replicas.up.issuperset(children):
+        return False
+    try:
+        return all([await index_of(afr.children[each], afr.replicas.own_call(), [MISSED]) for each in children])
+    except OSError as error:
+        log_ignored(log, error)
+        return False
