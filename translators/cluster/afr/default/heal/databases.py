@@ -87,7 +87,7 @@ async def report_merge(healing: HealContext, directory: Gfid, sinks: Collection[
     if not await _was_any_used_alone(healing, sinks):
         return
     receivers = healing.run.findings.receivers.setdefault(directory, set())
-    is_reported = receivers.issuperset(healing.members)
+    is_reported = receivers.issuperset(healing.members) or directory in healing.run.results.remarks
     receivers.update(sinks)
     if receivers.issuperset(healing.members) and not is_reported:
         path = await path_of_directory(healing.afr, directory) or b"its directory"
