@@ -122,7 +122,7 @@ TREES = (
         "L72",
         "a lookup returns the dirty flag of one replica",
         replacing(lookup, "highest", lambda _: {}),
-        by_test("heal-converges", scenarios.surplus_flag_is_reported_and_removable, 0),
+        by_test("heal-converges", scenarios.surplus_flag_is_reported_and_removable, 1),
     ),
     Mutant(
         "L73",

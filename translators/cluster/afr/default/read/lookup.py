@@ -62,6 +62,7 @@ from ..inspection import (
     stale_links,
 )
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
+from ..reconcile.databases import refuse_diverged_database
 from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
 from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..state import DefaultMirror
@@ -475,6 +476,7 @@ async def lookup(
     replies = await _repeat_lookup(afr, call, loc, asked, replies, voters, bool(path_hint))
     if not settled and await _settle_interrupted(afr, call, loc, replies):
         return await lookup(afr, call, loc, settled=True, path_hint=path_hint)
+    await refuse_diverged_database(afr, loc, replies.outcomes)
     try:
         holders = await _holders(afr, call, loc, replies.outcomes, voters, settled)
     except OutdatedReplies:
