@@ -284,7 +284,7 @@ async def only_current_copy_fails_its_lookup() -> None:
     async with mirror_clients(2, clients=2, quorum_type="none") as (one, two):
         fd = await one.make(b"f", b"old")
         one.connections[0].go_down()
-        await one.write_and_flush(fd, b"new")
+        await one.afr.setxattr(one.call, Loc(fd.gfid), {"user.colour": b"red"})
         two.connections[1].refuses["lookup"] = failing(errno.EIO)
         require(await fails(two.afr.stat(two.call, Loc(fd.gfid))), "no-stale-reads", "the stale copy was read")
 
