@@ -93,6 +93,7 @@ nav:
       - design/replication.md
       - design/healing.md
       - design/strict-writes.md
+      - design/durability.md
       - design/bricks.md
       - design/unify.md
       - design/follow.md

@@ -9,6 +9,7 @@ from unittest import mock
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep_of_heal, mirror, require
+from tests.proofs.mutants.lost_syncs import LOST_SYNCS
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
@@ -195,6 +196,7 @@ async def empty_replacement_brick() -> None:
 
 
 DURABILITY = (
+    *LOST_SYNCS,
     Mutant(
         "F16",
         "an empty replacement brick is treated as current",

@@ -280,6 +280,7 @@ def _join(
         node.store.missed.before_xattrop(call, inode.gfid, inode.xattrs, wanted, blaming)
     if request and Request.SYNC_BEFORE in request:
         node.store.persist(inode)
+        node.store.failed_syncs.confirm(call, inode.gfid)
     if wanted:
         _store(node, inode, wanted)
     if request and Request.SYNC_AFTER in request:

@@ -75,6 +75,9 @@ def fsync(self: MemoryNode, call: Call, fd: Fd, datasync: int = 0) -> ReadyReply
         self.store.sync_names(inode)
     else:
         self.store.sync(inode)
+    if inode.gfid in self.store.failed_syncs.files and call.client in self.mirrors:
+        self.store.failed_syncs.confirm(call, inode.gfid)
+        self.store.update_index(inode)
     return self._changed(call, inode, inode.iatt)
 
 

@@ -7,6 +7,7 @@ package.
 from __future__ import annotations
 
 import errno
+import hashlib
 import random
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -36,7 +37,15 @@ from volgraph.graph.admin import Diagnosable
 from volgraph.graph.options import Converted, size
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
-from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import (
+    CONTENT_KEY,
+    DRIFT_KEY,
+    STRICT_KEY,
+    SUSPECT_KEY,
+    SYNC_FAILED_KEY,
+    VERIFIER_BYTES,
+    VERIFIER_KEY,
+)
 from volgraph.translators.storage.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
 
 from .. import permissions
@@ -246,6 +255,9 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
         before = len(inode.contents.pages)
         self.store.change(inode, SparseBytes.resize, size)
         self.store.pages += len(inode.contents.pages) - before
+        if not size and inode.gfid in self.store.failed_syncs.files:
+            self.store.failed_syncs.discard(inode.gfid)
+            self.store.update_index(inode)
         with self._stamps.writing(call, inode.gfid, inode, empties=not size):
             inode.touch(now)
 
@@ -269,6 +281,8 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
             return {SUSPECT_KEY: 1} if suspect else None
         self.mirrors.observe(call, asked)
         found: dict[str, Any] = {SUSPECT_KEY: 1} if suspect else {}
+        if inode.gfid in self.store.failed_syncs.files:
+            found[SYNC_FAILED_KEY] = 1
         for key, value in asked.items():
             if key.startswith(XATTR_NAMESPACES):
                 if key in inode.xattrs:
@@ -285,6 +299,8 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
         """Return the reply to an xdata key that is not a stored xattr, or None. `value` is that of the request."""
         if key == STRICT_KEY:
             return self.store.copy_state(inode, name).pack()
+        if key == VERIFIER_KEY:
+            return hashlib.sha256(f"{self.name!a} {self.store.power_losses}".encode()).digest()[:VERIFIER_BYTES]
         if key == DRIFT_KEY:
             return self._stamps.drift(inode.gfid, inode)
         if key == COUNT_KEY:

@@ -20,7 +20,7 @@ import os
 import random
 import stat as mode_bits
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -32,7 +32,8 @@ from volgraph.graph.translator import FopTable
 from volgraph.translators.common.baseline import Baseline
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, UNVERIFIED_INDEX_GFID, CopyState, parked_name
 
-from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
+from ..changelog import AFR_PREFIX, DIRTY, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
+from ..failed_syncs import FailedSyncs
 from ..missed_changes import ChangeJournal, Parts
 from .inode import PAGE, Inode, SparseBytes
 
@@ -394,6 +395,8 @@ class MemoryStore:
         self.faults = faults
         self.lying = False
         self.writeback_error = 0
+        self.failed_syncs = FailedSyncs()
+        self.power_losses = 0
         self.suspect = False
         """True after a power loss, until the healer reports that the lost changes have been healed."""
         self.root = Inode(ROOT_GFID, Stat(mode_bits.S_IFDIR | 0o755, 2, os.geteuid(), os.getegid(), st_size=PAGE))
@@ -477,7 +480,9 @@ class MemoryStore:
 
     def update_index(self, inode: Inode) -> None:
         """Update the heal index to match an object's xattrs."""
-        wanted = marked(inode.xattrs) if inode.gfid in self.inodes else ()
+        wanted: Collection[str] = marked(inode.xattrs) if inode.gfid in self.inodes else ()
+        if inode.gfid in self.failed_syncs.files and inode.gfid in self.inodes:
+            wanted = (*wanted, DIRTY)
         for index, listed in self.index.items():
             if index not in wanted:
                 listed.pop(inode.gfid, None)
@@ -557,6 +562,8 @@ class MemoryStore:
         if self.writeback_error and inode.contents.fail_writeback(inode.durable.contents):
             if self.journal is not None:
                 self.journal.drop_writes(inode)
+            self.failed_syncs.add(inode.gfid)
+            self.update_index(inode)
             raise fail(self.writeback_error, inode.gfid)
         inode.pin()
         self._cannot_be_lost([inode])
@@ -622,6 +629,7 @@ class MemoryStore:
             for inode in self.inodes.values():
                 inode.stamp = inode.previous_stamp
         self.suspect = True
+        self.power_losses += 1
         self.verified.clear()
 
     def flip_bit(self, rng: random.Random, gfid: Gfid | None = None) -> tuple[Gfid, int] | None:

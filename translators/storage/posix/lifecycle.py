@@ -772,7 +772,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         """Sync the file system on a thread, without a timeout."""
         brick = self._opened
         assert brick is not None
-        await self._worker.run_anyway(self._real_disk.syncfs, brick.fd)
+        await self._worker.run_anyway(brick.failed_syncs.syncfs)
 
     async def _run_anyway(self, call: Callable[..., None], *args: object) -> None:
         """Like `_run`, but run `call` even if the brick goes down."""
@@ -871,7 +871,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         brick = self._opened
         assert brick is not None
         try:
-            synced = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
+            synced = self._worker.run_anyway(brick.failed_syncs.syncfs)
             if isinstance(synced, ReadyReply):  # a seam without threads has already run it
                 return True
             with anyio.move_on_after(self.io_timeout):

@@ -36,11 +36,12 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     fail,
+    fan_out,
 )
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import HintedLoc
-from volgraph.graph.xdata import CHECKED_CREATE_KEY, DRIFT_KEY, SETTLE_KEY
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import expected_by, expecting
 
 from ..mirror.changelog import NO_REPLICAS, without_own
@@ -51,6 +52,7 @@ from ..mirror.query import least_space, nothing_is_pending
 from ..mirror.quorum import combined_error, with_agreed_drift
 from ..mirror.replica_set import with_current_time
 from ..mirror.replicas import QUICK_BYTES_MAX
+from ..mirror.unsynced import SUPERSEDED_KEY, lost_writes_error
 from .inspection import readable_copies
 from .read.inode_read import good_copies, quorum_copies, read, read_shared_file, settle_inode
 from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
@@ -110,7 +112,13 @@ class DefaultFops(ProtocolFops):
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
         if stat.S_ISREG(mode):
             call = self._with_arbiter_xdata(call, loc.name)
-        return await self._entries.make(loc, Translator.mknod, call, loc, mode, rdev, umask)
+        afr, replicas = self._afr, self._afr.replicas
+        era = replicas.unsynced.era
+        made = await self._entries.make(loc, Translator.mknod, call, loc, mode, rdev, umask)
+        if call.xdata and call.xdata.get(CONTENTS_KEY) and not afr.is_inner:
+            holders = replicas.last_readable(made.iatt.gfid) - afr.suspects.children
+            replicas.unsynced.written(made.iatt.gfid, call.client, era, holders)
+        return made
 
     def _with_arbiter_xdata(self, call: Call, name: bytes) -> Call:
         """Return the call for creating a file with this name, so that every copy lists its arbiters from the start."""
@@ -327,12 +335,43 @@ class DefaultFops(ProtocolFops):
         return self._data.change_whole(fop, call, target, *args, **kwargs)
 
     async def fsync(self, call: Call, fd: Fd, datasync: int) -> Changed:
-        """Make all earlier writes durable, and release this client's eager lock and dirty flag on the file."""
-        await self._afr.files.reopen_or_fail(fd)
+        """Make all earlier writes durable, and release this client's eager lock and dirty flag on the file.
+
+        Raise EIO once if such a write may have been lost.
+        """
+        afr, unsynced = self._afr, self._afr.replicas.unsynced
+        await afr.files.reopen_or_fail(fd)
+        writes = unsynced.files.get(fd.gfid)
         done = await self._data.change(WHOLE, Translator.fsync, call, (fd, datasync), True, closes=True)
-        reply: Changed = done.reply
+        if done.error is not None:
+            afr.healer.wake_later()
+            self._transactions.raise_sync_error(fd.gfid)
+            raise done.error
+        if writes is not None and writes.first_era != unsynced.era:
+            is_superseded = True  # also if the caller is cancelled
+            try:
+                is_superseded = await self._is_superseded(fd, done.done_on, writes.first_era)
+            finally:
+                if is_superseded:
+                    unsynced.lose(fd.gfid, writes)
         await self._transactions.arrived()
+        is_lost = unsynced.take_loss(fd.gfid, call.client)
+        self._transactions.raise_sync_error(fd.gfid, is_verified=writes is not None and unsynced.sees_all_losses)
+        if is_lost:
+            raise lost_writes_error(fd.gfid)
+        reply: Changed = done.reply
         return reply
+
+    async def _is_superseded(self, fd: Fd, good: frozenset[int], era: int) -> bool:
+        """Return whether a heal may have overwritten the `good` copies from one that has lost power after `era`."""
+        replicas = self._afr.replicas
+        nodes = [replicas.children[child] for child in sorted(good)]
+        outcomes = await fan_out(nodes, Translator.fgetxattr, replicas.own_call(), fd, SUPERSEDED_KEY)
+        return not all(
+            each.ok and replicas.unsynced.were_known(each.reply.values.get(SUPERSEDED_KEY), era)
+            for each in outcomes
+            if each.errno != errno.ENODATA
+        )
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         """Flush the file and release the caller's locks on it. Raise EBADFD if a lock was lost earlier."""

@@ -47,7 +47,15 @@ import attrs
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.xdata import BASELINE_KEY, LOST_KEY, MISSED_KEY, REMEMBERED_KEY, SETTLE_KEY, STRICT_KEY
+from volgraph.graph.xdata import (
+    BASELINE_KEY,
+    LOST_KEY,
+    MISSED_KEY,
+    REMEMBERED_KEY,
+    SETTLE_KEY,
+    STRICT_KEY,
+    SYNC_FAILED_KEY,
+)
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
@@ -423,6 +431,8 @@ class Changelog:
     """The arbiters, if the object is a file."""
     unverified: Counters = NONE
     """Nonzero if the replicas look alike but only their ends have been compared. This blames none of them."""
+    sync_failed: bool = False
+    """Whether the disk may lack what a read returns. That counts as one data change in `dirty`, but is no xattr."""
 
     @classmethod
     def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:
@@ -435,7 +445,9 @@ class Changelog:
         own_dirty = unpacked(values.get(keys.own_dirty))
         dirty = added(unpacked(values.get(keys.dirty)), own_dirty)
         incomplete, unverified = unpacked(values.get(keys.incomplete)), unpacked(values.get(keys.unverified))
-        return cls(pending, dirty, own_dirty, incomplete, file_arbiters, unverified)
+        if sync_failed := SYNC_FAILED_KEY in values:
+            dirty = added(dirty, one_change(Kind.DATA))
+        return cls(pending, dirty, own_dirty, incomplete, file_arbiters, unverified, sync_failed)
 
     @classmethod
     def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:
@@ -445,7 +457,7 @@ class Changelog:
     def dirty_counters(self, keys: Keys) -> dict[str, Counters]:
         """Return the dirty counters by xattr key."""
         data, metadata, entry = map(sub, self.dirty, self.own_dirty)
-        return {keys.dirty: (data, metadata, entry), keys.own_dirty: self.own_dirty}
+        return {keys.dirty: (data - self.sync_failed, metadata, entry), keys.own_dirty: self.own_dirty}
 
     def marks(self, keys: Keys) -> dict[str, Counters]:
         """Return the pending and dirty counters by xattr key."""

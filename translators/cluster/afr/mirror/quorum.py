@@ -330,7 +330,12 @@ def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozense
     good = unblamed(copies, kinds) - file_arbiters(copies)
     if not good and any(copy.iatt.is_dir for copy in copies.values()):
         return unblamed(copies, [kind for kind in kinds or CONTENTS_OF_DIRECTORY if kind is not Kind.ENTRY])
-    return good
+    return good - failed_syncs(copies) or good
+
+
+def failed_syncs(copies: Mapping[int, Copy]) -> frozenset[int]:
+    """Return the copies whose sync has failed. One is read, or is a source, only if no other copy is as new."""
+    return frozenset([child for child, copy in copies.items() if copy.record.sync_failed])
 
 
 def unblamed(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:

@@ -16,7 +16,7 @@ from volgraph.graph.helpers import entries_of, read_in_full
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
-from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY
+from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, Rewrite
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
@@ -131,6 +131,10 @@ class Copier:
         self._call, self._fd = hold.call, Fd(hold.gfid)
         self._records = {replica: copy.record for replica, copy in hold.copies.items()}
         """As they were before the recovery changed them."""
+        self.failed_syncs = {
+            replica for replica, seen in hold.seen.items() if seen.copy.unverified and SYNC_FAILED_KEY in seen.xdata
+        }
+        """The copies that are rewritten in full, since their checksums are those of the page cache."""
         self._images: dict[int, Image] = {}
         self._equal: dict[frozenset[int], bool] = {}
         self.created: list[Gfid] = []
@@ -207,12 +211,12 @@ class Copier:
         return True
 
     async def find_sinks(self, replicas: Collection[int]) -> set[int]:
-        """Return the replicas whose copy is partial, or differs from the source."""
+        """Return the replicas whose copy is partial, has failed to sync, or differs from the source."""
         hold, sinks = self._hold, set[int]()
         for replica in sorted(replicas):
             with suppress(QuorumLost):
                 is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
-                if not (is_complete and await self.is_equal(replica)):
+                if replica in self.failed_syncs or not (is_complete and await self.is_equal(replica)):
                     sinks.add(replica)
             hold.node(self.source)
         return sinks
@@ -228,8 +232,11 @@ class Copier:
                     raise
 
     async def overwrite(self, sink: int) -> None:
+        """Make a sink equal to the source. A source whose sync has failed is its own sink, and stays complete."""
         hold = self._hold
-        self.assert_flagged(sink)
+        if sink != self.source:
+            self.assert_flagged(sink)
+        await self._announce(sink, Rewrite.BEGIN)
         good, old = await self.image(self.source), await self.image(sink)
         self._log_overwrite(sink, good, old)
         if good.iatt.is_dir:
@@ -241,12 +248,19 @@ class Copier:
                 async for offset in offsets:
                     await window.start(partial(self._copy_block, sink, offset, offset >= old.iatt.size))
         await self._copy_attributes(sink, good, old)
+        await self._announce(sink, Rewrite.END)
+
+    async def _announce(self, sink: int, step: Rewrite) -> None:
+        if sink in self.failed_syncs:
+            await self._hold.ask(sink, lambda node: node.fsync(self._call.with_xdata(step.xdata), self._fd, 0))
 
     def _log_overwrite(self, sink: int, good: Image, old: Image) -> None:
         afr = self._hold.afr
         stale, newest = (self._records.get(each, Record(partial=True)) for each in (sink, self.source))
         name = afr.replicas.name_of(sink)
-        if stale.partial:
+        if sink in self.failed_syncs:
+            rule = f"a sync failed on {name}, so its disk may lack the data"
+        elif stale.partial:
             rule = f"the copy on {name} is incomplete, or its disk was accepted again"
         elif stale.term < newest.term:
             rule = f"{name} missed changes (it has term {stale.term}, and the newest is {newest.term})"
@@ -331,7 +345,7 @@ class Copier:
 
     async def _copy_block(self, sink: int, offset: int, is_hole: bool) -> None:
         hold, call, fd = self._hold, self._call, self._fd
-        if not is_hole and not await self._block_differs(sink, offset):
+        if not is_hole and sink not in self.failed_syncs and not await self._block_differs(sink, offset):
             return
         data = bytes(await hold.ask(self.source, lambda node: read_in_full(node, call, fd, BLOCK_BYTES, offset)))
         if not is_hole or data != bytes(len(data)):

@@ -38,7 +38,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
 
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import refuse_own
@@ -47,10 +47,12 @@ from ..mirror.protocol import ProtocolFops, TargetFop
 from ..mirror.query import least_space
 from ..mirror.quorum import combined_error, with_agreed_drift
 from ..mirror.replica_set import with_current_time
+from ..mirror.unsynced import lost_writes_error
 from .holds import Hold
 from .names import Names
 from .reads import LOOKUPS_MAX, Reader
 from .recovery import Recovery
+from .rules import ERA_TERMS
 from .sweep import Sweeper
 from .transaction import Holds, Transaction
 
@@ -59,6 +61,8 @@ log = get_logger("afr")
 R = TypeVar("R")
 P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
+
+DATA_CHANGES = frozenset(("writev", "truncate", "ftruncate", "fallocate", "discard", "zerofill"))
 
 
 class StrictFops(ProtocolFops):
@@ -184,13 +188,27 @@ class StrictFops(ProtocolFops):
         return hold
 
     async def _apply(
-        self, transaction: Transaction, hold: Hold, fop: str, call: Call, target: Loc | Fd, *args: Any
+        self,
+        transaction: Transaction,
+        hold: Hold,
+        fop: str,
+        call: Call,
+        target: Loc | Fd,
+        *args: Any,
+        stable: bool = False,
     ) -> Any:
-        members = frozenset(hold.members)
+        """Apply a change to a settled object. `stable` means that the replicas reply only once it is durable."""
+        members, era = frozenset(hold.members), hold.record.term // ERA_TERMS
         outcomes = await transaction.change([hold], fop, (call, target, *args))
         if isinstance(target, Fd) and len(outcomes) < len(members):
             self._afr.application_locks.failed_on(target, members.difference(outcomes))
-        return outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
+        reply = outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
+        resizes = fop in ("setattr", "fsetattr") and args[0].size is not None
+        if fop == "fsync":
+            self._afr.replicas.unsynced.synced(hold.gfid, era)
+        elif (fop in DATA_CHANGES or resizes) and not stable and not self._afr.is_inner:
+            self._afr.replicas.unsynced.written(hold.gfid, call.client, era)
+        return reply
 
     async def _change(self, fop: str, call: Call, target: T, *args: Any) -> Any:
         there = await self._object(call, target)
@@ -203,14 +221,17 @@ class StrictFops(ProtocolFops):
         return await self._recovery.run({there.gfid: None}, operation)
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
-        appends = (flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags) & os.O_APPEND
+        opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags
+        appends, stable = opened & os.O_APPEND, opened & os.O_DSYNC != 0
         await self._afr.files.reopen_or_fail(fd)
 
         async def operation(transaction: Transaction) -> Written:
             hold, start = await self._hold_for(transaction, fd), offset
             if appends:
                 start = await hold.file_size()
-            reply: Written = await self._apply(transaction, hold, "writev", call, fd, data, start, flags & ~os.O_APPEND)
+            reply: Written = await self._apply(
+                transaction, hold, "writev", call, fd, data, start, flags & ~os.O_APPEND, stable=stable
+            )
             if hold.size is not None and reply.count:
                 hold.size = max(hold.size, start + reply.count)
             return reply
@@ -236,6 +257,8 @@ class StrictFops(ProtocolFops):
         """A holder that misses a sync must leave the term, or it could be the source after a power loss."""
         reply = await self._change(fop, call, fd, datasync)
         await self._holds.close(fd.gfid)
+        if self._afr.replicas.unsynced.take_loss(fd.gfid, call.client):
+            raise lost_writes_error(fd.gfid)
         return reply
 
     async def setattr(self, call: Call, target: T, new: NewAttributes) -> Changed:
@@ -275,7 +298,10 @@ class StrictFops(ProtocolFops):
         return made, frozenset(range(len(self._afr.children))).difference(holders)
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
-        return (await self._make("mknod", call, loc, loc, mode, rdev, umask))[0]
+        made, _ = await self._make("mknod", call, loc, loc, mode, rdev, umask)
+        if call.asked(CONTENTS_KEY) and not call.internal and not self._afr.is_inner:  # such a file has term 0
+            self._afr.replicas.unsynced.written(made.iatt.gfid, call.client, era=0)
+        return made
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:
         return (await self._make("mkdir", call, loc, loc, mode, umask))[0]

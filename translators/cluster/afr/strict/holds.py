@@ -34,7 +34,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT, outcome_unknown
 from volgraph.graph.features import Step, features_of, send_compound
 from volgraph.graph.runtime.futures import all_settled
-from volgraph.graph.xdata import STRICT_KEY
+from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY
 from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
 
 from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
@@ -90,7 +90,7 @@ class Seen:
         except OSError as error:
             return cls(Copy(rules.PLACEHOLDER, dirty=True, replaced=True), iatt, state, xdata, damage=error)
         dirty = unpacked(xdata.get(DIRTY_KEY))[Kind.DATA] > own_count
-        copy = Copy(record, dirty, state.unverified, replica in afr.replicas.resyncing)
+        copy = Copy(record, dirty, state.unverified or SYNC_FAILED_KEY in xdata, replica in afr.replicas.resyncing)
         return cls(copy, iatt, state, xdata, own_count)
 
 

@@ -18,6 +18,7 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import Request
 
+from ..mirror.membership.resync import report_data_loss
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import INDICES, unverified
 from . import rules
@@ -326,6 +327,7 @@ class Recovery:
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
         assert not transaction.is_shared, "no change runs beside a recovery"
+        copies = hold.copies
         sources = rules.sources(hold.copies)
         is_enough = not everywhere and not transaction.failed_before and hold.is_majority(sources)
         if hold.is_dir and not is_enough:
@@ -333,6 +335,7 @@ class Recovery:
         participants = sources if is_enough else frozenset(hold.seen)
         hold.require_quorum(participants)
         copier, intact = await self._choose_source(transaction, hold, chosen)
+        floor = 0 if hold.is_dir else rules.term_floor(copies, copier.source)
         if intent is not None and hold.gfid == intent.old_parent:
             await self._correct_old_entry(transaction, copier, intent)
         trusted = hold.members & intact if copier.source in hold.members & intact else {copier.source}
@@ -353,9 +356,12 @@ class Recovery:
                 await copier.overwrite(replica)
             elif action is Action.STAMP and replica not in trusted | sinks:
                 await copier.align(replica)
+            elif action is Action.STAMP and replica == copier.source and replica in copier.failed_syncs:
+                await report_data_loss(self._afr)
+                await copier.overwrite(replica)
 
         hold.size = None
-        await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare))
+        await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor)
         self._afr.changed()
         return Healed(copier.source, frozenset(sinks & hold.members), created=copier.created)
 

@@ -91,7 +91,7 @@ class Copy(NamedTuple):
     dirty: bool = False
     """It has a dirty flag other than that of the transaction which read it."""
     unverified: bool = False
-    """Its brick has lost power since the copy was last recovered."""
+    """Its brick has lost power, or failed to sync it, since the copy was last recovered."""
     replaced: bool = False
     """Its disk has replaced another, and is still being filled."""
 
@@ -166,6 +166,15 @@ def sources(copies: Copies) -> frozenset[int]:
 
 def next_term(copies: Copies) -> int:
     return 1 + max(copy.record.ballot for copy in copies.values())
+
+
+ERA_TERMS = 1 << 32
+"""The number of terms in an era. A recovery that may lose unsynced changes skips to the next, so an fsync can tell."""
+
+
+def term_floor(copies: Copies, source: int) -> int:
+    """Return the term that the recovery of a file from `source` must exceed."""
+    return next_term(copies) | (ERA_TERMS - 1) if copies[source].unverified else 0
 
 
 class Action(Enum):

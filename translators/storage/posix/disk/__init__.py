@@ -11,6 +11,7 @@ metadata        gfids and xattrs, stored on the objects
 sidecar         gfids and `trusted.*` xattrs, stored in a database
 index           changelog counters and the heal index
 records         the journal of missed changes, baselines and drift stamps
+failed_syncs    syncs of file data, and the record of those that failed
 create          crash-safe object creation and tree removal
 access_checks   permission checks; temporary permissions for healers
 health          worker threads and health checks, for disks that hang or fail

@@ -26,6 +26,7 @@ from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
 
+from .failed_syncs import DiskFailedSyncs
 from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_directory_handle
 from .index import DiskIndex, XattrWriter
 from .lockfile import BrickOwner
@@ -193,6 +194,7 @@ class Brick:
     last_equal: DiskBaselineTable = field(init=False)
     reserve: Reserve = field(init=False)
     stamps: StampTable = field(init=False)
+    failed_syncs: DiskFailedSyncs = field(init=False)
     handles: Handles = field(init=False)
     directories: Directories = field(init=False)
     moved: MovedDirectories = field(init=False)
@@ -219,6 +221,8 @@ class Brick:
         self.marks = XattrWriter(self.metadata, self.index, self.opens, self.ballast)
         self.missed = DiskChangeJournal(self.disk, self.fd, self.ballast)
         self.last_equal = DiskBaselineTable(self.disk, self.fd, self.has)
+        self.failed_syncs = DiskFailedSyncs(self.disk, self.fd, self.owner, self.links)
+        self.owner.sync = self.failed_syncs.settle
         self.handles = Handles(self.disk, self.fd)
         self.directories = Directories(self.disk, self.root_fd)
         self.moved = MovedDirectories(self)

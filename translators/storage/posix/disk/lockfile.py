@@ -10,15 +10,17 @@ import errno
 import fcntl
 import os
 import sys
+import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from volgraph.graph._attrs import define
+from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.xdata import VERIFIER_BYTES
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 log = get_logger("posix")
@@ -68,6 +70,12 @@ class BrickOwner:
     """Whether other processes may use the brick through this one once its volume is up."""
     is_reservation: bool = False
     """Whether this only holds the lock for the next owner in this process."""
+    verifier: bytes = field(init=False, factory=lambda: os.urandom(VERIFIER_BYTES))
+    """The write verifier. It passes from owner to owner, unless unsynced data may have been lost."""
+    synced_ns: int = field(init=False, default=0)
+    """The time before which all changes were synced, or 0 if unknown."""
+    sync: Callable[[], None] = field(init=False)
+    """Syncs the file system. Set by `Brick`, which records a failure."""
 
     @classmethod
     def claim(cls, disk: Disk, directory: str) -> BrickOwner | None:
@@ -109,8 +117,13 @@ class BrickOwner:
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
-            suspect = last.get("suspect") == "1" or (unclean and _may_have_lost_cache(disk, fd, last))
+            has_lost_cache = unclean and _may_have_lost_cache(disk, fd, last)
+            suspect = last.get("suspect") == "1" or has_lost_cache
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
+            with suppress(KeyError, ValueError):  # the record is torn, or from an earlier release
+                owner.synced_ns = time.time_ns() if not unclean else int(last["synced"])
+                if not has_lost_cache:
+                    owner.verifier = bytes.fromhex(last["verifier"])
         except BaseException:
             disk.close(fd)
             raise
@@ -134,7 +147,7 @@ class BrickOwner:
         Unless the last shutdown was clean, everything is synced first, in particular the brick's own directories.
         """
         if not self.ended_cleanly:
-            self.disk.syncfs(self.fd)
+            self.sync()
         self._write(clean=False)
 
     def trust(self) -> None:
@@ -144,7 +157,7 @@ class BrickOwner:
 
     def distrust(self) -> None:
         """Set the suspect flag: anything that the last owner wrote without fsync may be lost."""
-        self.suspect = True
+        self.suspect, self.verifier = True, os.urandom(VERIFIER_BYTES)
         self._write(clean=False)
 
     def release(self) -> None:
@@ -153,7 +166,7 @@ class BrickOwner:
             self.abandon()
             return
         try:
-            self.disk.syncfs(self.fd)
+            self.sync()
             self._write(clean=True)
         finally:
             self.abandon()
@@ -169,6 +182,7 @@ class BrickOwner:
         marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
         where = f"host {os.uname().nodename}\ndoor {self.shares:d}\n"
         since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
+        since += f"verifier {self.verifier.hex()}\nsynced {self.synced_ns}\n"
         text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
         data = text.encode(errors="surrogateescape")
         self.disk.pwrite(self.fd, data, 0)

@@ -18,6 +18,7 @@ from volgraph.graph import (
     Changed,
     Copied,
     Fd,
+    Gfid,
     Iatt,
     Loc,
     NewAttributes,
@@ -36,6 +37,7 @@ from volgraph.translators.storage.base import OFFSET_MAX, check_attributes, chec
 from volgraph.translators.storage.permissions import WRITE
 
 from ..disk import access_checks
+from ..disk.brick import Brick
 from ..disk.paths import Found, Where
 from ..fds import O_SYNC, WRITING, OpenDirectory, OpenFile
 from ..lifecycle import PosixLifecycle
@@ -70,7 +72,10 @@ class SpaceFops:
         check_offset(size)
         node = self.node
         with self._writable(call, fd) as slot, node.brick.stamps.writing(call, slot.gfid, slot.fd, empties=not size):
-            return ReadyReply(_changed(slot.fd, node.disk, slot, call.attributes, node.disk.ftruncate, size))
+            changed = _changed(slot.fd, node.disk, slot, call.attributes, node.disk.ftruncate, size)
+            if not size and node.brick.failed_syncs.files:
+                node.brick.failed_syncs.discard(slot.gfid)
+            return ReadyReply(changed)
 
     def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
         """Preallocate a range. Raises EOPNOTSUPP for flags other than `KEEP_SIZE`, or without file system support."""
@@ -102,7 +107,7 @@ class SpaceFops:
             raise fail(errno.EFBIG, offset_out)
         self.node.brick.reserve.check(call)
         with self._readable(call, fd_in) as source, self._writable(call, fd_out) as target:
-            args = (self.node.disk, target, call.attributes, offset_in, offset_out, length)
+            args = (self.node.brick, target, call.attributes, offset_in, offset_out, length)
             if length <= INLINE_MAX and not target.flags & O_SYNC:
                 return self._inline(call, target, _copied, source.fd, *args)
             return self._on_thread(call, target, _copied, *args, others=(source,))
@@ -117,7 +122,7 @@ class SpaceFops:
             raise fail(errno.EFBIG, offset)
         with self._writable(call, fd) as slot:
             if slot.flags & O_SYNC:
-                change, args = _change_and_sync, (self.node.disk, change, *args)
+                change, args = _change_and_sync, (self.node.brick, slot.gfid, change, *args)
             elif length <= INLINE_MAX:
                 return self._inline(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
             return self._on_thread(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
@@ -192,10 +197,10 @@ def _changed(
     return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, disk.fstat(descriptor), hidden))
 
 
-def _change_and_sync(descriptor: int, disk: Disk, change: Callable[..., object], *args: object) -> None:
+def _change_and_sync(descriptor: int, brick: Brick, gfid: Gfid, change: Callable[..., object], *args: object) -> None:
     """Apply a change to a file that was opened with O_SYNC, and sync it."""
     change(descriptor, *args)
-    disk.fsync(descriptor)
+    brick.failed_syncs.fsync(descriptor, gfid)
 
 
 def _zero(descriptor: int, disk: Disk, offset: int, length: int) -> None:
@@ -213,15 +218,16 @@ def _zero(descriptor: int, disk: Disk, offset: int, length: int) -> None:
 
 
 def _copied(
-    descriptor: int, source: int, disk: Disk, slot: OpenFile, attributes: bool, start: int, goal: int, length: int
+    descriptor: int, source: int, brick: Brick, slot: OpenFile, attributes: bool, start: int, goal: int, length: int
 ) -> Copied:
+    disk = brick.disk
     pre = disk.fstat(descriptor) if attributes else None
     try:
         count = disk.copy_file_range(source, descriptor, length, start, goal)
     except OSError as error:
         raise fail(errno.EOPNOTSUPP, "copy_file_range") if error.errno == errno.ENOSYS else error from error
     if slot.flags & O_SYNC:
-        disk.fsync(descriptor)
+        brick.failed_syncs.fsync(descriptor, slot.gfid)
     if pre is None:
         return Copied(count)
     gfid, hidden = slot.gfid, slot.hidden

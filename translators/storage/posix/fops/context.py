@@ -14,7 +14,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdat
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY, SYNC_FAILED_KEY, VERIFIER_KEY
 from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
@@ -265,6 +265,8 @@ class XdataReplies:
                 answers[key] = value
         if iatt.gfid == ROOT_GFID and node.suspect:
             answers[SUSPECT_KEY] = 1
+        if iatt.gfid in node.brick.failed_syncs.files:
+            answers[SYNC_FAILED_KEY] = 1
         return answers or None
 
     def _xattrs(self, call: Call, gfid: Gfid, at: Where, question: XdataRequest) -> dict[str, bytes]:
@@ -289,6 +291,8 @@ class XdataReplies:
             return self._content(iatt, at) if wanted and access_checks.may_read(brick, call, at) else None
         if key == STRICT_KEY:
             return brick.parking.copy_state(iatt, place).pack()
+        if key == VERIFIER_KEY:
+            return brick.owner.verifier
         if key == DRIFT_KEY:
             st = iatt.st
             return brick.stamps.drift(iatt.gfid, st) if iatt.is_file and isinstance(st, os.stat_result) else None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,12 @@ from .context import ObjectResolver
 
 SEPARATE_MAX = 16
 """The number of objects that are synced one by one at any time."""
+
+
+def sync_handles(brick: Brick, handles: HandlesToSync) -> None:
+    """Sync the handles of a directory's new entries, which takes a syncfs if there are too many."""
+    with brick.failed_syncs.syncing_all() if handles.all else nullcontext():
+        handles.sync(brick.disk, brick.fd)
 
 
 @define(eq=False)
@@ -77,10 +83,10 @@ class Durability:
         node, brick = self.node, self.node.brick
 
         def sync(*descriptors: int) -> None:
-            for descriptor in descriptors:
-                brick.disk.fsync(descriptor)
+            for descriptor, slot in zip(descriptors, slots or (), strict=True):
+                brick.failed_syncs.fsync(descriptor, slot.gfid)
             for each in handles:
-                each.sync(brick.disk, brick.fd)
+                sync_handles(brick, each)
             brick.metadata.sync()
 
         def synced(_: object) -> ReadyReply[None]:
@@ -127,6 +133,6 @@ class Durability:
         if not self.node.uses_worker:
             return self.shared_syncfs()
         brick = self.node.brick
-        brick.disk.syncfs(brick.fd)
+        brick.failed_syncs.syncfs()
         brick.metadata.sync()
         return ReadyReply(None)

@@ -41,18 +41,20 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import APPEND_KEY, BATCH_FSYNC_KEY, SYNC_DIR_ONLY_KEY, XATTR_BARRIER_KEY
+from volgraph.graph.xdata import APPEND_KEY, BATCH_FSYNC_KEY, SYNC_DIR_ONLY_KEY, XATTR_BARRIER_KEY, Rewrite
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import OFFSET_MAX, check_internal, check_offset
+from volgraph.translators.storage.failed_syncs import rewrite_step
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
+from ..disk.brick import Brick
 from ..disk.metadata import InodeMetadata
 from ..disk.paths import READ_DIRECTORY
 from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
-from .durability import Durability
+from .durability import Durability, sync_handles
 
 log = get_logger("posix")
 
@@ -163,7 +165,7 @@ class SyncBatcher:
         brick = self.node.brick
 
         def sync() -> None:
-            brick.disk.syncfs(brick.fd)
+            brick.failed_syncs.syncfs()
             brick.metadata.sync()
 
         try:
@@ -290,7 +292,7 @@ class ContentFops:
         if answers:
             written.xdata = answers
         if (slot.flags | flags) & O_SYNC:
-            return node.on_thread(slot, _write_through, disk, written)
+            return node.on_thread(slot, _write_through, node.brick, slot.gfid, written)
         return ReadyReply(written)
 
     def _pre_write_xdata(self, call: Call, asked: Xdata, slot: OpenFile, offset: int) -> Xdata | None:
@@ -327,10 +329,28 @@ class ContentFops:
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
         if call.asked(XATTR_BARRIER_KEY) is not None:
             return self._sync_counters()
+        node, failed = self.node, self.node.brick.failed_syncs
+        if (
+            not failed.files
+            or (gfid := self.objects.gfid_of(fd)) not in failed.files
+            or call.client not in node.mirrors
+        ):
+            return self._fsync(call, fd, datasync)
+
+        def confirm(reply: Changed) -> ReadyReply[Changed]:
+            failed.confirm(call, gfid)
+            return ReadyReply(reply)
+
+        return self.durability.then(self._sync_alone(call, fd, datasync), confirm)
+
+    def _fsync(self, call: Call, fd: Fd, datasync: int) -> Awaitable[Changed]:
         if self.gathered.wanted(call):
             if not self.gathered.possible:
                 return self.gathered.sync_separately(partial(self.node.fsync, call.with_xdata(None), fd, datasync))
             return self.gathered.sync_file(self._attributes_of(fd)) if call.attributes else self.gathered.sync()
+        return self._sync_alone(call, fd, datasync)
+
+    def _sync_alone(self, call: Call, fd: Fd, datasync: int) -> Awaitable[Changed]:
         slot = fd.slots.get(self.node)
         if slot is None:
             with self.objects.anonymous(call, fd, os.O_RDONLY) as slot:
@@ -352,8 +372,7 @@ class ContentFops:
         return (lambda: self.objects.unopened(fd).iatt) if slot is None else partial(self.objects.iatt_of, slot)
 
     def _synced(self, call: Call, slot: Slot, datasync: int) -> Awaitable[Changed]:
-        what = (slot.gfid, slot.hidden, datasync, call.attributes)
-        return self._sync_with_handles(slot, _sync, self.node.disk, self.node.brick.metadata, *what)
+        return self._sync_with_handles(slot, _sync, self.node.brick, call, slot.gfid, slot.hidden, datasync)
 
     @retry_with_owner_access
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
@@ -382,7 +401,7 @@ class ContentFops:
             return self.node.on_thread(slot, work, *args)
 
         def sync(descriptor: int) -> R:
-            handles.sync(brick.disk, brick.fd)
+            sync_handles(brick, handles)
             return work(descriptor, *args)
 
         answer = self.node.on_thread(slot, sync)
@@ -423,22 +442,20 @@ def _read_cold(descriptor: int, disk: Disk, gfid: Gfid, hidden: int, size: int, 
     return Data(data, Iatt(gfid, st, hidden), offset + len(data) >= st.st_size)
 
 
-def _write_through(descriptor: int, disk: Disk, written: Written) -> Written:
+def _write_through(descriptor: int, brick: Brick, gfid: Gfid, written: Written) -> Written:
     """Sync a write to a file that was opened with O_SYNC."""
-    disk.fsync(descriptor)
+    brick.failed_syncs.fsync(descriptor, gfid)
     return written
 
 
-def _sync(
-    descriptor: int, disk: Disk, metadata: InodeMetadata, gfid: Gfid, hidden: int, datasync: int, attributes: bool
-) -> Changed:
+def _sync(descriptor: int, brick: Brick, call: Call, gfid: Gfid, hidden: int, datasync: int) -> Changed:
+    disk = brick.disk
     pre = disk.fstat(descriptor)
-    if datasync:
-        disk.fdatasync(descriptor)
-    else:
-        disk.fsync(descriptor)
-    metadata.sync()
-    if not attributes:
+    if rewrite_step(call) == Rewrite.BEGIN:
+        brick.failed_syncs.before_rewrite()
+    brick.failed_syncs.fsync(descriptor, gfid, datasync)
+    brick.metadata.sync()
+    if not call.attributes:
         return Changed()
     return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, disk.fstat(descriptor), hidden))
 

@@ -13,7 +13,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
-from volgraph.translators.storage.changelog import INDEX_OF_GFID
+from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
@@ -152,7 +152,10 @@ class ListingFops:
             yield from ((name, 0) for name in self.node.brick.parking.names.values())
             return
         if slot.index is not None:
-            for gfid in self.node.brick.index.listed[slot.index]:
+            brick = self.node.brick
+            listed = brick.index.listed[slot.index]
+            failed = brick.failed_syncs.existing(brick.has, brick.unlinked) if slot.index == DIRTY else ()
+            for gfid in (*listed, *(each for each in failed if each not in listed)):
                 yield gfid.text.encode(), _FILE_KIND
             return
         hidden = RESERVED_IN_ROOT if slot.gfid == ROOT_GFID else b""

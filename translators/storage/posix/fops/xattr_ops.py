@@ -197,6 +197,11 @@ class XattrFops:
         def sync(flag: Request) -> Awaitable[object]:
             return self.durability.sync_object(gfid) if flag in request else ReadyReply(None)
 
+        def apply_if_durable(_: object) -> Awaitable[Xattrs]:
+            if Request.SYNC_BEFORE in request:
+                self.node.brick.failed_syncs.confirm(call, gfid)
+            return apply()
+
         def finish(result: Xattrs) -> ReadyReply[Xattrs]:
             brick = self.node.brick
             if Request.VERIFY in request and brick.parking.is_unverified(gfid):
@@ -206,7 +211,7 @@ class XattrFops:
             return ReadyReply(result)
 
         saved = self._save_edit(call, gfid) if Request.SET_ASIDE in request else ReadyReply(None)
-        applied = then(then(saved, lambda _: sync(Request.SYNC_BEFORE)), lambda _: apply())
+        applied = then(then(saved, lambda _: sync(Request.SYNC_BEFORE)), apply_if_durable)
         reply = then(applied, lambda result: then(sync(Request.SYNC_AFTER), lambda _: finish(result)))
         self.node.running_changes.track(reply, (call, Loc(gfid)))
         return reply

@@ -38,7 +38,7 @@ from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import BATCH_FSYNC_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY, Rewrite
 from volgraph.translators.cluster.afr.mirror.changelog import (
     CONTENTS,
     NO_PRE_IMAGES,
@@ -69,6 +69,7 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
     Direction,
     conflict,
     direction,
+    failed_syncs,
     file_arbiters,
     lacking,
     naming_full_replica,
@@ -503,6 +504,8 @@ class HealContext:
             return f"{name} lacked it"
         if sink in self.afr.replicas.resyncing:
             return f"{name} is being resynced"
+        if kind is Kind.DATA and self.found[sink].record.sync_failed:
+            return f"a sync failed on {name}, so its disk may lack the data"
         if accusers and kind is Kind.DATA and sink in self.heal_targets:
             return f"a comparison or an unfinished heal found {name} stale (blamed by {accusers})"
         if accusers:
@@ -692,7 +695,8 @@ class HealContext:
         iatt = self.found[min(children)].iatt
         outcomes: Mapping[int, Outcome[Any]]
         if iatt.is_file:
-            outcomes = await self.on_each(children, Translator.fsync, self.call, Fd(self.gfid, os.O_RDWR), 0)
+            call = self.call.with_xdata(Rewrite.CONTINUE.xdata) if failed_syncs(self.found) else self.call
+            outcomes = await self.on_each(children, Translator.fsync, call, Fd(self.gfid, os.O_RDWR), 0)
         elif iatt.is_dir:
             fd = Fd(self.gfid, is_dir=True)
             await self.on_each(children, Translator.opendir, self.call, self.loc, fd)

@@ -39,7 +39,7 @@ from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
-from volgraph.graph.xdata import XATTR_BARRIER_KEY
+from volgraph.graph.xdata import XATTR_BARRIER_KEY, Rewrite
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     BLOCK_BYTES,
@@ -50,8 +50,10 @@ from volgraph.translators.cluster.afr.mirror.heal.compare import (
     xattrs_to_share,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, Direction, best_file
+from volgraph.translators.cluster.afr.mirror.membership.resync import report_data_loss
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, Direction, best_file, failed_syncs
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, on_replicas
+from volgraph.translators.cluster.afr.mirror.unsynced import SUPERSEDED_KEY
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, ours
 
 from ..journal import is_stamped, matches_journal
@@ -167,8 +169,9 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses, and any that
        equal it. If none does, one is overwritten only after the others, so that two copies are complete at all times.
 
-    A copy that a crash has torn is never a source. All other copies are overwritten. An out-of-band edit in one of
-    them is first saved as a conflict copy.
+    A copy that a crash has torn is never a source. One whose sync has failed is a source only if there is no other, and
+    is then rewritten from itself. All other copies are overwritten. An out-of-band edit in one of them is first saved
+    as a conflict copy.
     """
     if healing.compares:
         await examine_contents(healing)
@@ -185,6 +188,9 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     direction = await _resolve_split_brain(healing, found) if judged.split else judged
     torn = await _torn_sources(healing, direction.sources)
     sources, sinks = set(direction.sources - torn), set(direction.sinks | torn)
+    failed, era = sources & failed_syncs(healing.copies), healing.afr.replicas.unsynced.era
+    sources = sources - failed or {best_file(healing.copies, failed)}
+    sinks |= failed - sources
     source = min(sources)
     unchecked = () if judged.split else direction.sinks  # `_resolve_split_brain` has already dealt with the losers
     await require_same_name(healing, source, unchecked, found)
@@ -200,17 +206,21 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         if len(sources) == 1 and len(differing) > 1:
             postponed = {max(differing)}
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unchecked)
-    edited += behind_and_edited
+    edited += behind_and_edited + await _edited_among(healing, source, failed - sources)
     await _save_edits(healing, source, edited, found)
     sinks -= equal
     sources |= equal
+    if source in failed:
+        await _rewrite_source(healing, source)
     log_data_heal(healing, source, sinks - postponed)
+    await _mark_superseded(healing, source, sinks)
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks, {CONTENTS: ours(healing.gfid)})
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
     copier = DataCopier(healing, source, sinks - postponed, settled)
     await copier.run()
     await copier.rewrite_corrupt()
+    healing.afr.replicas.unsynced.healed(healing.gfid, source, copier.sinks, era)
     await healing.clear_pending(Kind.DATA, sources | copier.sinks)
     healing.seconds_left = math.inf
     if postponed:
@@ -218,6 +228,36 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         return await heal_data(healing, found)
     _raise_for_unhealed(healing, copier.errors)
     return True
+
+
+async def _rewrite_source(healing: HealContext, source: int) -> None:
+    """Make what can be read of a copy durable, since its sync has failed and no other copy is better."""
+    rule = "a sync failed on every current copy, so writes since the last successful one may be lost"
+    healing.log(Step.OVERWRITE_DATA, [source], [source], rule)
+    healing.afr.replicas.unsynced.lose(healing.gfid)
+    await report_data_loss(healing.afr)
+    copier = DataCopier(healing, source, {source}, allows_changes=False)
+    await copier.run()
+    _raise_for_unhealed(healing, copier.errors)
+
+
+async def _edited_among(healing: HealContext, source: int, unblamed: Set[int]) -> list[int]:
+    """Return those of the `unblamed` sinks that differ from the source, unless only the volume has written both."""
+    edited = []
+    for child in sorted(unblamed):
+        files = {each: healing.copies[each].iatt for each in (source, child)}
+        stamped = [await is_stamped(healing.afr, each, iatt, PreImage.of(iatt)) for each, iatt in files.items()]
+        if not all(stamped) and not await copies_equal_to(healing, source, [child]):
+            edited.append(child)
+    return edited
+
+
+async def _mark_superseded(healing: HealContext, source: int, sinks: Set[int]) -> None:
+    """Set `SUPERSEDED_KEY` if a suspect source is about to overwrite a trusted copy."""
+    afr, suspects = healing.afr, healing.afr.suspects.children
+    if source in suspects and sinks - suspects and (verifiers := afr.replicas.unsynced.verifiers([source])):
+        for child in sorted(healing.copies):
+            await healing.child(child).setxattr(healing.call, healing.loc, {SUPERSEDED_KEY: verifiers})
 
 
 def log_data_heal(healing: HealContext, source: int, sinks: Set[int]) -> None:
@@ -369,7 +409,7 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
                 continue  # the sink is a prefix of the source
             elif child not in healing.afr.replicas.resyncing or not await matches_baseline(healing, child):
                 edited.append(child)
-    return edited, equal
+    return edited, equal - failed_syncs(healing.copies)
 
 
 def _may_be_partial(healing: HealContext, child: int) -> bool:
@@ -452,7 +492,8 @@ class BurstSizer:
 class DataCopier:
     """Copies the contents of a source over the sinks.
 
-    Holes are neither read nor filled. For a large file, a remote sink is sent only the blocks that differ.
+    Holes are neither read nor filled. For a large file, a remote sink is sent only the blocks that differ, unless
+    its sync has failed: its checksums are then those of the page cache.
 
     The file is locked, but a long heal releases the lock periodically to let clients write. Their writes reach all
     copies alike, so blocks that are already copied stay equal, and the rest will become equal.
@@ -473,6 +514,8 @@ class DataCopier:
     """The file capabilities of each copy before the first write."""
     _locked_until: float = field(init=False)
     """When the lock is next released for waiting clients."""
+    _failed_sinks: frozenset[int] = field(init=False)
+    """The sinks whose sync has failed."""
     _remote_sinks: frozenset[int] = field(init=False)
     """The remote sinks. On a local disk, comparing a block takes as long as writing it."""
     _differing_blocks: int = field(init=False, default=0)
@@ -487,6 +530,7 @@ class DataCopier:
         self._capabilities = {child: xattrs.get(CAPABILITY) for child, xattrs in self.healing.xattrs.items()}
         nodes = {child: children_first(self.healing.afr.children[child]) for child in self.sinks}
         self._remote_sinks = frozenset(child for child in self.sinks if any(node.remote for node in nodes[child]))
+        self._failed_sinks = failed_syncs(self.healing.copies) & self.sinks
         self._locked_until = self._now() + LOCKED_SECONDS
 
     def _now(self) -> float:
@@ -506,6 +550,8 @@ class DataCopier:
         if self._size and any(self._old_iatts[sink].size for sink in self.sinks):
             # Check that the source is readable before the sinks lose their contents.
             await self._read(1, 0)
+        if self._failed_sinks:
+            await self._sync(step=Rewrite.BEGIN)
         await self._flag_partial()
         await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
         while self.sinks and end < self._size:
@@ -525,7 +571,7 @@ class DataCopier:
         for child in sorted(self.sinks):
             await self._restore_attributes(child)
         # Sync last: a copy that kept the heal's mtime after a power loss would look edited out of band.
-        await self._sync()
+        await self._sync(step=Rewrite.END)
 
     async def rewrite_corrupt(self) -> None:
         """Empty and rewrite the sinks that could not be overwritten in place, such as a cipher's with a damaged header.
@@ -547,7 +593,7 @@ class DataCopier:
         A power loss must not keep some of the new data and lose the flag, so a file that has data to overwrite is
         synced first.
         """
-        for sink in sorted(self.sinks):
+        for sink in sorted(self.sinks - {self.source}):
             try:
                 await self.healing.begin_to_write(sink, (self.source,))
             except OSError as error:
@@ -561,8 +607,11 @@ class DataCopier:
         else:
             await self._sync()
 
-    async def _sync(self, how: Xdata | None = None) -> None:
-        await self._on_each(self.sinks, Translator.fsync, self.healing.call.with_xdata(how), self.fd, 0)
+    async def _sync(self, how: Xdata | None = None, step: Rewrite = Rewrite.CONTINUE) -> None:
+        call = self.healing.call
+        if failed := self.sinks & self._failed_sinks:
+            await self._on_each(failed, Translator.fsync, call.with_xdata(step.xdata), self.fd, 0)
+        await self._on_each(self.sinks - failed, Translator.fsync, call.with_xdata(how), self.fd, 0)
 
     async def _yield_lock(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
         """Release the lock so that waiting clients can change the file, then take it again.
@@ -636,7 +685,7 @@ class DataCopier:
         In a file that differs everywhere, fewer and fewer blocks are compared, since comparing takes as long as
         sending.
         """
-        holding = self._holding(offset) & self._remote_sinks
+        holding = self._holding(offset) & (self._remote_sinks - self._failed_sinks)
         if self._size <= BLOCK_BYTES or not holding:
             return set(self.sinks)
         if self._uncompared_left:

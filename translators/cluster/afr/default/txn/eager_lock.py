@@ -452,13 +452,14 @@ class OpenTransactions:
         for over in list(self._afr.finishing):
             await over
 
-    def raise_sync_error(self, gfid: Gfid) -> None:
+    def raise_sync_error(self, gfid: Gfid, is_verified: bool = False) -> None:
         """Raise a deferred fsync error to the next caller that syncs or closes the file.
 
-        It is raised only once, like a kernel writeback error.
+        It is raised only once, like a kernel writeback error. `is_verified` means that the writes are known to be
+        durable by now, so that a mere disconnect no longer matters.
         """
         error = self._sync_errors.pop(gfid, None)
-        if error is not None:
+        if error is not None and not (is_verified and error.errno == errno.ENOTCONN):
             raise error
 
     def _end(self, transaction: OpenTransaction) -> None:
@@ -485,6 +486,10 @@ class OpenTransactions:
         del self._by_gfid[gfid]
         if transaction.sync_error is not None:
             self._sync_errors[gfid] = transaction.sync_error
+        elif transaction.unstable and self._afr.ensure_durability and not transaction.outcome_unknown:
+            unsynced = self._afr.replicas.unsynced  # the post-op has synced the file
+            if gfid in unsynced.files and unsynced.files[gfid].first_era == unsynced.era:
+                unsynced.synced(gfid, unsynced.era)
         transaction.closing = True
         transaction.opened.resolve(None)
         transaction.over.resolve(None)

@@ -99,6 +99,9 @@ class DataChange(Change[R]):
 
     end: int | None = None
     syncs: bool = False
+    stable: bool = False
+    era: int = 0
+    """The value of `UnsyncedWrites.era` before the change was sent."""
     _on_full_disks: Mapping[int, Iatt] | None = None
     """The file's attributes on the replicas that had no free space for this change."""
 
@@ -114,13 +117,19 @@ class DataChange(Change[R]):
             self._on_full_disks = {child: each.value.iatt for child, each in stats.items() if each.value is not None}
 
     def conclude(self) -> None:
-        """Record the file's new size, and whether an fsync is needed before the post-op."""
+        """Record the file's new size, whether an fsync is needed before the post-op, and what is unsynced."""
         if self.error is None:
             self.transaction.size = None if self.end is None else self.end + self.reply.count  # type: ignore[attr-defined]
             if self.syncs:
                 self.transaction.unstable = False
             elif self.asks and not self._appended():
                 self.transaction.unstable = True
+            afr, gfid = self.transaction.afr, self.transaction.gfids[0]
+            holders = self.done_on - afr.suspects.children if afr.suspects.children else self.done_on
+            if self.syncs:
+                afr.replicas.unsynced.synced(gfid, self.era, holders)
+            elif not self.stable and not afr.is_inner:
+                afr.replicas.unsynced.written(gfid, self.call.client, self.era, holders)
         self.over = True
 
     def journal_missed(self) -> None:
@@ -181,8 +190,6 @@ class DataWriter:
         change = self._new_change(transaction, call, fop, args, stable, None, closes)
         if not self._transactions.try_complete(transaction, span, change, closes):
             await self._transactions.finish(transaction, span, change, closes)
-        if closes:
-            self._transactions.raise_sync_error(target.gfid)
         return change
 
     async def change_whole(
@@ -276,7 +283,9 @@ class DataWriter:
             call = attrs.evolve(call, attributes=True)
         asks = None if stable or transaction.unstable else APPEND_QUERY
         transaction.size = None
-        return DataChange(transaction, call, fop, args, False, asks, end, syncs)
+        return DataChange(
+            transaction, call, fop, args, False, asks, end, syncs, stable, self._afr.replicas.unsynced.era
+        )
 
     async def _end_of_file(self, transaction: OpenTransaction, fd: Fd) -> int:
         """Return the file's size from a good replica, trying the next if one fails.

@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 
-from volgraph.graph import ROOT_LOC, Acknowledged, Call, Translator, fail
+from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translator, fail
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
@@ -123,6 +123,13 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
             await _trust(afr, child)
         except OSError as error:
             log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
+
+
+async def report_data_loss(afr: ReplicaSet) -> None:
+    """Make this afr suspect to an afr above, before it settles for a copy that may lack acknowledged writes."""
+    if afr.is_inner:
+        await afr.suspects.report_to_mirror_above(afr.replicas.up)
+        afr.rise(ChildChanged(afr))
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:

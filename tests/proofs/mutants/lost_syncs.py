@@ -1,0 +1,59 @@
+"""Planted bugs in what follows a failed sync, and in an fsync after a power loss."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest import mock
+
+from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
+from tests.support.cluster.lost_syncs import LARGE, append_and_idle, open_file
+from volgraph.translators.cluster.afr.mirror.unsynced import UnsyncedWrites
+from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.storage.failed_syncs import FailedSyncs
+
+
+async def writeback_fails_on_one_replica(strict: bool) -> None:
+    async with open_file(strict) as (hosts, vol, file):
+        with hosts.failing_writeback("c"):
+            await file.pwrite(LARGE, 0)
+            await file.fsync()
+        await vol.heal()
+        require(hosts.on_disk() == {LARGE}, "acked-writes-kept", "the disk of a healed replica lacks fsynced data")
+
+
+async def client_outlives_power_loss(strict: bool) -> None:
+    async with open_file(strict) as (hosts, vol, file):
+        await append_and_idle(file)
+        await hosts.crash("abc")
+        is_truthful = await fails(file.fsync()) or await vol.read_bytes("/f") == b"old.new."
+        require(is_truthful, "acked-writes-kept", "fsync succeeded for a lost write")
+
+
+forgets_failed_syncs = partial(mock.patch.object, FailedSyncs, "add")
+
+LOST_SYNCS = (
+    Mutant(
+        "D01",
+        "a heal compares the page cache of a copy whose sync has failed",
+        forgets_failed_syncs,
+        by_scenario(partial(writeback_fails_on_one_replica, strict=False)),
+    ),
+    Mutant(
+        "D02",
+        "a strict recovery compares the page cache of a copy whose sync has failed",
+        forgets_failed_syncs,
+        by_scenario(partial(writeback_fails_on_one_replica, strict=True)),
+    ),
+    Mutant(
+        "D03",
+        "a replica that has lost power still counts as a holder of unsynced writes",
+        partial(mock.patch.object, UnsyncedWrites, "probed"),
+        by_scenario(partial(client_outlives_power_loss, strict=False)),
+    ),
+    Mutant(
+        "D04",
+        "a recovery from an unverified copy does not end the era",
+        partial(mock.patch.object, rules, "term_floor", return_value=0),
+        by_scenario(partial(client_outlives_power_loss, strict=True)),
+    ),
+)

@@ -1,0 +1,107 @@
+"""Mirrors over served memory bricks whose syncs fail or whose hosts lose power, on virtual time."""
+
+import errno
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+
+import anyio
+
+import volgraph
+from volgraph.testing import SimNetwork, simulated
+from volgraph.translators import Afr, Client, Memory, Server
+
+LARGE = bytes(range(1, 256)) * 4200
+"""More than one block of a heal, which therefore compares a remote sink."""
+IDLE_SECONDS = 5
+"""Long enough for an eager lock to end, and for a client to reconnect."""
+
+
+class Hosts:
+    """Three servers. With `nested`, each serves a mirror of two bricks."""
+
+    def __init__(self, stack, strict, nested):
+        self.stack, self.strict, self.network = stack, strict, SimNetwork(1)
+        self.bricks = {host: [Memory(host + n) for n in ("12" if nested else [""])] for host in "abc"}
+        self.clients = []
+
+    async def serve(self):
+        for host, bricks in self.bricks.items():
+            top = Afr(host, bricks) if len(bricks) > 1 else bricks[0]
+            server = Server("server", [top], listen_port=24007, auth={host: "*"})
+            await self.stack.enter_async_context(volgraph.Graph(server, simulated(1, host, self.network)))
+
+    async def client(self, name="app", **options):
+        where = {"remote_port": 24007, "reconnect_interval": 0.5}
+        children = [Client(host, remote_host=host, remote_subvolume=host, **where) for host in "abc"]
+        mirror = Afr("mirror", children, strict_writes=self.strict, **{"self_heal_daemon": False, **options})
+        self.clients.append(name)
+        vol = await self.stack.enter_async_context(volgraph.open(mirror, seams=simulated(1, name, self.network)))
+        await anyio.sleep(1)
+        return vol
+
+    def on(self, hosts):
+        return [brick for host in hosts for brick in self.bricks[host]]
+
+    async def crash(self, hosts, keep="synced"):
+        """Cut the power of these hosts, or with "all" kill their servers, and start them again."""
+        for brick in self.on(hosts):
+            brick.crash(keep)
+        for host in hosts:
+            for client in self.clients:
+                self.network.cut(client, host)
+        await anyio.sleep(0.2)
+        for brick in self.on(hosts):
+            brick.restart()
+        await anyio.sleep(IDLE_SECONDS)
+
+    async def disconnect(self, client, hosts):
+        for host in hosts:
+            self.network.cut(client, host)
+        await anyio.sleep(0.1)
+        for host in hosts:
+            self.network.partition(client, host)
+        await anyio.sleep(0.1)
+
+    async def reconnect(self):
+        self.network.mend()
+        await anyio.sleep(2 * IDLE_SECONDS)
+
+    @contextmanager
+    def failing_writeback(self, hosts):
+        for brick in self.on(hosts):
+            brick.store.writeback_error = errno.EIO
+        yield
+        for brick in self.on(hosts):
+            brick.store.writeback_error = 0
+
+    def on_disk(self, hosts="abc"):
+        """Drop the caches, and return the different contents of /f."""
+        for brick in self.on(hosts):
+            brick.store.drop_caches()
+        return {brick.image()["/f"].content for brick in self.on(hosts)}
+
+
+@asynccontextmanager
+async def open_file(strict=False, nested=False, **options):
+    """Yield the hosts, a client, and its open file /f, which durably holds `old.`."""
+    async with AsyncExitStack() as stack:
+        hosts = Hosts(stack, strict, nested)
+        await hosts.serve()
+        vol = await hosts.client(**options)
+        file = await stack.enter_async_context(vol.open("/f", "w+"))
+        await file.pwrite(b"old.", 0)
+        await file.fsync()
+        await vol.fsync("/")
+        yield hosts, vol, file
+
+
+async def append_and_idle(file):
+    await file.pwrite(b"new.", 4)
+    await anyio.sleep(IDLE_SECONDS)
+
+
+async def errno_of(call):
+    try:
+        await call
+    except OSError as error:
+        return error.errno
+    return 0

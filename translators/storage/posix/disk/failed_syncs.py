@@ -1,0 +1,167 @@
+"""The syncs of file data, and the stored record of those that failed (see `storage.failed_syncs`).
+
+Each file has an empty marker, named by its gfid, so that the record needs no data block on the failing disk. If a
+marker cannot be stored, the brick is suspect from its next start. The syncs may run on any thread.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+
+from volgraph.graph import Gfid
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.failed_syncs import FailedSyncs
+
+from .handles import handle_name, sync_directory
+from .lockfile import BrickOwner
+from .paths import READ_DIRECTORY
+
+log = get_logger("posix")
+
+DIRECTORY = b"volgraph.failed-syncs.1"
+"""Below `.glusterfs`. The name ends with the version of the format."""
+COARSE_NS = 2 * 10**9
+"""The maximum amount by which a ctime may lag the clock."""
+NOT_ATTEMPTED = (errno.EBADF, errno.EINVAL)
+"""The errors of a sync that has not tried to write."""
+
+
+class DiskFailedSyncs(FailedSyncs):
+    """`fd` is the brick's `.glusterfs` directory. `has_handles` is false on a file system without hard links."""
+
+    def __init__(self, disk: Disk, fd: int, owner: BrickOwner, has_handles: bool) -> None:
+        super().__init__()
+        self._disk, self._fd, self._owner, self._has_handles = disk, fd, owner, has_handles
+        self._error_is_pending = False
+        """Whether the next syncfs will report the error of an fsync again."""
+        with suppress(FileNotFoundError):
+            self.files.update(self._gfids_in(DIRECTORY))
+
+    def discard(self, gfid: Gfid) -> None:
+        if gfid in self.files:
+            with best_effort(log):  # a marker that stays costs another rewrite
+                self._disk.unlink(_marker(gfid), dir_fd=self._fd)
+            super().discard(gfid)
+
+    def existing(self, exists: Callable[[Gfid], bool], unlinked: Collection[Gfid]) -> list[Gfid]:
+        """Return the files that a heal must rewrite, and forget those that are gone. The `unlinked` are still open."""
+        for gfid in self.files.difference(unlinked):
+            with best_effort(log):  # the file stays listed
+                if not exists(gfid):
+                    self.discard(gfid)
+        return sorted(self.files.difference(unlinked))
+
+    # --- syncing -----------------------------------------------------------------------------------------------------
+
+    def fsync(self, descriptor: int, gfid: Gfid, datasync: int = 0) -> None:
+        try:
+            (self._disk.fdatasync if datasync else self._disk.fsync)(descriptor)
+        except OSError as error:
+            if error.errno not in NOT_ATTEMPTED and self._may_have_data(descriptor):
+                self._error_is_pending = True
+                self._record([gfid], error)
+            raise
+
+    def syncfs(self) -> None:
+        with self.syncing_all():
+            self._disk.syncfs(self._fd)
+
+    @contextmanager
+    def syncing_all(self) -> Iterator[None]:
+        """Bracket a syncfs. Its error names no file, so it covers all that have changed since the last good one."""
+        began, self._error_is_pending = time.time_ns(), False
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in NOT_ATTEMPTED:
+                self._record_since(min(self._owner.synced_ns, began) - COARSE_NS, error)
+            raise
+        self._owner.synced_ns = began
+
+    def settle(self) -> None:
+        """Make every file either durable or recorded. An error is raised only if the disk still fails."""
+        try:
+            self.syncfs()
+        except OSError as error:
+            log_ignored(log, error)
+            self.syncfs()
+
+    def before_rewrite(self) -> None:
+        """Collect a pending error now. Reported later, it would cover the rewritten file again."""
+        if self._error_is_pending:
+            self.settle()
+
+    def _may_have_data(self, descriptor: int) -> bool:
+        with best_effort(log):
+            return _has_data(self._disk.fstat(descriptor))
+        return True
+
+    # --- the stored record -------------------------------------------------------------------------------------------
+
+    def _record(self, gfids: Collection[Gfid], cause: OSError) -> None:
+        new = sorted(set(gfids) - self.files)
+        for gfid in gfids:
+            self.add(gfid)
+        if not new:
+            return
+        log.warning("a sync failed (%s); files whose data may not be on the disk: %d", cause.strerror, len(self.files))
+        disk = self._disk
+        try:
+            with suppress(FileExistsError):
+                disk.mkdir(DIRECTORY, 0o700, dir_fd=self._fd)
+            for gfid in new:
+                disk.close(disk.open(_marker(gfid), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=self._fd))
+            sync_directory(disk, self._fd, DIRECTORY)
+            disk.fsync(self._fd)
+        except OSError as error:
+            self._distrust(error)
+
+    def _record_since(self, time_ns: int, cause: OSError) -> None:
+        changed = []
+        try:
+            for gfid in self._handles():
+                with suppress(FileNotFoundError):
+                    st = self._disk.stat(handle_name(gfid), dir_fd=self._fd, follow_symlinks=False)
+                    if _has_data(st) and st.st_ctime_ns >= time_ns:
+                        changed.append(gfid)
+        except OSError as error:
+            self._distrust(error)
+        self._record(changed, cause)
+        if not self._has_handles:
+            self._distrust(cause)
+
+    def _distrust(self, error: OSError) -> None:
+        log.warning("cannot record a failed sync (%s); the brick is suspect from its next start", error.strerror)
+        with best_effort(log):  # the flag stays in memory, and no clean shutdown is recorded without it
+            self._owner.distrust()
+
+    def _handles(self) -> Iterator[Gfid]:
+        for outer in self._names_in(b"."):
+            for inner in self._names_in(outer) if len(outer) == 2 else ():
+                yield from self._gfids_in(outer + b"/" + inner)
+
+    def _gfids_in(self, directory: bytes) -> Iterator[Gfid]:
+        for name in self._names_in(directory):
+            with suppress(ValueError):
+                yield Gfid.from_text(os.fsdecode(name))
+
+    def _names_in(self, directory: bytes) -> list[bytes]:
+        fd = self._disk.open(directory, READ_DIRECTORY, dir_fd=self._fd)
+        try:
+            return [*map(os.fsencode, self._disk.listdir(fd))]
+        finally:
+            self._disk.close(fd)
+
+
+def _marker(gfid: Gfid) -> bytes:
+    return DIRECTORY + b"/" + gfid.text.encode()
+
+
+def _has_data(st: os.stat_result) -> bool:
+    return stat.S_ISREG(st.st_mode) and st.st_size > 0
