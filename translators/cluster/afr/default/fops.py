@@ -205,9 +205,10 @@ class DefaultFops(ProtocolFops):
             there: Loc | Fd = target
         else:
             there = await object_at(afr, call, target)
+        spread = fop.__name__ == "readv" and not call.attributes
         if afr.strict_reads and not call.attributes:  # attributes reveal a change since the inspection
             call = attrs.evolve(call, attributes=True)
-        return await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args))
+        return await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args), spread)
 
     async def stat(self, call: Call, target: T) -> Attributes:
         afr = self._afr

@@ -114,11 +114,16 @@ class StrictFops(ProtocolFops):
             reply.xdata = with_agreed_drift(reply.xdata, outcomes)
         return reply
 
-    def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Awaitable[Data]:
-        self._afr.files.opened_for(fd, os.O_RDONLY)
-        if self._afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
+    async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Data:
+        afr = self._afr
+        afr.files.opened_for(fd, os.O_RDONLY)
+        there, up = await self._object(call, fd), afr.replicas.up
+        prefer = afr.choice.of(up, fd.gfid, spread=True) if up and not call.attributes else None
+        if afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
             call = attrs.evolve(call, attributes=True)
-        return self.read(Translator.readv, call, fd, size, offset, flags)
+        return await self._reader.read(
+            there, lambda each: afr.children[each].readv(call, fd, size, offset, flags), prefer=prefer
+        )
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         return self._list(call, fd, size, offset, attributes=False)
