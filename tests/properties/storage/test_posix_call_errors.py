@@ -199,6 +199,9 @@ async def read_failures(directory: Path, mode: str, case: Case, code: int) -> li
             if not disk.failed:
                 break
             failed.append(disk.failed)
+            if disk.failed == "fsync" and (recorded := bench.brick.brick.failed_syncs).files:
+                assert await error_of(case, world) is not None, "a mirror's retry must fail until the file is rewritten"
+                recorded.discard(*recorded.files)
             assert await error_of(case, world) is None, f"{disk.failed} had failed, and the retry fails"
             assert world.leaked() == set(), f"{disk.failed} fails, and leaves a descriptor"
         await assert_consistent(world)
