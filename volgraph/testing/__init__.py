@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from .runtime.transcript import SimDeadlock, SimLivelock
     from .simulation.consistency import ConsistencyStats, Story, check_consistency
     from .simulation.history import History
+    from .simulation.host_faults import draw_host_faults, draw_host_workload
     from .simulation.paths import draw_outages, draw_path_workload
     from .simulation.plan import Fault, Tree, afr, brick, draw_delays, draw_faults, draw_workload, node, served, unify
     from .simulation.simulate import SimulationStats, check_simulation, shrink, simulate
@@ -100,6 +101,7 @@ _HOMES = {
     **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".runtime.transcript"),
     **dict.fromkeys(("ConsistencyStats", "Story", "check_consistency"), ".simulation.consistency"),
     "History": ".simulation.history",
+    **dict.fromkeys(("draw_host_faults", "draw_host_workload"), ".simulation.host_faults"),
     **dict.fromkeys(("draw_outages", "draw_path_workload"), ".simulation.paths"),
     **dict.fromkeys(("Fault", "Tree", "afr", "brick", "draw_delays"), ".simulation.plan"),
     **dict.fromkeys(("draw_faults", "draw_workload", "node", "served", "unify"), ".simulation.plan"),
@@ -165,6 +167,8 @@ __all__ = [
     "check_translator",
     "draw_delays",
     "draw_faults",
+    "draw_host_faults",
+    "draw_host_workload",
     "draw_outages",
     "draw_path_workload",
     "draw_workload",

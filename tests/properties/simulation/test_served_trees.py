@@ -18,7 +18,7 @@ from volgraph.testing import (
     simulate,
 )
 from volgraph.testing.simulation.history import failure_report, violations
-from volgraph.testing.simulation.plan import DELAYS, OF_DISKS, Do, Go, Step
+from volgraph.testing.simulation.plan import DELAYS, OF_DISKS, OF_HOSTS, Do, Go, Step
 from volgraph.testing.simulation.simulate import shrunk_report, tree_code
 
 
@@ -69,8 +69,8 @@ def test_faults_are_drawn_for_inner_nodes_and_bricks() -> None:
     tree = tiered(3)
     faults = [fault for seed in range(100) for fault in (*draw_faults(seed, tree), *draw_delays(seed, tree))]
 
-    assert {fault.what for fault in faults if fault.brick == "n000"} == set(Go)
-    assert {fault.what for fault in faults if fault.brick == "n00"} == set(Go) - OF_DISKS
+    assert {fault.what for fault in faults if fault.brick == "n000"} == set(Go) - OF_HOSTS
+    assert {fault.what for fault in faults if fault.brick == "n00"} == set(Go) - OF_HOSTS - OF_DISKS
     assert all(0.5 <= fault.seconds <= 5 for fault in faults if fault.what in DELAYS - {Go.LATENCY})
 
 

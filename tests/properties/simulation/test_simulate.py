@@ -21,6 +21,7 @@ from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zone
 from volgraph.testing.simulation.plan import (
     CRASHES,
     DELAYS,
+    OF_HOSTS,
     Do,
     Fault,
     Go,
@@ -117,7 +118,7 @@ def test_random_plans_cover_every_fault_kind(record_property: Callable[[str, obj
         summary = ", ".join(f"{what} {number}" for counts in (kinds, crashes, codes) for what, number in counts.items())
         record_property("faults drawn in 200 seeds", f"{name}: {summary}")
 
-        assert min(kinds[kind.value] for kind in Go if kind not in DELAYS) >= 50
+        assert min(kinds[kind.value] for kind in Go if kind not in DELAYS | OF_HOSTS) >= 50
         assert min(codes["EIO"], codes["short"]) >= 20
         assert crashes.keys() == (set(CRASHES) if list(tree.mirrored()) else {"all"})
         assert min(crashes.values()) >= 5

@@ -15,5 +15,6 @@ Scenes, which are short scripts of puts, gets and faults:
 - `stage`: runs a scene and renders its timeline.
 - `consistency`: `check_consistency`, which searches for a failing scene.
 
+`host_faults` draws plans and scenes with failed syncs, rollbacks and the like.
 `linearizability` checks the history of one register, and `strategies` has the Hypothesis strategies.
 """

@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from functools import partial
 from itertools import count
 from types import MappingProxyType
@@ -21,9 +23,11 @@ import anyio.abc
 import attrs
 
 from volgraph.daemon.schedule import start_heal_triggers
-from volgraph.graph import Graph, ReplyFuture, Seams, Translator
+from volgraph.graph import FOPS, Call, EntryLockCommand, Flock, Graph, LockType, ReplyFuture, Seams, Translator, fail
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
+from volgraph.graph.graph import intercept
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.translator import FopTable
 from volgraph.sharing.address import socket_of
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
@@ -39,7 +43,7 @@ from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
 from .history import BrickState
-from .plan import Fault, Go, Tree, build
+from .plan import OF_DISKS, Fault, Go, Tree, build
 
 log = get_logger()
 
@@ -49,6 +53,80 @@ SICK_CALLS = 1000
 """The maximum number of calls that fail on a faulty disk."""
 IDLE_SECONDS = 0.2
 """A fault that waits for packets strikes once the network has been idle for this time."""
+HEALER_PID = -6
+"""The pid that identifies a healer's calls on the wire."""
+
+
+class Gate:
+    """Holds calls while it is closed, and then starts them in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self._held: list[ReplyFuture[None]] | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        return self._held is not None
+
+    def close(self) -> None:
+        if self._held is None:
+            self._held = []
+
+    def open(self) -> None:
+        held, self._held = self._held, None
+        if held:
+            held[0].resolve(None)
+
+    def call(self, fop: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._held is None:
+            return fop(*args, **kwargs)
+        return self._call_later(partial(fop, *args, **kwargs))
+
+    async def _call_later(self, fop: Callable[[], Any]) -> Any:
+        if (held := self._held) is not None:
+            held.append(turn := ReplyFuture[None]())
+            try:
+                await turn
+            finally:
+                was_first = held[0] is turn
+                held.remove(turn)
+                if was_first and held and held is not self._held:
+                    held[0].resolve(None)
+        return await fop()
+
+
+def _unlocks(args: Iterable[object]) -> bool:
+    return any(
+        arg.type == LockType.UNLOCK if isinstance(arg, Flock) else arg is EntryLockCommand.UNLOCK for arg in args
+    )
+
+
+class HealerTrap:
+    """Holds a process's healer at one of its calls.
+
+    A mirror also uses the healer's pid for the queries that serve a client. So only the lock owner of that one call is
+    held, and clients continue unless they need its locks.
+    """
+
+    def __init__(self) -> None:
+        self._gate, self._calls_left = Gate(), 0
+        self._owner: bytes | None = None
+
+    def arm(self, calls: int, seconds: float) -> None:
+        self._gate, self._calls_left, self._owner = Gate(), calls, None
+        self._gate.close()
+        call_later(seconds, self._gate.open)
+
+    def wrap(self, fops: FopTable) -> FopTable:
+        return {name: partial(self._call, fop) for name, fop in fops.items()}
+
+    def _call(self, fop: Callable[..., Any], /, call: Call, *args: Any, **kwargs: Any) -> Any:
+        if call.pid == HEALER_PID and not call.client:  # with a client, it comes from a healer further up
+            self._calls_left -= 1
+            if not self._calls_left:
+                self._owner = call.lk_owner
+            if call.lk_owner == self._owner:
+                return self._gate.call(fop, call, *args, **kwargs)
+        return fop(call, *args, **kwargs)
 
 
 @attrs.define(eq=False)
@@ -64,6 +142,11 @@ class BrickHost:
     """Whether the disk is full."""
     node: Memory | None = None
     """The brick translator, while the process is running."""
+    _failing: dict[str, int] = attrs.field(factory=dict)
+    """The errno of each fop that fails."""
+    gate: Gate = attrs.field(factory=Gate)
+    """Closed while the disk hangs."""
+    _snapshot: MemoryStore | None = None
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
@@ -85,6 +168,7 @@ class BrickHost:
         """Serve until `kill` or `stop`."""
         self._stop, self._stopped = ReplyFuture(), ReplyFuture()
         self.node = Memory(self.name, store=self.store)
+        intercept(self.node, self._with_faults)
         self.fill(self.full)
         try:
             async with Graph(server_of(self.node), self.seams):
@@ -94,6 +178,16 @@ class BrickHost:
             self.node = None
             self._stopped.resolve(None)
 
+    def _with_faults(self, fops: FopTable) -> FopTable:
+        def faulty(name: str, /, *args: Any, **kwargs: Any) -> Any:
+            if name in self._failing and not _unlocks(args):
+                raise fail(self._failing[name], f"{name} on {self.name}")
+            if name == "lookup":  # batched path resolution cannot wait
+                return fops[name](*args, **kwargs)
+            return self.gate.call(fops[name], *args, **kwargs)
+
+        return {name: partial(faulty, name) for name in fops}
+
     async def kill(self, keep: Keep) -> None:
         """Simulate SIGKILL if `keep` is "all", and a power loss otherwise."""
         if self.node is None:
@@ -101,6 +195,7 @@ class BrickHost:
         note(f"kill {self.name} keeping {keep}")
         self.network.crash(self.name)
         self.node.crash(keep, self.rng)
+        self.gate.open()
         await self.stop()
 
     def fill(self, full: bool) -> None:
@@ -118,6 +213,38 @@ class BrickHost:
     def cure(self) -> None:
         assert self.store.faults is not None
         self.store.faults.plan = {}
+        self.store.writeback_error = 0
+        self._failing.clear()
+        self.gate.open()
+
+    def inject(self, fault: Fault) -> None:
+        """Apply a fault of the disk that needs no restart."""
+        match fault.what:
+            case Go.FULL | Go.ROOM:
+                self.fill(fault.what is Go.FULL)
+            case Go.SICK:
+                self.sicken(fault.every, fault.code)
+            case Go.CURED:
+                self.cure()
+            case Go.FAIL_FOP:
+                if fault.fop not in FOPS:
+                    raise ValueError(f"fop={fault.fop!r}: name a fop, such as 'writev'")
+                self._failing[fault.fop] = fault.code or errno.EIO
+            case Go.FAIL_WRITEBACK:
+                self.store.writeback_error = fault.code or errno.EIO
+            case Go.EXHAUST:
+                self._failing |= dict.fromkeys(("open", "create", "opendir"), errno.EMFILE)
+            case Go.HANG:
+                self.gate.close()
+            case Go.SNAPSHOT:
+                self._snapshot = deepcopy(self.store)
+
+    async def roll_back(self) -> None:
+        """Stop the server, and revert its disk to what was durable at the last snapshot, or is now if there is none."""
+        await self.kill("all")
+        self.store = deepcopy(self._snapshot or self.store)
+        self.store.lose("synced", self.rng)
+        self.cure()
 
     async def stop(self) -> None:
         if self.node is not None:
@@ -202,6 +329,8 @@ class Cluster:
         self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
         """All hosts except the clients. Each precedes the server above it."""
         self.power_losses: list[float] = []
+        self._healers: defaultdict[str, HealerTrap] = defaultdict(HealerTrap)
+        self._client_clocks: defaultdict[str, SimClock] = defaultdict(SimClock)
         self._latency: dict[tuple[str, str], float] = {}
         self._incarnations = count()
         """Numbers the client processes, so that each gets its own random seed.
@@ -227,15 +356,21 @@ class Cluster:
 
     def client(self, host: str, **options: Any) -> Graph:
         """Return the unstarted graph of a new client on `host`. `options` apply to its protocol/client nodes."""
-        return self.graph(host, build(self.tree, partial(to_brick, **{**self.link_options, **options})))
+        return self.graph(host, build(self.tree, partial(self._link, host, **options)))
+
+    def _link(self, host: str, server: str, **options: Any) -> Client:
+        link = to_brick(server, **{**self.link_options, **options})
+        intercept(link, self._healers[host].wrap)
+        return link
 
     def graph(self, host: str, top: Translator) -> Graph:
         seams = simulated(self.seed, host, self.network)
         seams.random = random.Random(f"{self.seed}/{host}/{next(self._incarnations)}")
+        seams.clock = self._client_clocks[host]
         return Graph(top, seams)
 
     def _build_served(self, top: Tree) -> Translator:
-        return build(attrs.evolve(top, served=False), partial(to_brick, **self.link_options))
+        return build(attrs.evolve(top, served=False), partial(self._link, top.name))
 
     @asynccontextmanager
     async def process(self, host: str) -> AsyncIterator[Graph]:
@@ -301,17 +436,19 @@ class Cluster:
                 await host.kill(fault.keep)
             case Go.RESTART:
                 await self.restart(fault.brick)
-            case Go.FULL | Go.ROOM if isinstance(host, BrickHost):
-                host.fill(fault.what is Go.FULL)
-            case Go.SICK if isinstance(host, BrickHost):
-                host.sicken(fault.every, fault.code)
-            case Go.CURED if isinstance(host, BrickHost):
-                host.cure()
+            case Go.ROLLBACK if isinstance(host, BrickHost):
+                await host.roll_back()
+                await self.restart(fault.brick)
+            case what if what in OF_DISKS and isinstance(host, BrickHost):
+                host.inject(fault)
+            case Go.HOLD_HEALER:
+                self._healers[client].arm(fault.every, fault.seconds)
             case Go.CLIENT_KILL:
                 self.kill_client(f"client-{fault.client}", fault.seconds)
             case Go.SKEW:
-                assert isinstance(host.seams.clock, SimClock)
-                host.seams.clock.skew_seconds = fault.seconds
+                self.skew(fault.brick, fault.seconds)
+            case Go.CLIENT_SKEW:
+                self.skew(f"client-{fault.client}", fault.seconds)
             case Go.LATENCY:
                 self._latency[client, fault.brick] = fault.seconds
                 self._delay_replies(client, fault.brick, 0.0)
@@ -320,6 +457,12 @@ class Cluster:
                 call_later(fault.seconds, partial(self._delay_replies, client, fault.brick, 0.0))
             case Go.FREEZE:
                 self.network.freeze(fault.brick, fault.seconds)
+
+    def skew(self, host: str, seconds: float) -> None:
+        """Set the wall clock of a server or client to that many seconds after the true time."""
+        clock = self.servers[host].seams.clock if host in self.servers else self._client_clocks[host]
+        assert isinstance(clock, SimClock)
+        clock.skew_seconds = seconds
 
     def _delay_replies(self, client: str, server: str, seconds: float) -> None:
         latency = self._latency.get((client, server), 0.0)

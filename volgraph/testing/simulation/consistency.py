@@ -10,8 +10,8 @@ import math
 import random
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, count, islice
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, count, cycle, islice
 
 import anyio
 import attrs
@@ -22,6 +22,7 @@ from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import scene as register
 from . import stage as timeline
+from .host_faults import IN_SCENES, HostFault, draw_host_scene, select
 from .scene import CLIENTS, Line, disks_of, read, text_of
 from .stage import Factory, Files, MakesStore, Played, Stage, seeded, validate_factory
 
@@ -131,6 +132,15 @@ def _partition_scenes(disks: str, reader: str) -> Iterator[str]:
         yield f"0 one loses {disk}; 1 one put x; 2 one finds {disk}; 5 {reader} get x"
 
 
+def _failed_fop_scenes(copies: int, clients: int) -> Iterator[list[Line]]:
+    """Yield scenes in which only one disk writes or syncs a put, while every other fop works on all of them."""
+    disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
+    for disk in (disks[0], disks[-1]) if copies > 1 else ():
+        for fop, then in (("writev", "3 {0} well"), ("fsync", "3 {0} well; 3 {0} power; 4 {0} back")):
+            faults = _each(f"1 {{0}} fails {fop}; {then}", disks.replace(disk, ""))
+            yield read(f"0 one put x; 2 one put x; 3 {disk} dies; {faults}; 15 {reader} get x", copies)
+
+
 def _each(line: str, disks: Iterable[str]) -> str:
     return "; ".join(map(line.format, disks))
 
@@ -175,6 +185,7 @@ def check_consistency(
     store: MakesStore | None = None,
     copies: int = 2,
     clients: int = 2,
+    host_faults: str | Collection[str] = "failed-fop",
     examples: int = 200,
     seed: int = 0,
     replay: str | None = None,
@@ -191,9 +202,15 @@ def check_consistency(
     is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
     both are given, `store` gets the single `Volume` over the translator.
 
+    `host_faults` selects the faults of every fourth random scene: "all", or any of "failed-fop", "failed-sync",
+    "power-cut", "rollback", "hung-disk", "no-descriptors" and "clock-jump". Pass `()` for none.
+
     `replay` is one scene, such as `"0 one put x; 10 a power"`. The clients `one` to `four` can do `put KEY`, `get KEY`,
-    `loses DISK`, `silent DISK`, `finds DISK` and `dies`. The disks `a`, `b` and so on can do `power`, `dies`, `back`,
-    `full`, `room`, `sick` and `well`. At the end all faults are cleared, and a client named `last` reads every key.
+    `loses DISK`, `silent DISK`, `finds DISK`, `dies`, `pauses`, `resumes` and `clock SECONDS`. The disks `a`, `b` and
+    so on can do `power`, `dies`, `back`, `full`, `room`, `sick`, `fails FOP`, `fails writeback`, `hangs`, `exhausted`,
+    `well`, `evicts`, `snapshot`, `rollback` and `clock SECONDS`.
+
+    At the end all faults are cleared, and a client named `last` reads every key.
     """
     __tracebackhide__ = True
     if factory is None and store is None:
@@ -201,6 +218,7 @@ def check_consistency(
     if not 1 <= clients <= len(CLIENTS):
         raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
     validate_factory(factory, disks_of(copies))
+    kinds = select(host_faults, IN_SCENES)
     search, stats = _options.search(examples, seed, replay), ConsistencyStats()
     if search.skipped:
         return stats
@@ -214,10 +232,11 @@ def check_consistency(
             raise _failure(story) from story.fault
         stats.add(story)
         return stats
-    fixed = islice(
-        fixed_scenes(copies, clients, tried), search.examples // 2
-    )  # even a short search tries random scenes
-    for scene in islice(chain(fixed, _drawn(search.seed, copies, clients)), search.examples):
+    fixed = fixed_scenes(copies, clients, tried)
+    if HostFault.FAILED_FOP in kinds:
+        fixed = chain(fixed, _failed_fop_scenes(copies, clients))
+    fixed = islice(fixed, search.examples // 2)  # even a short search tries random scenes
+    for scene in islice(chain(fixed, _drawn(search.seed, copies, clients, kinds)), search.examples):
         story = tried(scene)
         if story.wrong:
             smallest = _Shrinker(story, tried).found()
@@ -235,8 +254,12 @@ def _failure(story: Story) -> CheckFailed:
     return CheckFailed(str(story), story.replay, replay_call("check_consistency", story.replay))
 
 
-def _drawn(seed: int, copies: int, clients: int) -> Iterator[list[Line]]:
-    return (draw(random.Random(f"{seed}/{number}"), copies, clients) for number in count())
+def _drawn(seed: int, copies: int, clients: int, kinds: Sequence[HostFault]) -> Iterator[list[Line]]:
+    rng, turns = random.Random(f"{seed}/host faults"), cycle(kinds)
+    for number in count():
+        yield draw(random.Random(f"{seed}/{number}"), copies, clients)
+        if kinds and number % 3 == 2:
+            yield read(draw_host_scene(rng, next(turns), disks_of(copies), CLIENTS[:clients]), copies)
 
 
 def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:

@@ -75,6 +75,10 @@ def outages(faults: Iterable[Fault]) -> list[Outage]:
             found.append(Outage(fault.brick, fault.when, fault.when + silent))
         elif fault.what in (Go.FREEZE, Go.LATE_REPLIES):
             found.append(Outage(fault.brick, fault.when, fault.when + 2 * fault.seconds))
+        elif fault.what is Go.ROLLBACK:  # the brick may be quarantined until the final heal
+            found.append(Outage(fault.brick, fault.when, math.inf))
+        elif fault.what is Go.HOLD_HEALER:
+            found.append(Outage(fault.brick, fault.when, fault.when + fault.seconds))
     healed = [attrs.evolve(outage, end=outage.end + HEALED_SECONDS) for outage in found]
     return [attrs.evolve(outage, end=_recovery_time(outage, healed)) for outage in healed]
 
@@ -172,6 +176,10 @@ class Event:
     error: str = ""
     tried: bool = False
     """Whether the modifying fop itself was sent. If not, the change certainly did not happen."""
+    hold: float = 0.0
+    """For a write that ends with an fsync, the seconds between the two."""
+    requested_gfid: Gfid | None = None
+    """The gfid that a create has sent, even if it failed."""
 
     @property
     def acked(self) -> bool:
@@ -243,6 +251,8 @@ class History:
 
     def undo_from(self, event: Event) -> float:
         """Return the time from which a power loss may have undone an acknowledged change, or infinity."""
+        if event.hold and event.acked:
+            return math.inf
         return self.losses.undo_from(event.called, event.returned, self._synced(event))
 
     def _synced(self, event: Event) -> float:
@@ -429,22 +439,31 @@ def names_are_current(history: History) -> Iterator[str]:
 
 def nothing_reappears(history: History) -> Iterator[str]:
     """no-resurrection: an object does not reappear under a removed name, unless a rename brought it back."""
+    created = {event.requested_gfid or event.gfid for event in history.events if event.do is Do.CREATE}
     for removed in history.events:
         if removed.do not in (Do.UNLINK, Do.RENAME) or not removed.acked or removed.gfid is None:
             continue
         if removed.name == removed.target:
             continue
         for seen in history.events:
-            found = seen.gfid == removed.gfid and seen.name == removed.name and seen.acked
-            if not found or seen.do not in (Do.LOOKUP, Do.READ) or seen.called <= removed.returned:
+            is_same = seen.gfid == removed.gfid or seen.gfid not in created  # a heal may give it a new gfid
+            if not is_same or not _finds_name_after(seen, removed):
                 continue
             if history.undo_from(removed) <= seen.returned:
                 continue
-            if not any(
-                each.do is Do.RENAME and each.target == removed.name and each.tried and each.called < seen.returned
-                for each in history.events
-            ):
+            if not any(_may_restore(each, removed) and each.called < seen.returned for each in history.events):
                 yield f"{seen.client} saw {seen.name.decode()} at {seen.called:.6f}, removed by: {removed}"
+
+
+def _may_restore(event: Event, removed: Event) -> bool:
+    is_earlier = event.acked and event.returned <= removed.called
+    return event.do is Do.RENAME and event.target == removed.name and event.tried and not is_earlier
+
+
+def _finds_name_after(seen: Event, removed: Event) -> bool:
+    return (
+        seen.do in (Do.LOOKUP, Do.READ) and seen.acked and seen.name == removed.name and seen.called > removed.returned
+    )
 
 
 def no_lock_is_left(history: History) -> Iterator[str]:

@@ -198,6 +198,8 @@ class Step:
 
     In a check of linearizability, `name` and `target` are paths, and the pause counts from the previous step's start.
     With `sync`, the client then fsyncs what it has changed. With `cached`, it reuses the gfids that the paths last had.
+
+    In other simulations, a write with `hold` keeps its file open for that many seconds, and then fsyncs it.
     """
 
     pause: float
@@ -207,10 +209,12 @@ class Step:
     target: bytes = b""
     sync: bool = False
     cached: bool = False
+    hold: float = 0.0
 
     def __str__(self) -> str:
         about = f" block {self.block}" if self.do in (Do.READ, Do.WRITE) else ""
         about += f" to {self.target.decode()}" if self.target else ""
+        about += f", synced {self.hold:g} s later" if self.hold else ""
         return f"after {self.pause:.3f} s {self.do.value} {self.name.decode()}{about}"
 
 
@@ -219,7 +223,7 @@ Workload = Sequence[Sequence[Step]]
 
 
 class Go(Enum):
-    """The kinds of fault. `CLIENT_KILL` affects a client; all others affect a server (a brick or a served node).
+    """The kinds of fault. `CLIENT_KILL` and `CLIENT_SKEW` affect a client; all others a brick or a served node.
 
     The faults in `BETWEEN` affect the link from a server to the server above it or, if there is none, to a client. The
     faults in `OF_DISKS` have no effect on a served node.
@@ -243,6 +247,20 @@ class Go(Enum):
     """For `seconds`, the server executes requests on time, but its replies arrive `seconds` late."""
     FREEZE = "freeze"
     """For `seconds`, the server neither reads nor sends. It then executes the requests that have queued up."""
+    FAIL_FOP = "failing fop"
+    """Until `CURED`, every call of `fop` fails with `code` or EIO. Locks can still be released."""
+    FAIL_WRITEBACK = "failing writeback"
+    """Until `CURED`, syncs fail with `code` or EIO. Their data stays readable, but never reaches the disk."""
+    HANG = "hung disk"
+    """Until `CURED`, fops wait. The server still replies to pings, and to lookups as if from its cache."""
+    EXHAUST = "no descriptors"
+    """Until `CURED`, opening a file or directory fails with EMFILE."""
+    SNAPSHOT = "snapshot"
+    ROLLBACK = "rollback"
+    """The brick restarts from its last `SNAPSHOT`."""
+    CLIENT_SKEW = "skew client"
+    HOLD_HEALER = "hold healer"
+    """For `seconds`, the healer in the process above the server waits at its `every`-th call from now."""
 
 
 @attrs.frozen
@@ -267,10 +285,11 @@ class Fault:
     every: int = 1
     code: int = 0
     after: int = 0
+    fop: str = ""
 
     @property
     def loses_power(self) -> bool:
-        return self.what is Go.KILL and self.keep != "all"
+        return (self.what is Go.KILL and self.keep != "all") or self.what is Go.ROLLBACK
 
     def __str__(self) -> str:
         whom = f"client-{self.client} and {self.brick}" if self.what in BETWEEN else self.brick
@@ -281,7 +300,13 @@ class Fault:
             whom, about = f"client-{self.client}", f" for {self.seconds:.3f} s"
         elif self.what in DELAYS:
             about = f" ({self.seconds:g} s)"
-        elif self.loses_power:
+        elif self.what is Go.CLIENT_SKEW:
+            whom, about = f"client-{self.client}", f" by {self.seconds:.0f} s"
+        elif self.what is Go.HOLD_HEALER:
+            about = f" at call {self.every} ({self.seconds:g} s)"
+        elif self.what is Go.FAIL_FOP:
+            about = f": {self.fop}"
+        elif self.what is Go.KILL and self.loses_power:
             about = f" keeping {self.keep}"
         elif self.what is Go.SICK:
             about = f", every {self.every}. call {errno.errorcode.get(self.code, 'short')}"
@@ -290,12 +315,21 @@ class Fault:
         return f"at {self.when:.3f} s {self.what.value} {whom}{about}"
 
 
-BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, Go.LATE_REPLIES))
-OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED))
+BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, Go.LATE_REPLIES, Go.HOLD_HEALER))
+_CURABLE = (Go.FAIL_FOP, Go.FAIL_WRITEBACK, Go.HANG, Go.EXHAUST)
+OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED, *_CURABLE, Go.SNAPSHOT, Go.ROLLBACK))
+OF_HOSTS = frozenset((*_CURABLE, Go.SNAPSHOT, Go.ROLLBACK, Go.CLIENT_SKEW, Go.HOLD_HEALER))
+"""The faults that only `draw_host_faults` draws."""
 DELAYS = frozenset((Go.LATENCY, Go.LATE_REPLIES, Go.FREEZE))
 LATENCIES = (0.0, 0.001, 0.005, 0.03)
 """One-way latencies in seconds, ranging from the same rack to a distant site."""
-UNDONE_BY = {Go.PARTITION: Go.MEND, Go.KILL: Go.RESTART, Go.FULL: Go.ROOM, Go.SICK: Go.CURED}
+UNDONE_BY = {
+    Go.PARTITION: Go.MEND,
+    Go.KILL: Go.RESTART,
+    Go.FULL: Go.ROOM,
+    Go.SNAPSHOT: Go.ROLLBACK,
+    **dict.fromkeys((Go.SICK, *_CURABLE), Go.CURED),
+}
 BREAKING = (Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.KILL, Go.FULL, Go.SICK, Go.SKEW, Go.CLIENT_KILL)
 CRASHES: tuple[Keep, ...] = get_args(Keep)
 

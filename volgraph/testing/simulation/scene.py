@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 import attrs
 
+from volgraph.graph import FOPS
+
 from .._common import describe_error
 from . import linearizability
 from .linearizability import NEVER
@@ -28,8 +30,10 @@ DISKS = ascii_lowercase
 COPIES_MAX = 9
 OPERATIONS = ("put", "get")
 OF_CONNECTIONS = ("loses", "silent", "finds")
-OF_CLIENTS = (*OPERATIONS, *OF_CONNECTIONS, "dies")
+OF_CLIENTS = (*OPERATIONS, *OF_CONNECTIONS, "dies", "pauses", "resumes", "clock")
 OF_DISKS = ("power", "dies", "back", "full", "room", "sick", "well")
+OF_HOSTS = ("fails", "evicts", "hangs", "exhausted", "snapshot", "rollback", "clock")
+WRITEBACK = "writeback"
 KEY = re.compile(r"\w{1,20}")
 
 
@@ -82,19 +86,29 @@ def _syntax_errors(words: list[str], disks: str) -> Iterator[str]:
     if who in CLIENTS:
         if does not in OF_CLIENTS:
             yield f"a client does {_either(OF_CLIENTS)}, not {does!r}"
-        if does in OF_CONNECTIONS and what not in [[disk] for disk in disks]:
-            yield f"name the disk: {_either(disks)}"
-        if does in OPERATIONS and not (len(what) == 1 and KEY.fullmatch(what[0])):
-            yield "name one key, in letters and digits, such as x"
-        if does == "dies" and what:
-            yield f"{does!r} takes no argument"
     elif who in list(disks):
-        if does not in OF_DISKS:
-            yield f"a disk does {_either(OF_DISKS)}, not {does!r}"
-        if what:
-            yield f"{does!r} takes no argument"
+        if does not in OF_DISKS + OF_HOSTS:
+            yield f"a disk does {_either(OF_DISKS + OF_HOSTS)}, not {does!r}"
     else:
         yield f"there is no {who!r}: a client is {_either(CLIENTS)}, a disk {_either(disks)}"
+    yield from _argument_errors(does, " ".join(what), disks)
+
+
+def _argument_errors(does: str, what: str, disks: str) -> Iterator[str]:
+    if does in OF_CONNECTIONS:
+        if what not in list(disks):
+            yield f"name the disk: {_either(disks)}"
+    elif does in OPERATIONS:
+        if not KEY.fullmatch(what):
+            yield "name one key, in letters and digits, such as x"
+    elif does == "fails":
+        if what not in (*FOPS, WRITEBACK):
+            yield f"name one fop, such as writev, or {WRITEBACK}"
+    elif does == "clock":
+        if not re.fullmatch(r"[-+]?\d{1,9}", what):
+            yield "give the skew in whole seconds, such as +3600 or -5"
+    elif what:
+        yield f"{does!r} takes no argument"
 
 
 def _either(words: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 from zlib import crc32
@@ -22,7 +22,7 @@ import anyio
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
-from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.admin import Membership, SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 
@@ -45,7 +45,8 @@ from .history import (
     same,
     violations,
 )
-from .paths import PathWorker, draw_outages, draw_path_workload
+from .host_faults import draw_host_faults, draw_host_workload, select
+from .paths import CLIENTS, PathWorker, draw_outages, draw_path_workload
 from .plan import (
     AFR,
     BASIC,
@@ -56,6 +57,7 @@ from .plan import (
     UNDONE_BY,
     Do,
     Fault,
+    Go,
     Step,
     Tree,
     Workload,
@@ -96,6 +98,7 @@ def check_simulation(
     *,
     workload: Workload | None = None,
     faults: Sequence[Fault] | None = None,
+    host_faults: str | Collection[str] = (),
     linearizable: bool = False,
     backend: str = "asyncio",
     examples: int = 20,
@@ -109,6 +112,9 @@ def check_simulation(
     Each of the `examples` runs draws its own workload, faults and task order, unless `workload` or `faults` is given.
     Raise `CheckFailed` with the smallest failing plan found. `replay` is the seed of one run.
 
+    `host_faults` draws other faults instead: "all", or any of "failed-fop", "failed-sync", "power-cut", "rollback",
+    "hung-disk", "no-descriptors", "clock-jump" and "slow-healer".
+
     With `linearizable`, three clients work on a whole directory tree, and outages follow each other without time for a
     heal. One sequential file system must explain all results. A mirror needs strict-writes and strict-reads to pass.
     """
@@ -121,11 +127,11 @@ def check_simulation(
     if search.replay and not search.replay.removeprefix("-").isdecimal():
         raise ValueError(f"replay: {search.replay!r} is not the number of a run")
     first = search.seed * search.examples
-    new_workload = draw_path_workload if linearizable else draw_workload
-    new_faults = draw_outages if linearizable else draw_faults
+    if select(host_faults) and faults is not None:
+        raise ValueError("pass either faults or host_faults; draw_host_faults returns faults to add to your own")
     for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
-        steps = new_workload(number) if workload is None else workload
-        planned = new_faults(number, tree) if faults is None else faults
+        steps, planned = _draw_plan(number, tree, host_faults, linearizable)
+        steps, planned = steps if workload is None else workload, planned if faults is None else faults
         with quiet():
             history = simulate(tree, steps, planned, number, backend, linearizable=linearizable)
             if violations(history):
@@ -134,6 +140,18 @@ def check_simulation(
         stats.acknowledged += sum(event.acked for event in history.events) + sum(not fop.error for fop in history.fops)
         stats.faults += history.happened
     return stats
+
+
+def _draw_plan(
+    seed: int, tree: Tree, host_faults: str | Collection[str], linearizable: bool
+) -> tuple[Workload, Sequence[Fault]]:
+    if host_faults and linearizable:
+        return draw_path_workload(seed), draw_host_faults(seed, tree, host_faults, CLIENTS)
+    if host_faults:
+        return draw_host_workload(seed), draw_host_faults(seed, tree, host_faults)
+    if linearizable:
+        return draw_path_workload(seed), draw_outages(seed, tree)
+    return draw_workload(seed), draw_faults(seed, tree)
 
 
 def simulate(
@@ -235,6 +253,7 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
         await graph.heard_from_all(CONNECT_SECONDS)
         graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
         mirrors = find_all((node for each in graphs for node in each.nodes), SelfHealing)
+        await _accept_restored(mirrors, {fault.brick for fault in history.faults if fault.what is Go.ROLLBACK})
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
             # A scrub would repair copies that differ although they are clean, and so hide the bug.
@@ -242,6 +261,8 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
             if not history.heal_left and history.split == before:  # any split-brain that remains needs an operator
                 break
             await anyio.sleep(HEAL_PAUSE_SECONDS)
+        for host in cluster.hosts.values():
+            host.store.drop_caches()
         if history.linearizable:
             with anyio.move_on_after(GIVE_UP_SECONDS):
                 for _ in range(2):  # in a single pass, a failed move that takes effect late would explain both names
@@ -252,6 +273,15 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
             await worker.make(Step(0.0, Do.LOOKUP, name))
             for block in range(BLOCKS):
                 await worker.make(Step(0.0, Do.READ, name, block))
+
+
+async def _accept_restored(mirrors: Iterable[Translator], bricks: Collection[str]) -> None:
+    """Accept those of the bricks that a mirror has quarantined, as the operator would."""
+    for mirror in find_all(mirrors, Membership).values():
+        for member in mirror.members():
+            if member.name in bricks and not member.active:
+                with best_effort(log):  # the heal reports a replica that is still missing
+                    await mirror.accept_member(member.name, join=False)
 
 
 async def _heal(mirrors: Mapping[Translator, SelfHealing], verify: bool) -> tuple[str, dict[str, frozenset[Gfid]]]:
@@ -297,7 +327,7 @@ class Worker:
         return self.graph.seams
 
     async def make(self, step: Step) -> None:
-        event = Event(self.name, step.do, step.name, anyio.current_time(), step.block, step.target)
+        event = Event(self.name, step.do, step.name, anyio.current_time(), step.block, step.target, hold=step.hold)
         self.events.append(event)
         self._made += 1
         work: Any = getattr(self, f"_{step.do.value}")
@@ -318,7 +348,7 @@ class Worker:
         return Call(client=self.name, lk_owner=self.name.encode(), xdata=xdata or None)
 
     async def _create(self, event: Event) -> None:
-        gfid = self.seams.new_gfid()
+        gfid = event.requested_gfid = self.seams.new_gfid()
         fd, flags = Fd(gfid, os.O_RDWR), os.O_RDWR | os.O_CREAT | os.O_EXCL
         event.tried = True
         loc = Loc(parent=ROOT_GFID, name=event.name)
@@ -343,6 +373,9 @@ class Worker:
         event.tried = True
         try:
             reply = await self.top.writev(self._call(), fd, event.value, event.block * BLOCK_BYTES, os.O_WRONLY)
+            if event.hold:
+                await anyio.sleep(event.hold)
+                await self.top.fsync(self._call(), fd)
         finally:
             self.top.release(fd)
         if reply.count < BLOCK_BYTES:

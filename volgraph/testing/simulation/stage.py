@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from html import escape
 from inspect import isawaitable
 from types import NoneType
@@ -18,15 +19,17 @@ import anyio.abc
 import attrs
 
 from volgraph.graph import Graph, Translator
+from volgraph.graph.graph import intercept
 from volgraph.graph.runtime.futures import running_loop
+from volgraph.translators.storage.memory import Keep
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
 from .._common import innermost_error, made_by
 from ..payloads import ALPHABET
-from .cluster import Cluster, to_brick
-from .plan import AFR, Tree, brick
-from .scene import CLIENTS, DISKS, LAST, OPERATIONS, Done, Line
+from .cluster import Cluster, Gate, to_brick
+from .plan import AFR, Fault, Go, Tree, brick
+from .scene import CLIENTS, DISKS, LAST, OPERATIONS, WRITEBACK, Done, Line
 
 CONNECT_SECONDS = 2.0
 GIVE_UP_SECONDS = 300.0
@@ -37,6 +40,22 @@ SUMMARY_MAX = 40
 """The maximum length of the summary of a disk's contents."""
 RESTART_SECONDS = 1.0
 """The delay before a killed client restarts."""
+WAIT_SECONDS = 60.0
+"""A hang or pause that a scene leaves open ends this long after its last fault, because calls are waiting for it."""
+DISK_FAULTS = {
+    "power": Go.KILL,
+    "dies": Go.KILL,
+    "back": Go.RESTART,
+    "full": Go.FULL,
+    "room": Go.ROOM,
+    "sick": Go.SICK,
+    "well": Go.CURED,
+    "fails": Go.FAIL_FOP,
+    "hangs": Go.HANG,
+    "exhausted": Go.EXHAUST,
+    "snapshot": Go.SNAPSHOT,
+    "rollback": Go.ROLLBACK,
+}
 
 
 class Store(Protocol):
@@ -129,6 +148,8 @@ class Stage(Cluster):
         self.factory = factory
         self.store = store
         self.strict = True
+        self._syncs: defaultdict[str, Gate] = defaultdict(Gate)
+        """For each client, the gate at which its store's fsyncs wait while it pauses."""
 
     def client(self, host: str, **options: Any) -> Any:
         return self._store(host)
@@ -139,6 +160,7 @@ class Stage(Cluster):
         async with AsyncExitStack() as running:
             graphs = []
             for top in disks if self.factory is None else [self.factory(disks)]:
+                intercept(top, lambda fops: {"fsync": partial(self._syncs[host].call, fops["fsync"])})
                 graphs.append(await running.enter_async_context(self.graph(host, top)))
                 self.strict = self.strict and all(getattr(node, "strict_reads", True) for node in graphs[-1].nodes)
             yield _Client(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
@@ -188,6 +210,11 @@ class Stage(Cluster):
         for line in lines:
             await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
             await self._inject_line(line)
+        gates = [*self._syncs.values(), *(host.gate for host in self.hosts.values())]
+        if any(gate.is_closed for gate in gates):
+            await anyio.sleep(WAIT_SECONDS)
+            for gate in gates:
+                gate.open()
 
     async def _inject_line(self, line: Line) -> None:
         host = self.hosts.get(line.who)
@@ -201,19 +228,22 @@ class Stage(Cluster):
                 self.network.mend(line.who, line.what)
             case "dies" if host is None:
                 self.kill_client(line.who, RESTART_SECONDS)
-            case "power" if host is not None:
-                self.power_losses.append(anyio.current_time())
-                await host.kill("synced")
-            case "dies" if host is not None:
-                await host.kill("all")
-            case "back":
-                await self.restart(line.who)
-            case "full" | "room" if host is not None:
-                host.fill(line.does == "full")
-            case "sick" if host is not None:
-                host.sicken(1, errno.EIO)
-            case "well" if host is not None:
-                host.cure()
+            case "pauses":
+                self._syncs[line.who].close()
+            case "resumes":
+                self._syncs[line.who].open()
+            case "clock":
+                self.skew(line.who, float(line.what))
+            case "evicts" if host is not None:
+                self.power_losses.append(anyio.current_time())  # it too may undo a failed put that was read
+                host.store.drop_caches()
+            case _:
+                what = Go.FAIL_WRITEBACK if line.what == WRITEBACK else DISK_FAULTS[line.does]
+                keep: Keep = "synced" if line.does == "power" else "all"
+                fault = Fault(line.seconds, what, line.who, keep=keep, code=errno.EIO, fop=line.what)
+                if fault.loses_power:
+                    self.power_losses.append(anyio.current_time())
+                await self._inject(fault)
 
     async def _summarize_disk(self, name: str) -> str:
         """Return a summary of the files on one disk."""

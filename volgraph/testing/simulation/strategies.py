@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from volgraph.translators.storage.memory import Keep
 
-from .plan import BASIC, BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, Do, Fault, Go, Step, Tree, afr, brick, unify
+from .plan import BASIC, BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, OF_HOSTS, Do, Fault, Go, Step, Tree, afr, brick, unify
 from .scene import CLIENTS, OF_CONNECTIONS, OF_DISKS, OPERATIONS, disks_of
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def faults(tree: Tree, clients: int = 3, count_max: int = 5) -> SearchStrategy[l
         st.builds(
             _fault,
             st.floats(0.0, SECONDS).map(lambda when: round(when, 3)),
-            st.sampled_from([what for what in Go if what not in DELAYS]),
+            st.sampled_from([what for what in Go if what not in DELAYS | OF_HOSTS]),
             st.sampled_from(sorted(tree.servers())).flatmap(crashing),
             st.integers(0, clients - 1),
             st.sampled_from((-1e8, -1.0, 1.0, 1e8)),

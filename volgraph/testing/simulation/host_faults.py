@@ -1,0 +1,210 @@
+"""Host faults: their names, and the random scenes and plans that contain them.
+
+A plan is a series of episodes. Each has one kind of fault, and leaves time for a heal before the next.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections.abc import Collection, Iterator, Sequence
+from enum import Enum
+
+import attrs
+
+from .history import HEALED_SECONDS
+from .plan import AFR, BRICK, CRASHES, NAMES, UNDONE_BY, Do, Fault, Go, Step, Tree, draw_step
+
+
+class HostFault(Enum):
+    FAILED_FOP = "failed-fop"
+    FAILED_SYNC = "failed-sync"
+    POWER_CUT = "power-cut"
+    ROLLBACK = "rollback"
+    HUNG_DISK = "hung-disk"
+    NO_DESCRIPTORS = "no-descriptors"
+    CLOCK_JUMP = "clock-jump"
+    SLOW_HEALER = "slow-healer"
+
+
+IN_SCENES = tuple(kind for kind in HostFault if kind is not HostFault.SLOW_HEALER)
+PUT_FOPS = ("lookup", "create", "open", "writev", "fsync", "flush", "opendir", "fsyncdir")
+OTHER_FOPS = (
+    *("readv", "stat", "fstat", "readdir", "readdirp", "rchecksum", "getxattr"),
+    *("mknod", "link", "rename", "unlink", "ftruncate", "setattr", "setxattr", "xattrop", "fxattrop"),
+    *("inodelk", "finodelk", "entrylk"),
+)
+"""The fops of reads, directory operations, replication and heals."""
+SKEWS = (-31_536_000, -7200, -3, 3, 7200, 31_536_000)
+
+
+def select(names: str | Collection[str], available: Sequence[HostFault] = tuple(HostFault)) -> list[HostFault]:
+    """Parse the argument `host_faults`: "all", one name or several. Their order does not matter."""
+    __tracebackhide__ = True
+    wanted, known = {names} if isinstance(names, str) else set(names), [kind.value for kind in available]
+    if unknown := wanted - {"all", *known}:
+        raise ValueError(f"host_faults: this check has no {min(unknown)!r}; choose all, or from {', '.join(known)}")
+    return [kind for kind in available if wanted & {"all", kind.value}]
+
+
+def _some(rng: random.Random, names: Sequence[str]) -> list[str]:
+    return rng.sample(names, rng.randint(1, len(names)))
+
+
+def _fop(rng: random.Random) -> str:
+    return rng.choice(rng.choice((PUT_FOPS, OTHER_FOPS)))
+
+
+# --- scenes -----------------------------------------------------------------------------------------------------------
+
+
+def draw_host_scene(rng: random.Random, kind: HostFault, disks: str, clients: Sequence[str]) -> str:
+    """Return a scene with a put during the fault, followed by gets that reach all disks and all but one."""
+    writer, reader = rng.choice(clients), rng.choice(clients)
+    lines = [f"0 {clients[0]} put x"] if rng.random() < 0.7 or kind is HostFault.FAILED_SYNC else []
+    lines += [*_scene_faults(rng, kind, disks, writer), f"5 {writer} put x", f"6 {reader} get x"]
+    later = rng.choice((8, 60))  # before or after a heal
+    lines += [f"{later} {reader} get x", f"{later + 1} {reader} loses {rng.choice(disks)}"]
+    return "; ".join([*lines, f"{later + 2} {reader} get x"])
+
+
+def _scene_faults(rng: random.Random, kind: HostFault, disks: str, writer: str) -> list[str]:
+    victims = _some(rng, disks)
+    match kind:
+        case HostFault.FAILED_FOP:
+            text = f"4 DISK fails {_fop(rng)}; 7 DISK well"
+        case HostFault.FAILED_SYNC:
+            text = "4 DISK fails writeback; 7 DISK well; 59 DISK evicts"
+        case HostFault.HUNG_DISK:
+            text = f"{rng.choice((4, 5.01, 5.02))} DISK hangs; {rng.choice((7, 50))} DISK well"
+        case HostFault.NO_DESCRIPTORS:
+            text = "4 DISK exhausted; 7 DISK well"
+        case HostFault.ROLLBACK:  # of one disk, and only if another has the data
+            text, victims = "4 DISK snapshot; 7 DISK rollback", victims[:1] if len(disks) > 1 else []
+        case HostFault.CLOCK_JUMP:
+            return [f"4 {host} clock {rng.choice(SKEWS):+}" for host in _some(rng, [*disks, writer])]
+        case _:
+            cut = rng.choice((5.5, 10))  # before or after a delayed post-op
+            outages = [f"{cut} {disk} power; 11 {disk} back" for disk in victims]
+            return [f"4 {writer} pauses", *outages, f"30 {writer} resumes"]
+    return [text.replace("DISK", disk) for disk in victims]
+
+
+# --- plans for a simulation -------------------------------------------------------------------------------------------
+
+EPISODES = 2
+FAULT_SECONDS = 40.0
+"""The faults of an episode end within this time."""
+EPISODE_SECONDS = FAULT_SECONDS + 2 * HEALED_SECONDS
+BUSY_SECONDS = 25.0
+"""The clients work for this time in each episode."""
+HEALER_CALLS = 30
+"""The mean number of calls after which a slow healer is held."""
+OUTAGES = ((3.0, 8.0), (15.0, 20.0))
+"""When servers are offline in an episode with slow healers."""
+
+
+def draw_host_workload(seed: int, clients: int = 2) -> list[list[Step]]:
+    """Return a random workload for `draw_host_faults`.
+
+    Either the clients are busy and sync some writes much later, or one renames, overwrites and removes a few files.
+    """
+    rng = random.Random(f"{seed}/host workload")
+    draw = rng.choice((_busy_steps, _sparse_steps))
+    workload: list[list[Step]] = [[] for _ in range(clients)]
+    for client, steps in enumerate(workload):
+        now = 0.0
+        for episode in range(EPISODES):
+            timed = [(0.0, Step(0.0, do, name)) for name in NAMES[:2] for do in (Do.CREATE, Do.SYNC) if not client]
+            timed += draw(rng, client)
+            timed += [(FAULT_SECONDS + 5, Step(0.0, Do.LOOKUP, name)) for name in NAMES]  # its healer runs until then
+            for when, step in timed:
+                pause = round(max(0.0, episode * EPISODE_SECONDS + when - now), 3)
+                steps.append(attrs.evolve(step, pause=pause))
+                now += pause + step.hold
+    return workload
+
+
+def _busy_steps(rng: random.Random, client: int) -> Iterator[tuple[float, Step]]:
+    when = 0.0
+    while when < BUSY_SECONDS:
+        step = draw_step(rng, 2.0)
+        hold = 10.0 if step.do is Do.WRITE and rng.random() < 0.3 else 0.0
+        yield when + step.pause, attrs.evolve(step, hold=hold)
+        when += step.pause + hold
+
+
+def _sparse_steps(rng: random.Random, client: int) -> Iterator[tuple[float, Step]]:
+    """Yield a change of one file in each outage. More steps would repair the replicas before a healer does."""
+    name = NAMES[0]
+    for (start, _), likely in zip(() if client else OUTAGES, (Do.RENAME, Do.UNLINK), strict=False):
+        do = rng.choice((likely, likely, Do.RENAME, Do.WRITE))
+        target = rng.choice([other for other in NAMES if other != name]) if do is Do.RENAME else b""
+        yield start + 1, Step(0.0, do, name, target=target)
+        name = target or name
+
+
+def draw_host_faults(seed: int, tree: Tree, kinds: str | Collection[str] = "all", clients: int = 2) -> list[Fault]:
+    """Return random faults of the kinds that the argument `host_faults` of `check_simulation` names.
+
+    Only mirrored bricks lose data, and only one at a time is rolled back or fails to sync.
+    """
+    rng, selected = random.Random(f"{seed}/host faults"), select(kinds)
+    faults: list[Fault] = []
+    for episode in range(EPISODES if selected else 0):
+        kind = rng.choice(selected)
+        for fault in _episode(rng, kind, tree, clients):
+            faults.append(attrs.evolve(fault, when=round(episode * EPISODE_SECONDS + fault.when, 3)))
+        if kind is HostFault.ROLLBACK:  # the brick may be quarantined until the final heal
+            break
+    return sorted(faults, key=lambda fault: fault.when)
+
+
+def _episode(rng: random.Random, kind: HostFault, tree: Tree, clients: int) -> Iterator[Fault]:
+    bricks, mirrored = [*tree.bricks()], [*tree.mirrored()]
+    start, end = rng.uniform(3, 10), rng.uniform(12, BUSY_SECONDS)
+    match kind:
+        case HostFault.FAILED_FOP:
+            fop = _fop(rng)
+            for name in _some(rng, bricks):
+                yield from _until(end, Fault(start, Go.FAIL_FOP, name, fop=fop))
+        case HostFault.FAILED_SYNC if mirrored:
+            code = rng.choice((errno.EIO, errno.ENOSPC))
+            yield from _until(end, Fault(start, Go.FAIL_WRITEBACK, rng.choice(mirrored), code=code))
+        case HostFault.POWER_CUT if mirrored:
+            for name in rng.choice((mirrored, _some(rng, mirrored))):
+                yield from _until(end + rng.random(), Fault(end, Go.KILL, name, keep=rng.choice(CRASHES[1:])))
+        case HostFault.ROLLBACK if mirrored:
+            yield from _until(end, Fault(start, Go.SNAPSHOT, rng.choice(mirrored)))
+        case HostFault.HUNG_DISK:
+            yield from _until(end, Fault(start, Go.HANG, rng.choice(bricks)))
+        case HostFault.NO_DESCRIPTORS:
+            for name in _some(rng, bricks):
+                yield from _until(end, Fault(start, Go.EXHAUST, name))
+        case HostFault.CLOCK_JUMP:  # with an outage, because a heal is what compares times
+            yield from _until(end, Fault(start, Go.KILL, rng.choice(bricks)))
+            yield Fault(rng.uniform(0, end), Go.CLIENT_SKEW, bricks[0], rng.randrange(clients), rng.choice(SKEWS))
+            for name in _some(rng, [*tree.servers()]):
+                yield Fault(rng.uniform(0, end), Go.SKEW, name, seconds=rng.choice(SKEWS))
+        case HostFault.SLOW_HEALER:
+            yield from _slow_healers(rng, tree, clients)
+
+
+def _until(end: float, fault: Fault) -> tuple[Fault, Fault]:
+    return fault, Fault(end, UNDONE_BY[fault.what], fault.brick)
+
+
+def _slow_healers(rng: random.Random, tree: Tree, clients: int) -> Iterator[Fault]:
+    """Yield an outage of a served node, if there is one, and then of a brick. Their heals end in either order."""
+    # A pair has no quorum without its first replica.
+    spare = [child for node in tree.nodes() if node.type == AFR for child in node.children[1:]]
+    inner, bricks = [each.name for each in spare if each.served], [each.name for each in spare if each.type == BRICK]
+    for (start, end), names in zip(OUTAGES, (inner, bricks), strict=True):
+        if not names:
+            continue
+        name = rng.choice(names)
+        yield from _until(end, Fault(start, Go.KILL, name))
+        calls = rng.choice((1, 1 + int(rng.expovariate(1 / HEALER_CALLS))))
+        seconds = round(rng.uniform(BUSY_SECONDS, FAULT_SECONDS) - end, 3)
+        for client in range(1 if tree.server_above(name) else clients):
+            yield Fault(end, Go.HOLD_HEALER, name, client, seconds, every=calls)
