@@ -103,8 +103,9 @@ def test_scratch_example_skips_only_its_declared_contract():
     assert result.left_out == names["Scratch"].changed_contracts
 
 
-def test_linearizability_example_passes():
-    exec(block("linearizable=True"), {"__name__": "page"})
+@pytest.mark.parametrize("argument", ["linearizable=True", "host_faults="])
+def test_simulation_example_passes(argument):
+    exec(block(argument), {"__name__": "page"})
 
 
 def test_kit_guide_lists_every_stage():

@@ -1,6 +1,5 @@
 """Each host fault exposes a store that does not expect it, and mirrors keep their guarantees under it."""
 
-from contextlib import suppress
 from itertools import product
 
 import pytest
@@ -38,9 +37,10 @@ def test_clock_jump_exposes_replicator_that_orders_by_mtime():
 def test_failed_writeback_exposes_store_that_retries_fsync():
     class Retries(Files):
         async def put(self, key, value):
-            with suppress(OSError):
-                return await super().put(key, value)
-            await self.volume.fsync(key)
+            try:
+                await super().put(key, value)
+            except OSError:
+                await self.volume.fsync(key)
 
     scene = "0 one put x; 1 a fails writeback; 2 one put x; 3 one get x; 4 a evicts"
     check_consistency(store=Files, copies=1, replay=scene)

@@ -94,7 +94,9 @@ def test_resurrected_entry_is_reported(removal: Event) -> None:
 
     assert violated(create, removal, seen) == ["no-resurrection"]
     assert not violated(create, removal, completed_event(Do.LOOKUP, 2.5, 5))
-    assert not violated(create, removal, completed_event(Do.LOOKUP, 4, 5, gfid=H))
+    other = completed_event(Do.LOOKUP, 4, 5, gfid=H)
+    assert violated(create, removal, other) == ["no-resurrection"]
+    assert not violated(create, removal, completed_event(Do.CREATE, 3, 4, gfid=H), other)
 
 
 def test_entry_renamed_back_is_not_a_resurrection() -> None:

@@ -178,8 +178,6 @@ class Event:
     """Whether the modifying fop itself was sent. If not, the change certainly did not happen."""
     hold: float = 0.0
     """For a write that ends with an fsync, the seconds between the two."""
-    requested_gfid: Gfid | None = None
-    """The gfid that a create has sent, even if it failed."""
 
     @property
     def acked(self) -> bool:
@@ -439,7 +437,7 @@ def names_are_current(history: History) -> Iterator[str]:
 
 def nothing_reappears(history: History) -> Iterator[str]:
     """no-resurrection: an object does not reappear under a removed name, unless a rename brought it back."""
-    created = {event.requested_gfid or event.gfid for event in history.events if event.do is Do.CREATE}
+    created = {event.gfid for event in history.events if event.do is Do.CREATE}
     for removed in history.events:
         if removed.do not in (Do.UNLINK, Do.RENAME) or not removed.acked or removed.gfid is None:
             continue
@@ -451,13 +449,15 @@ def nothing_reappears(history: History) -> Iterator[str]:
                 continue
             if history.undo_from(removed) <= seen.returned:
                 continue
-            if not any(_may_restore(each, removed) and each.called < seen.returned for each in history.events):
+            if not any(_may_restore(each, removed, seen) for each in history.events):
                 yield f"{seen.client} saw {seen.name.decode()} at {seen.called:.6f}, removed by: {removed}"
 
 
-def _may_restore(event: Event, removed: Event) -> bool:
+def _may_restore(event: Event, removed: Event, seen: Event) -> bool:
+    renames = event.do is Do.RENAME and event.target == removed.name
+    creates = event.do is Do.CREATE and event.name == removed.name and seen.gfid != removed.gfid
     is_earlier = event.acked and event.returned <= removed.called
-    return event.do is Do.RENAME and event.target == removed.name and event.tried and not is_earlier
+    return (renames or creates) and event.tried and not is_earlier and event.called < seen.returned
 
 
 def _finds_name_after(seen: Event, removed: Event) -> bool:

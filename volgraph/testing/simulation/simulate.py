@@ -348,7 +348,7 @@ class Worker:
         return Call(client=self.name, lk_owner=self.name.encode(), xdata=xdata or None)
 
     async def _create(self, event: Event) -> None:
-        gfid = event.requested_gfid = self.seams.new_gfid()
+        gfid = self.seams.new_gfid()
         fd, flags = Fd(gfid, os.O_RDWR), os.O_RDWR | os.O_CREAT | os.O_EXCL
         event.tried = True
         loc = Loc(parent=ROOT_GFID, name=event.name)
