@@ -10,19 +10,21 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, NewAttributes
+import attrs
+
+from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, ReadyReply
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import get_logger
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage import permissions as acls
 
 from .brick import Brick
-from .paths import READ_DIRECTORY, Found, Where, itself
+from .paths import READ_DIRECTORY, Found, Where, itself, link_to
 
 log = get_logger("posix")
 
@@ -229,7 +231,8 @@ def object_at(brick: Brick, at: Where) -> Subject:
 # --- temporary permissions for healing in an unprivileged brick -------------------------------------------------------
 # A mode such as 0444 also restricts the file's owner, but a healer must still write the file. If the kernel refuses an
 # internal call (a negative pid), the owner's permission bits are added for the duration of the fop. The original mode
-# is recorded first, so that the next start can restore it after a crash.
+# is recorded first, so that the next start can restore it after a crash. Replies carry the original mode, or a heal
+# would copy the wider one to other replicas.
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -248,8 +251,11 @@ def retry_with_owner_access(fop: F) -> F:
             brick: Brick = self.node.brick
             if not call.internal or brick.privileged:
                 raise
-        with with_owner_access(brick, _objects(args)):
-            return fop(self, call, *args, **kwargs)
+        with with_owner_access(brick, _objects(args)) as modes:
+            reply = fop(self, call, *args, **kwargs)
+        if isinstance(reply, ReadyReply):
+            _report_original_modes(reply.value, modes)
+        return reply
 
     return cast(F, retrying)
 
@@ -266,40 +272,60 @@ def _objects(args: tuple[Any, ...]) -> list[Gfid]:
 
 
 @contextmanager
-def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[None]:
-    """Temporarily give the owner read, write and search permission on those objects that the brick's user owns."""
-    lent: list[Gfid] = []
-    try:
+def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[Mapping[Gfid, int]]:
+    """Temporarily give the owner read, write and search permission on those objects that the brick's user owns.
+
+    Yield the original modes of the objects that were changed. Each stays open meanwhile, so that a shortage of
+    descriptors cannot prevent the restore.
+    """
+    modes: dict[Gfid, int] = {}
+    with ExitStack() as undo:
         for gfid in gfids:
-            if _lend(brick, gfid):
-                lent.append(gfid)
-        yield
-    finally:
-        for gfid in lent:
-            restore_mode(brick, gfid)
+            found = brick.find(gfid)
+            mode = mode_bits.S_IMODE(found.st.st_mode)
+            wider = mode | (0o700 if found.is_dir else 0o600)
+            if wider != mode and not found.is_symlink and found.st.st_uid == os.geteuid():
+                fd = _pin(brick, found, undo)
+                brick.metadata.lend(gfid, mode, wider)
+                undo.callback(_restore_mode, brick, gfid, mode, wider, fd)
+                brick.disk.chmod(link_to(fd), wider)
+                modes[gfid] = mode
+        yield modes
 
 
-def _lend(brick: Brick, gfid: Gfid) -> bool:
-    found = brick.find(gfid)
-    mode = mode_bits.S_IMODE(found.st.st_mode)
-    wider = mode | (0o700 if found.is_dir else 0o600)
-    if wider == mode or found.is_symlink or found.st.st_uid != os.geteuid():
-        return False
-    brick.metadata.lend(gfid, mode, wider)
-    brick.chmod(found.dir_fd, found.name, wider)
-    return True
+def _pin(brick: Brick, found: Found, undo: ExitStack) -> int:
+    fd = brick.disk.open(found.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=found.dir_fd)
+    undo.callback(brick.disk.close, fd)
+    return fd
 
 
-def restore_mode(brick: Brick, gfid: Gfid) -> None:
+def _report_original_modes(reply: Any, modes: Mapping[Gfid, int]) -> None:
+    """Correct the attributes that a fop read while modes were widened. An access ACL repeats the mode."""
+    for name in attrs.fields_dict(type(reply)):
+        iatt = getattr(reply, name)
+        if isinstance(iatt, Iatt) and (mode := modes.get(iatt.gfid)) is not None:
+            setattr(reply, name, iatt.replaced(mode=iatt.kind | mode))
+            if name == "iatt" and reply.xdata and (acl := reply.xdata.get(acls.ACCESS)):
+                reply.xdata = {**reply.xdata, acls.ACCESS: acls.packed(acls.with_mode(acls.parse(acl), mode))}
+
+
+def restore_modes(brick: Brick) -> None:
+    """Restore the modes that a crash or a disk error has left widened."""
+    for gfid, (mode, wider) in brick.metadata.lent().items():
+        _restore_mode(brick, gfid, mode, wider)
+
+
+def _restore_mode(brick: Brick, gfid: Gfid, mode: int, wider: int, fd: int | None = None) -> None:
     """Restore the original mode, unless the object is gone or its mode has changed since.
 
     After an error the record is kept, so that the next start tries again.
     """
-    mode, wider = brick.metadata.lent()[gfid]
     try:
-        found = brick.find(gfid)
-        if mode_bits.S_IMODE(found.st.st_mode) == wider:
-            brick.chmod(found.dir_fd, found.name, mode)
+        with ExitStack() as undo:
+            if fd is None:
+                fd = _pin(brick, brick.find(gfid), undo)
+            if mode_bits.S_IMODE(brick.disk.fstat(fd).st_mode) == wider:
+                brick.disk.chmod(link_to(fd), mode)
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ESTALE):
             log.warning("cannot restore mode %o of %s until the next start: %s", mode, gfid.text, error)

@@ -25,7 +25,7 @@ from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
-from .access_checks import restore_mode
+from .access_checks import restore_modes
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
 from .diagnose import LOWER_LAYER, BlankDisk, ReadOnlyDisk, check_no_nested_brick
@@ -701,8 +701,7 @@ def _repair(brick: Brick) -> None:
     _empty(brick, NEW, _recover_staged)
     brick.parking.recover()
     _empty(brick, NEW, _recover_replaced)
-    for gfid in brick.metadata.lent():
-        restore_mode(brick, gfid)
+    restore_modes(brick)
     empty_trash(brick)
 
 

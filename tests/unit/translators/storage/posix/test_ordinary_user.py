@@ -16,6 +16,7 @@ from tests.support.storage.bricks import AS_ROOT, fails, running
 from tests.support.storage.disk_faults import SelectiveDisk, seams_with
 from tests.support.storage.unprivileged import USER, as_user, user_directory
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes, XattropKind
+from volgraph.translators.storage import permissions as acls
 
 HEAL = Call(pid=-6)
 """An internal call, as the healer makes it."""
@@ -102,6 +103,28 @@ def test_healer_bypasses_file_modes_and_restores_them(directory: Path, backend: 
             assert await bench.names(subdirectory) == []
 
     as_user(backend, scenario, directory)
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+def test_replies_to_healer_carry_original_modes_and_acl(directory: Path, io_mode: str) -> None:
+    async def scenario(directory: Path) -> None:
+        async with running(directory, io_mode=io_mode) as bench:
+            brick, parent = bench.brick, await bench.dir(b"d")
+            file = await bench.file(b"f", b"x", parent)
+            tags = (acls.USER_OBJ, acls.GROUP_OBJ, acls.MASK, acls.OTHER)
+            acl = acls.packed([acls.AclEntry(tag, 2, 0xFFFFFFFF) for tag in tags])
+            await brick.setxattr(Call(), Loc(file), {"user.note": b"x"})
+            await brick.setxattr(Call(), Loc(file), {acls.ACCESS: acl})
+            await brick.setattr(Call(), Loc(parent), NewAttributes(mode=0o400))
+
+            found = await brick.lookup(HEAL.with_xdata({"list-xattr": 1}), Loc(file, parent, b"f"))
+            assert (found.iatt.mode, found.iatt.nlink) == (stat.S_IFREG | 0o222, 1)
+            assert found.xdata == {"user.note": b"x", acls.ACCESS: acl}
+            made = await brick.link(HEAL, Loc(file), Loc(parent=parent, name=b"g"))
+            modes = [stat.S_IMODE(iatt.mode) for iatt in (made.iatt, made.preparent, made.postparent)]
+            assert modes == [0o222, 0o400, 0o400]
+
+    as_user("asyncio", scenario, directory)
 
 
 def test_startup_restores_mode_left_widened_by_killed_process(directory: Path) -> None:
