@@ -1,6 +1,7 @@
 """Record formats and helpers that several translators share.
 
 baseline         the state of a file when its replicas were last known to be equal
+descriptors      the process's reserve of file descriptors
 encryption       the format of encrypted contents, and its keys
 missed_changes   the journal of changes that a replica missed
 mountpoints      diagnosis of missing directories and unmounted disks

@@ -89,12 +89,24 @@ def _nothing_to_reload(name: str) -> OSError:
     return refusal(errno.ESRCH, f"{name}: no mount, keeper or server runs this spec", later)
 
 
-# --- SIGHUP in long-running commands ----------------------------------------------------------------------------------
+# --- long-running commands --------------------------------------------------------------------------------------------
 
 
 def run_service(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
     """Like `run`, for a command that uses `accepting_reloads`. SIGHUP stops it only if it has a terminal."""
+    _raise_descriptor_limit()
     return run(_until_hangup, work, *args)
+
+
+def _raise_descriptor_limit() -> None:
+    """Raise the soft limit to the hard one. Shells and systemd keep it at 1,024 for programs that use select(2)."""
+    import resource  # not on every platform
+
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (OSError, ValueError) as error:
+        log.warning("cannot raise the limit on open files to %d: %s", hard, error)
 
 
 async def _until_hangup(work: Callable[..., Awaitable[Any]], *args: object) -> Any:

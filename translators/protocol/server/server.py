@@ -37,6 +37,7 @@ from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.options import Converted
 from volgraph.graph.redaction import secret_options
 from volgraph.translators.base.exchange import Frontend
+from volgraph.translators.common.descriptors import Use, is_available, soft_limit
 from volgraph.volspec import SpecError, parse
 
 from ..auth import (
@@ -127,6 +128,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
       32 MiB. Beyond that, the server stops reading from the client until it has capacity again. A volgraph client sends
       at most 1,024 calls and 16 MiB, so the server always reads its pings;
     - it must attach within 30 s of connecting, and send each message within 120 s.
+
+    All clients share the process's limit on open files. Near it, opens fail first, and then new connections.
     """
 
     listen_port: int = option(
@@ -443,11 +446,11 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         self._accepted += 1
         session = self.session_type(self, connection, self._accepted)
         self._sessions[session] = None
-        if len(self._sessions) > CONNECTIONS_MAX:
-            log.warning(
-                "%s: rejecting %s: the limit of %d connections is reached", self.name, connection.peer, CONNECTIONS_MAX
-            )
-            session.end(f"the limit of {CONNECTIONS_MAX} connections is reached")
+        is_crowded = len(self._sessions) > CONNECTIONS_MAX
+        if is_crowded or not is_available(Use.CONNECTION):
+            limit = f"{CONNECTIONS_MAX} connections" if is_crowded else f"{soft_limit()} open files"
+            log.warning("%s: rejecting %s: the limit of %s is reached", self.name, connection.peer, limit)
+            session.end(f"the limit of {limit} is reached")
         return session
 
     def session_ended(self, session: Session) -> None:

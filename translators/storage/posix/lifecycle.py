@@ -39,6 +39,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
+from volgraph.translators.common.descriptors import SHORTAGE, Use, is_available
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind
 
@@ -364,10 +365,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
 
         The descriptors of `others` are duplicated too, and passed after the first. In worker mode the caller is already
-        on the worker thread, so `work` is called directly.
+        on the worker thread, so `work` is called directly. That is also done if the process has no descriptor to spare.
         """
         descriptors = [each.fd for each in (slot, *others)]
-        if self._on_worker:
+        if self._on_worker or not is_available(Use.INTERNAL):
             return ReadyReply(work(*descriptors, *args))
         disk, worker = self.disk, self._worker
         worker.check_capacity()
@@ -537,6 +538,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     # --- going down and recovering -----------------------------------------------------------------------------------
 
     def check_failed(self, error: OSError) -> None:
+        if error.errno in SHORTAGE:  # all replicas have the same load, and would go down together
+            log.info("%s: the health check is postponed: %s", self.name, error)
+            return
         problem = self._problem_of(error)
         self._may_create &= error.errno == errno.ENOENT
         self.go_down(problem.message, problem.code, *problem.remedies)
@@ -689,7 +693,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         unplugged = is_unplugged(disk, brick.device)
         try:
             is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
-        except OSError:
+        except OSError as error:
+            if error.errno in SHORTAGE:
+                raise
             is_there = False  # the mount is dead, or the directory is missing
         if unplugged or not is_there:
             self._unplugged = unplugged or self._has_failed

@@ -22,6 +22,7 @@ from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
+from volgraph.translators.common.descriptors import SHORTAGE
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
@@ -86,6 +87,9 @@ class MovedDirectories:
             self._visit(brick.root_fd, ROOT_GFID, ())
             if brick.parking.exists:
                 self._visit(brick.directory(PARKING_GFID), PARKING_GFID, (RESERVED_IN_ROOT,))
+        except OSError:
+            self._began_ns = 0  # an unfinished search rules nothing out
+            raise
         finally:
             self._until = None
         if gfid not in self._seen:
@@ -104,8 +108,12 @@ class MovedDirectories:
             if self._until is None or time.monotonic() > self._until or len(components) == DEPTH_MAX:
                 return
             if components or name != RESERVED_IN_ROOT:
-                with best_effort(log):  # no permission, or another process is changing the directory
+                try:
                     self._enter(fd, gfid, (*components, name))
+                except OSError as error:
+                    if error.errno in SHORTAGE:
+                        raise
+                    log_ignored(log, error)  # no permission, or another process is changing the directory
 
     def _enter(self, above: int, parent: Gfid, components: tuple[bytes, ...]) -> None:
         brick = self.brick

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import stat as mode_bits
 from collections import OrderedDict, deque
 from contextlib import suppress
@@ -21,6 +20,7 @@ from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.common.descriptors import Use, may_hold, soft_limit
 from volgraph.translators.storage.base import check_name
 
 from .paths import READ_DIRECTORY, Place
@@ -193,8 +193,7 @@ _caches: WeakSet[Directories] = WeakSet()
 
 def _cache_capacity() -> int:
     """Return how many directories one brick may keep open. All share a third of the process's limit on open files."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return max(DIRECTORIES_MIN, min(DIRECTORIES_MAX, limit // 3 // max(len(_caches), 1)))
+    return max(DIRECTORIES_MIN, min(DIRECTORIES_MAX, soft_limit() // 3 // max(len(_caches), 1)))
 
 
 @define(eq=False)
@@ -235,7 +234,8 @@ class Directories:
     def add(self, gfid: Gfid, fd: int) -> None:
         self.drop(gfid)
         self._open[gfid] = fd
-        while len(self._open) > _cache_capacity():
+        capacity = _cache_capacity() if may_hold(fd, Use.FILE) else DIRECTORIES_MIN
+        while len(self._open) > capacity:
             self.drop(next(iter(self._open)))
 
     def drop(self, gfid: Gfid) -> None:

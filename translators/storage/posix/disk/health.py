@@ -154,7 +154,12 @@ def require_in_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
 
     Further writes would be lost when the last descriptor closes, or would go to a disk that no reader uses.
     """
-    here, there = disk.fstat(glusterfs_fd), brick_at(disk, directory)
+    try:
+        here, there = disk.fstat(glusterfs_fd), brick_at(disk, directory)
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # `brick_at` opens files only to explain a missing brick
+            raise fail(errno.ENOENT, directory) from error
+        raise
     if (there.st_dev, there.st_ino) != (here.st_dev, here.st_ino):
         raise refusal(errno.ESTALE, f"{directory} was replaced by another brick", cause=Code.REPLACED)
 
@@ -242,7 +247,7 @@ class WatchedBrick(Protocol):
         ...
 
     def check_failed(self, error: OSError) -> None:
-        """Handle a failed check: take the brick down."""
+        """Handle a failed check: take the brick down if the error concerns its disk."""
         ...
 
 

@@ -11,10 +11,11 @@ from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdata, fail
-from volgraph.graph._attrs import define
+from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY, SYNC_FAILED_KEY, VERIFIER_KEY
+from volgraph.translators.common.descriptors import Use, is_available, soft_limit
 from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
@@ -60,6 +61,7 @@ class ObjectResolver:
 
     node: PosixLifecycle
     open_slots: set[Slot]
+    _has_warned: bool = field(init=False, default=False)
 
     def found(self, loc: Loc) -> Found:
         """Resolve a loc by gfid, or by name if it has no gfid. Raises ESTALE, ENOENT, or EINVAL if it has neither."""
@@ -97,6 +99,16 @@ class ObjectResolver:
     def check_unopened(self, fd: Fd) -> None:
         if self.node in fd.slots:
             raise fail(errno.EINVAL, "this fd is already open")
+
+    def check_reserve(self, call: Call) -> None:
+        """Raise EMFILE if another open file would take a descriptor from the reserve. Call this before any change."""
+        if is_available(Use.INTERNAL if call.internal else Use.FILE):
+            return
+        fact = f"{self.node.name}: the process is near its limit of {soft_limit():,} open files"
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("%s, so new opens fail; hint: raise it with ulimit -n, or LimitNOFILE in systemd", fact)
+        raise fail(errno.EMFILE, fact)
 
     def gfid_of(self, fd: Fd) -> Gfid:
         slot: Slot | None = fd.slots.get(self.node)
