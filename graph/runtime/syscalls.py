@@ -9,6 +9,7 @@ import errno
 import fcntl
 import os
 import stat
+import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, suppress
 from functools import cache
@@ -61,6 +62,20 @@ def copy_file_range(
     if copied < 0:
         raise _error(ctypes.get_errno())
     return copied
+
+
+def birth_time_ns(fd: int) -> int:
+    """Return when an open file was created, by statx(2). Return 0 if the system or file system does not record it."""
+    import ctypes
+
+    at_empty_path, statx_btime = 0x1000, 0x800
+    call, result = _function("statx"), ctypes.create_string_buffer(256)
+    if call is not None and call(fd, b"", at_empty_path, statx_btime, result):
+        code = ctypes.get_errno()
+        if code not in (errno.ENOSYS, errno.EPERM):  # an old seccomp filter returns EPERM
+            raise _error(code)
+    mask, seconds, nanoseconds = struct.unpack_from("=I76xqI", result)
+    return seconds * 10**9 + nanoseconds if mask & statx_btime else 0
 
 
 @cache
@@ -174,6 +189,15 @@ class Disk:
             return str(os.stat([*mounted, disk][0]).st_ino)  # each new sysfs directory gets a new inode number
         except OSError:
             return ""
+
+    def file_id(self, fd: int) -> str:
+        """Return an ID of an open file that survives renames, and differs in a copy or in a snapshot of a subvolume.
+
+        A copy may reuse the inode number, but has its own birth time. A Btrfs snapshot keeps both, and may reuse the
+        device number, but has its own fsid.
+        """
+        st = os.fstat(fd)
+        return f"{os.fstatvfs(fd).f_fsid or st.st_dev}:{st.st_ino}:{birth_time_ns(fd)}"
 
     def boot_id(self) -> str:
         """Return an ID that changes on every boot, which distinguishes a killed process from a machine crash."""

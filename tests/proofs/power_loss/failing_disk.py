@@ -16,7 +16,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 R = TypeVar("R")
 
-NOT_INTERCEPTED = frozenset(("mounts", "boot_id", "mounting_id"))
+NOT_INTERCEPTED = frozenset(("mounts", "boot_id", "mounting_id", "file_id"))
 """Calls of a `Disk` that consist of other calls, or do not touch the disk."""
 RETURNS_FD = frozenset(("open", "dup"))
 """Calls that return a descriptor."""

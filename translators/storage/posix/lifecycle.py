@@ -219,7 +219,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     """
 
     suspect: bool = attrs.field(init=False, default=False, repr=False)
-    """Whether the machine went down while the brick was in use, so that unsynced data may be lost."""
+    """Whether recent changes may be lost, as after a power loss (see `BrickOwner`)."""
     space: os.statvfs_result | None = attrs.field(init=False, default=None, repr=False)
     """The free space at the last health check."""
     brick: Brick = attrs.field(init=False, repr=False)
@@ -279,7 +279,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             return [self.fault]
         problems = []
         if self.suspect:
-            problems.append(Problem(Code.SUSPECT, self.name, f"{self.name} was in use when its machine went down"))
+            fact = f"{self.name} was in use when its machine went down, or when it was copied"
+            problems.append(Problem(Code.SUSPECT, self.name, fact))
         if self.brick.reserve.full:
             problems.append(Problem(Code.FULL, self.name, f"{self.name} is full"))
         problems += self._set_aside_notice()

@@ -28,6 +28,8 @@ log = get_logger("posix")
 FILE_NAME = b"volgraph.owner"
 STARTED_FOR_CLIENTS = " keep --until-idle "
 """Identifies the command line of a process that was started automatically to take over the disks."""
+_FILE_ID_KEY = "file-1"
+"""The line with the `Disk.file_id` of the owner file itself. Another format of that ID needs another key."""
 _RECORD_MAX = 4096
 _COMMAND_MAX = 200
 
@@ -52,9 +54,9 @@ def _busy(record: Mapping[str, str], directory: str, ours: bool) -> DiskBusy:
 class BrickOwner:
     """The lock on a brick, and the state recorded with it.
 
-    `suspect` means that an earlier owner did not shut down cleanly, and the machine has rebooted or the disk was
-    remounted since. Anything that owner wrote without fsync may be lost, anywhere in the brick. The brick stays suspect
-    until `trust` is called.
+    `suspect` means that an earlier owner did not shut down cleanly, and that the machine has rebooted since, the disk
+    was remounted, or this is a copy or snapshot of its directory. That owner's latest changes may be lost, anywhere in
+    the brick. The brick stays suspect until `trust` is called.
     """
 
     disk: Disk
@@ -183,6 +185,7 @@ class BrickOwner:
         where = f"host {os.uname().nodename}\ndoor {self.shares:d}\n"
         since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
         since += f"verifier {self.verifier.hex()}\nsynced {self.synced_ns}\n"
+        since += f"{_FILE_ID_KEY} {self.disk.file_id(self.fd)}\n"
         text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
         data = text.encode(errors="surrogateescape")
         self.disk.pwrite(self.fd, data, 0)
@@ -191,9 +194,12 @@ class BrickOwner:
 
 
 def _may_have_lost_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
-    """Return whether the page cache may have been lost since `last` was written, by a reboot or a remount."""
-    then, now = last.get("mounting"), disk.mounting_id(fd)
-    return last.get("boot") != disk.boot_id() or bool(then and now and then != now)
+    """Return whether the page cache may have been lost since `last` was written, by a reboot or a remount.
+
+    A copy or snapshot of a running brick counts too, because it lacks all later writes.
+    """
+    ids = (last.get("mounting"), disk.mounting_id(fd)), (last.get(_FILE_ID_KEY), disk.file_id(fd))
+    return last.get("boot") != disk.boot_id() or any(then and now and then != now for then, now in ids)
 
 
 def _program(path: str) -> str:

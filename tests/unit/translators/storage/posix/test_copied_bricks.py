@@ -1,6 +1,7 @@
 """A brick whose directory was copied, for example to a larger disk, keeps the identity of each file."""
 
 import os
+import re
 import shutil
 import stat
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.bricks import MODES, PosixBench, running
+from tests.support.storage.crashes import mark_unclean
 from tests.support.waiting import until
 from volgraph.graph import Gfid, Loc, XattropKind
 
@@ -70,6 +72,33 @@ async def test_copied_brick_keeps_gfids_and_pending_counters(tmp_path: Path, mod
         assert await bench.read(file) == b"text"
 
     assert bench.handle(file).stat().st_ino == (new / "d/deep/f").stat().st_ino
+
+
+@pytest.mark.parametrize(
+    ("move", "is_clean", "is_suspect"), [(with_cp, False, True), (with_cp, True, False), (os.rename, False, False)]
+)
+async def test_only_copy_of_unclean_brick_is_suspect(tmp_path: Path, move, is_clean, is_suspect) -> None:
+    brick, aside = tmp_path / "brick", tmp_path / "aside"
+    brick.mkdir()
+    async with running(brick) as bench:
+        await bench.file(b"f")
+    if not is_clean:
+        mark_unclean(brick)
+    move(brick, aside)
+    shutil.rmtree(brick, ignore_errors=True)
+    move(aside, brick)  # a copy may get the same inode numbers again
+    for _ in range(2):
+        async with running(brick) as bench:
+            assert bench.brick.suspect == is_suspect
+
+
+async def test_killed_owner_of_release_without_file_id_is_not_suspect(tmp_path: Path) -> None:
+    record = tmp_path / ".glusterfs/volgraph.owner"
+    async with running(tmp_path):
+        text, count = re.subn(r"(?m)^file-1 .*\n", "", record.read_text())
+    record.write_text(text)
+    async with running(tmp_path) as bench:
+        assert (count, bench.brick.suspect) == (1, False)
 
 
 async def test_file_replaced_out_of_band_does_not_inherit_gfid(tmp_path: Path) -> None:
