@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import volgraph
 from benchmarks import bare, fops
 from benchmarks.measure import Case, Scale, interleave
 from benchmarks.stacks import BLOCK, LARGE, Stack, running
+from benchmarks.strict import contender_of
 from benchmarks.tables import Row, Table, at_most
-from volgraph.translators import Posix
+from tests.support.gluster.our_server import our_server
+from volgraph.translators import Afr, Client, Posix
 
 BOUND = 6.0
 """The maximum time of a fop, relative to the bare system call."""
@@ -73,7 +76,26 @@ async def io_modes(scale: Scale) -> Table:
             rows += await compare(
                 scale.fewer(60), [("create + close", fops.create(worker), fops.create(inline), "inline", None)]
             )
-    return Table("io-mode", "fops of a brick in io-mode worker, against io-mode inline (wall time)", "wall", rows)
+        rows += await _mirrored_to_server(scale, Path(workdir))
+    return Table("io-mode", "a brick in io-mode worker, against io-mode inline (wall time)", "wall", rows)
+
+
+async def _mirrored_to_server(scale: Scale, workdir: Path) -> list[Row]:
+    """Time the Volume API on a mirror of a local brick and a server on loopback, where `auto` means `worker`."""
+    async with AsyncExitStack() as stack:
+        contenders = []
+        for io_mode in ("auto", "inline"):
+            (directory := workdir / f"near-{io_mode}").mkdir()
+            port, subvolume = stack.enter_context(our_server(workdir, f"far-{io_mode}")).remote
+            far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
+            mirror = Afr("top", [Posix("near", directory=directory, io_mode=io_mode), far])
+            contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
+        for turn in range(min(scale.turns, 6)):
+            for contender in contenders[:: -1 if turn % 2 else 1]:
+                await contender.take_turn(scale.fewer(30).calls)
+    worker, inline = (each.results for each in contenders)
+    names = ("create + 4 KiB write + close", "stat", "4 KiB write", "4 KiB read")
+    return [Row(f"mirrored to a server: {name}", worker[name], "inline", inline[name]) for name in names]
 
 
 def reads_and_writes(stack: Stack, fd: int, size: str, block: bytes, bound: float) -> list[Comparison]:

@@ -49,7 +49,7 @@ def steps(volume: volgraph.Volume, file: volgraph.File) -> dict[str, Step]:
     }
 
 
-def _contender(volume: volgraph.Volume) -> Contender:
+def contender_of(volume: volgraph.Volume) -> Contender:
     """Time each step, including the post-ops and the destruction of removed files that it leaves for later."""
 
     async def turn(calls: int) -> Turn:
@@ -97,7 +97,7 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
                 mirror = Afr("top", clients, strict_writes=strict)
             else:
                 mirror = _local(directory, strict_writes=strict)
-            contenders.append(_contender(await stack.enter_async_context(volgraph.open(mirror))))
+            contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
         for turn in range(min(scale.turns, 6)):
             for contender in contenders[:: -1 if turn % 2 else 1]:
                 await contender.take_turn(scale.fewer(30).calls)
@@ -106,7 +106,7 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
 
 async def _distant(scale: Scale, strict: bool) -> Contender:
     async with served_volume("flat", 3, LimitedUplinks(DISTANT_ROUND_TRIP_SECONDS / 2), strict_writes=strict) as volume:
-        await (contender := _contender(volume)).take_turn(scale.fewer(15).calls)
+        await (contender := contender_of(volume)).take_turn(scale.fewer(15).calls)
     return contender
 
 

@@ -41,11 +41,13 @@ class ControlSocket:
     inode: int
     sessions: list[ControlSession]
     """The sessions that connected through this socket."""
+    is_on_failed_disk: bool = False
+    """If so, the file is left for the next owner to remove, because an unlink may hang."""
 
     def close(self) -> None:
         self.listener.close()
         with best_effort(log):
-            if _inode(self.path) == self.inode:  # otherwise another disk is mounted there now
+            if not self.is_on_failed_disk and _inode(self.path) == self.inode:  # another disk may be mounted there now
                 os.unlink(self.path)
 
 
@@ -106,7 +108,11 @@ class ControlSockets:
         A socket prevents unmounting, as does every connection through it. After an eject, the clients reconnect through
         another brick. After a reload they stay, because they would lose their locks.
         """
-        bricks = {brick.directory: brick for brick in find_all(self._graph.nodes, LocalDisk).values()}
+        bricks = {}
+        for node, brick in find_all(self._graph.nodes, LocalDisk).items():
+            bricks[brick.directory] = brick
+            if brick.directory in self._control_sockets and not brick.may_hang:
+                self._control_sockets[brick.directory].is_on_failed_disk = node.state is State.DOWN and brick.holds_disk
         left = [each for each in self._control_sockets if each not in bricks or not bricks[each].holds_disk]
         if len(left) < len(self._control_sockets) or not bricks:
             for directory in left:

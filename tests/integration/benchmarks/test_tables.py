@@ -35,6 +35,10 @@ LOCAL_ROWS = {
         "128 KiB write",
         "16 concurrent stats",
         "create + close",
+        "mirrored to a server: create + 4 KiB write + close",
+        "mirrored to a server: stat",
+        "mirrored to a server: 4 KiB write",
+        "mirrored to a server: 4 KiB read",
     ],
     "copies": ["copied in", "copied out"],
     "cluster/afr": [

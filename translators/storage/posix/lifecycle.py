@@ -27,10 +27,11 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
+    children_first,
     fail,
     option,
 )
-from volgraph.graph.admin import Diagnosable, LocalDisk
+from volgraph.graph.admin import Diagnosable, LocalDisk, Remote, Replicating, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.running import RunningChanges
@@ -122,8 +123,8 @@ class PosixSettings(Leaf):
         one_of("auto", "inline", "worker"),
         default="auto",
         help="where system calls run; inline: on the event loop, which is fastest for cached data; worker: on a"
-        " dedicated thread, for network file systems, which may hang; auto: worker on NFS, CIFS, FUSE and the like,"
-        " otherwise inline",
+        " dedicated thread, so that a hung disk blocks only this brick; auto: worker on NFS, CIFS, FUSE and the like,"
+        " and below a mirror that has a server, otherwise inline",
     )
     io_timeout: Converted[float] = option(
         duration(0.01),
@@ -258,6 +259,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     """
     _last_check: LastCheck = attrs.field(init=False, factory=LastCheck, repr=False)
     _on_worker: bool = attrs.field(init=False, default=False, repr=False)
+    _may_hang: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether even a stat may hang, as on NFS. A hung local disk still serves the inodes that are in use."""
+    _is_displaced: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether a fop on the worker thread has found the directory removed. Its reply requests a health check."""
     _open_slots: set[Slot] = attrs.field(init=False, factory=set, repr=False)
     """The files and directories that callers have open."""
     _worker: Worker = attrs.field(init=False, repr=False)
@@ -321,7 +326,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         return Problem(code, self.name, message, remedies, Impact.OFFLINE)
 
     def _problem_of(self, error: OSError) -> Problem:
-        return problem_of(error, self.name, self.directory, None if self._on_worker else self._real_disk)
+        return problem_of(error, self.name, self.directory, None if self._may_hang else self._real_disk)
 
     def down_error(self) -> OSError:
         """Return the error for a fop while the brick is down."""
@@ -333,7 +338,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     @property
     def may_hang(self) -> bool:
-        return self._on_worker
+        return self._may_hang
 
     @property
     def was_interrupted(self) -> bool:
@@ -341,10 +346,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     # --- where fops run ----------------------------------------------------------------------------------------------
 
-    def choose_thread(self) -> bool:
+    def choose_thread(self, prefers_worker: bool = False) -> bool:
         """Decide from `io-mode` whether fops run on the worker thread, and return the result."""
         disk, mode = self.seams.blocking.disk, self.io_mode
-        self._on_worker = mode == "worker" or (mode == "auto" and may_hang(disk, self.directory))
+        self._may_hang = mode == "worker" or (mode == "auto" and may_hang(disk, self.directory))
+        self._on_worker = self._may_hang or (mode == "auto" and prefers_worker)
         return self._on_worker
 
     @property
@@ -394,7 +400,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
         On a disk that may hang, the lock is taken later instead, when the worker thread opens the brick.
         """
-        if self._on_worker:
+        if self._may_hang:
             return
         try:
             disk = self.seams.blocking.disk
@@ -445,7 +451,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 if error.errno == errno.ENOENT and error.filename == self.directory:
                     with_remedies(error, (*self.fault.remedies, self._mkdir))
                 raise
-            is_missing = error.errno == errno.ENOENT and not self._on_worker
+            is_missing = error.errno == errno.ENOENT and not self._may_hang
             self._may_create = is_missing and may_create(blocking.disk, self.directory)
         else:
             self._come_up()
@@ -487,8 +493,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             brick.owner.distrust()
         self._unplugged, self._replaced_on = False, None
         wanted = Share() if brick.read_only else self.reserve
-        if not self._on_worker:  # the worker thread cannot reach the event loop, so rely on the next check
-            brick.on_displaced = self._watch.check_soon
+        brick.on_displaced = self._note_displaced if self._on_worker else self._watch.check_soon
         brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.ballast)
         brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
         self._opened = brick
@@ -503,15 +508,19 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     def _in_cluster(self) -> bool:
         """Return whether an ancestor has other children too, and can continue without this node."""
+        return any(len(node.below) > 1 for node in self._ancestors())
+
+    def _is_mirrored_to_server(self) -> bool:
+        return any(find_all(children_first(mirror), Remote) for mirror in find_all(self._ancestors(), Replicating))
+
+    def _ancestors(self) -> set[Translator]:
         above, seen = list(self.parents), set[Translator]()
         while above:
             node = above.pop()
-            if len(node.below) > 1:
-                return True
             if node not in seen:
                 seen.add(node)
                 above += node.parents
-        return False
+        return seen
 
     def disconnect(self, client: str) -> None:
         self.running_changes.after_client(client, lambda: self._drop_client(client))
@@ -653,9 +662,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     def check_location(self) -> None:
         """Go down now, rather than at the next health check, if the open brick is no longer at its path.
 
-        Does nothing in worker mode.
+        Does nothing if a stat may hang.
         """
-        if self.fault or self._opened is None or self._on_worker:
+        if self.fault or self._opened is None or self._may_hang:
             return
         try:
             require_in_place(self._real_disk, self._opened.fd, self.directory)
@@ -674,8 +683,12 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     def _check_after(self, error: BaseException) -> None:
         """Request a health check if a call's error suggests a failed disk."""
-        if isinstance(error, OSError) and not self.fault and self.calls_for_check(error):
+        if isinstance(error, OSError) and not self.fault and (self._is_displaced or self.calls_for_check(error)):
+            self._is_displaced = False
             self._watch.check_soon()
+
+    def _note_displaced(self) -> None:
+        self._is_displaced = True
 
     async def check_now(self) -> None:
         """Run a health check, at most once a second, and wait until it finishes or takes too long."""
@@ -701,7 +714,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         if unplugged or not is_there:
             self._unplugged = unplugged or self._has_failed
             with best_effort(log):
-                self._close_brick(not self._unplugged and not self._on_worker)  # in worker mode a sync may hang
+                self._close_brick(not self._unplugged and not self._may_hang)  # a clean release syncs
 
     # --- rescuing files from a read-only disk ------------------------------------------------------------------------
 

@@ -75,7 +75,8 @@ class Posix(PosixLifecycle, DirectCopying):
     preserves modes and owners only if it is mounted with `permissions`.
 
     A brick can be copied to another disk with `cp -a` or `rsync -aHAX`, and remains the same brick. If xattrs are not
-    copied, that holds only with a sidecar; otherwise the copy treats its files as new, and logs a warning.
+    copied, that holds only with a sidecar; otherwise the copy treats its files as new, and logs a warning. A copy or
+    snapshot of a brick that was in use starts as suspect, as after a power loss.
 
     A directory that already contains files can become a brick. These files have no gfid at first. A lookup assigns one
     if its xdata offers it (`gfid-req`), and otherwise fails with ENODATA. Listings show such files without attributes.
@@ -99,13 +100,20 @@ class Posix(PosixLifecycle, DirectCopying):
 
     The brick implements locks and the heal index itself; features/locks and features/index above it do nothing.
 
-    A disk that fails or hangs takes only its own brick down. System calls run on the event loop, or on a dedicated
-    thread for network file systems (`option io-mode`). There, a call that exceeds `io-timeout` takes the brick down:
-    waiting callers get an error, and queued calls never run. Every `health-check-interval`, a file is written and read
-    back. A brick also goes down if its directory is removed, replaced or unmounted. It detects this at a health check,
-    when a fop cannot find the directory, or when another local process attaches to the volume. The brick comes up again
-    once the hung call has returned and a check has passed. Its locks are then lost, as after a restart, but open files
-    stay open.
+    A disk that fails takes only its own brick down. Every `health-check-interval`, a file is written and read back. A
+    brick also goes down if its directory is removed, replaced or unmounted. It detects this at a health check, when a
+    fop cannot find the directory, or when another local process attaches to the volume. The brick comes up again once a
+    check has passed. Its locks are then lost, as after a restart, but open files stay open.
+
+    With `io-mode inline`, a disk that hangs blocks the event loop, and thus the whole volume. With `io-mode worker`, a
+    call that exceeds `io-timeout` takes only the brick down, until that call has returned: waiting callers get an
+    error, and queued calls never run. Each fop then costs a switch of threads, and waits for the brick's earlier ones,
+    including syncs. The default is worker on network file systems and below a mirror that has a server. In a mirror of
+    local disks, choose it for a disk that may stall, such as one on USB or iSCSI, or one that is frozen for snapshots.
+
+    A shortage of descriptors or memory never takes a brick down. Each open file uses one descriptor. The last eighth of
+    the process's limit, at most 4,096, is reserved for heals, connections and the changelog, so opens fail with EMFILE
+    before those do.
 
     A brick that cannot be written when it starts is served read-only, whether its file system is mounted read-only or
     its user lacks write permission. `status` reports it, changes fail with EROFS, and nothing is repaired. The brick
@@ -113,7 +121,8 @@ class Posix(PosixLifecycle, DirectCopying):
     which would try to modify it, such a brick is a child that is down.
 
     A subclass may override any fop. With `io-mode worker`, a plain method runs on the worker thread, where the
-    inherited fops complete immediately. An `async def` method, and any lock fop or flush, runs on the event loop.
+    inherited fops complete immediately. An `async def` method, and any lock fop or flush, runs on the event loop. For a
+    subclass, `io-mode auto` selects the worker thread only on network file systems.
     """
 
     objects: ObjectResolver = attrs.field(init=False, repr=False)
@@ -149,8 +158,8 @@ class Posix(PosixLifecycle, DirectCopying):
 
     def wrap_fops(self, fops: FopTable) -> FopTable:
         """Choose how the fops run on this disk. Only the overrides of a subclass need wrapping."""
-        on_worker = self.choose_thread()
-        has_times = self.ctime and (on_worker or self.times.may_exist())  # do not probe a disk that may hang
+        on_worker = self.choose_thread(prefers_worker=type(self) is Posix and self._is_mirrored_to_server())
+        has_times = self.ctime and (self.may_hang or self.times.may_exist())  # do not probe a disk that may hang
         if not on_worker:
             self._dispatch = partial(self._run_inline, self.times.enable()) if has_times else self._run_inline
             return {}

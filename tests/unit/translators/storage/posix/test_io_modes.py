@@ -1,6 +1,7 @@
 """storage/posix: the I/O mode selects the thread for system calls, and must not change the replies."""
 
 import os
+import shutil
 import sys
 import threading
 from pathlib import Path
@@ -11,11 +12,11 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
-from tests.support.storage.bricks import PosixBench
-from tests.support.storage.disk_faults import seams_with
-from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand
+from tests.support.storage.bricks import PosixBench, running
+from tests.support.storage.disk_faults import seams_with, wait_for_state
+from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, State
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators import Posix
+from volgraph.translators import Afr, Client, Memory, Posix, Unify
 
 pytestmark = pytest.mark.anyio
 
@@ -161,3 +162,40 @@ async def test_explicit_io_mode_overrides_mount_type(tmp_path: Path, option: str
     brick = Posix("brick", directory=str(tmp_path), io_mode=option)
     async with Graph(brick, seams_with(MountTableDisk(table, tmp_path / "nowhere"))):
         assert brick._on_worker is worker
+
+
+class Subclass(Posix):
+    pass
+
+
+STACKS = {
+    "server": lambda brick, server: Afr("top", [brick, server]),
+    "strict": lambda brick, server: Afr("top", [brick, server, Memory("m")], strict_writes=True),
+    "nested": lambda brick, server: Afr("top", [Afr("inner", [brick, Memory("m")]), server]),
+    "local": lambda brick, server: Afr("top", [brick, Memory("m")]),
+    "pool": lambda brick, server: Unify("top", [brick, server], namespace=Memory("m")),
+}
+
+
+@pytest.mark.parametrize(
+    ("stack", "kind", "io_mode", "worker"),
+    [
+        *((stack, Posix, "auto", stack not in ("local", "pool")) for stack in STACKS),
+        ("server", Subclass, "auto", False),
+        ("server", Posix, "inline", False),
+    ],
+)
+def test_auto_io_mode_uses_worker_below_mirror_with_server(tmp_path: Path, stack, kind, io_mode, worker) -> None:
+    brick = kind("brick", directory=str(tmp_path), io_mode=io_mode)
+    Graph(STACKS[stack](brick, Client("far", remote_host="127.0.0.1", remote_subvolume="brick"))).enter()
+    assert brick.uses_worker is worker
+    assert not brick.may_hang, "it is locked and shared like any local brick"
+
+
+async def test_fop_on_worker_detects_removed_directory(tmp_path: Path) -> None:
+    (directory := tmp_path / "brick").mkdir()
+    async with running(directory, io_mode="worker", health_check_interval=0) as bench:
+        shutil.rmtree(directory)
+        with pytest.raises(OSError):
+            await bench.file(b"f")
+        await wait_for_state(bench.brick, State.DOWN)
