@@ -102,6 +102,12 @@ ZERO_RANGE = 0x10
 """Modes of `Disk.fallocate`, as Linux names them."""
 
 
+def _rewound(fd: int) -> int:
+    """Rewind a directory. Btrfs omits the entries that were created since it was opened or last rewound."""
+    os.lseek(fd, 0, os.SEEK_SET)
+    return fd
+
+
 class Disk:
     """The system calls of a brick. Most are plain attributes, so they cost only one lookup more than `os`."""
 
@@ -141,11 +147,11 @@ class Disk:
 
     def listdir(self, fd: int) -> list[str]:
         """Return the names in an open directory."""
-        return os.listdir(fd)
+        return os.listdir(_rewound(fd))
 
     def scandir(self, fd: int) -> AbstractContextManager[Iterator[os.DirEntry[str]]]:
         """Iterate over the entries of an open directory, with their types."""
-        return os.scandir(fd)
+        return os.scandir(_rewound(fd))
 
     def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
         """fallocate(2): allocate, punch or zero a range, according to `mode`. The range must end below 2**63.
