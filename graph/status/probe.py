@@ -112,7 +112,7 @@ async def _probe_leaf(leaf: Translator, problems: list[Problem]) -> Probe:
         return Probe()
     latency = max(0, clock.time_ns() - began) / 1e9
     if (reply.xdata or {}).get(SUSPECT_KEY):
-        problems.append(Problem(Code.SUSPECT, name, f"{name} was in use when its machine went down"))
+        problems.append(Problem(Code.SUSPECT, name, f"{name} was in use when it lost power or was copied"))
     behind = None
     if features_of(leaf).native_server:
         behind = await checked(leaf, f"get the status from the server of {name}", lambda: status_behind(leaf), problems)

@@ -46,7 +46,7 @@ class Code(StrEnum):
     READ_ONLY = "read-only"
     FULL = "full"
     SUSPECT = "suspect"
-    """The brick's machine went down while the brick was in use."""
+    """The brick lost power, or was copied, while it was in use."""
     UNREACHABLE = "unreachable"
     """A server does not accept connections or does not reply."""
     OLD_SERVER = "old-server"

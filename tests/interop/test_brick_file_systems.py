@@ -7,13 +7,15 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from volgraph.graph import Translator, fail
+from tests.support.storage.bricks import running
+from tests.support.storage.file_systems import file_system, mounted
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
 from volgraph.translators import Cipher, Posix
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
@@ -43,31 +45,6 @@ def command(*words: str) -> tuple[int, str]:
 
 
 @contextmanager
-def mounted(point: str, *words: str) -> Iterator[None]:
-    if not os.path.exists(point):
-        os.makedirs(point)
-    done = subprocess.run(["mount", *words, point], capture_output=True, text=True)
-    if done.returncode:
-        pytest.skip(f"cannot mount a file system here: {done.stderr.strip()}")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", point], check=True)
-
-
-def file_system(point: str, kind: str) -> AbstractContextManager[None]:
-    if kind == "tmpfs":
-        return mounted(point, "-t", "tmpfs", "tmpfs")
-    if not shutil.which(f"mkfs.{kind}"):
-        pytest.skip(f"needs mkfs.{kind}")
-    mebibytes, options = {"ext4": (32, ("-b", "4096", "-I", "256")), "xfs": (320, ()), "btrfs": (128, ())}[kind]
-    with open(f"{point}.img", "wb") as image:
-        image.truncate(mebibytes << 20)
-    subprocess.run([f"mkfs.{kind}", "-q", *options, f"{point}.img"], check=True)
-    return mounted(point, "-o", "loop", f"{point}.img")
-
-
-@contextmanager
 def offline(brick: str) -> Iterator[None]:
     os.rename(brick, "offline")
     yield
@@ -94,6 +71,16 @@ def test_acls_on_xfs_and_ext4_do_not_conflict(kinds: tuple[str, str]) -> None:
                 vol.removexattr("/d", "trusted.SGI_ACL_FILE")
         assert command("scrub", "m.vol")[0] == 0
         assert os.getxattr("a/p/d", ACCESS) == os.getxattr("b/p/d", ACCESS) == ACL
+
+
+@pytest.mark.anyio
+async def test_btrfs_listing_includes_entries_created_after_opendir() -> None:
+    """A mirror may heal a directory between its opendir and readdir."""
+    with file_system("a", "btrfs"):
+        async with running(Path("a").absolute()) as bench:
+            await bench.brick.opendir(Call(), ROOT_LOC, fd := Fd(ROOT_GFID))
+            await bench.file(b"late")
+            assert [each.name for each in (await bench.brick.readdir(Call(), fd, 4096, 0)).entries] == [b"late"]
 
 
 @pytest.mark.parametrize("metadata", ["xattr", "sidecar"])

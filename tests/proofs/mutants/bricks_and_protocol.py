@@ -12,6 +12,7 @@ from unittest import mock
 import anyio
 
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
+from tests.proofs.mutants.hosts import HOSTS
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Flock, Graph, Loc, LockCommand, LockType, ReadyReply
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators.protocol.client.client import Client
@@ -125,6 +126,7 @@ async def write_after_brick_restart() -> None:
 
 
 BRICKS_AND_PROTOCOL = (
+    *HOSTS,
     Mutant(
         "L14",
         "a restarted brick drops its locks without invalidating their fds",

@@ -284,7 +284,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             return [self.fault]
         problems = []
         if self.suspect:
-            fact = f"{self.name} was in use when its machine went down, or when it was copied"
+            fact = f"{self.name} was in use when it lost power or was copied"
             problems.append(Problem(Code.SUSPECT, self.name, fact))
         if self.brick.reserve.full:
             problems.append(Problem(Code.FULL, self.name, f"{self.name} is full"))

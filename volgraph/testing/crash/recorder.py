@@ -37,6 +37,10 @@ class RecordingDisk(Disk):
     def boot_id(self) -> str:
         return self._boot
 
+    def file_id(self, fd: int) -> str:
+        """Return no ID: a crash state is rebuilt in a new directory, which must not count as a copy."""
+        return ""
+
     # --- directory entries -------------------------------------------------------------------------------------------
 
     def open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:

@@ -209,6 +209,7 @@ class ContentFops:
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
         objects = self.objects
         objects.check_unopened(fd)
+        objects.check_reserve(call)
         found = objects.found(loc)
         if call.uid:
             access_checks.check_open(self.node.brick, call, found, flags)
