@@ -17,6 +17,7 @@ from typing import TypeAlias
 from volgraph.graph import ROOT_GFID, Call, Gfid, XattropKind
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.common.descriptors import SHORTAGE
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.base import check_counter_name
 from volgraph.translators.storage.changelog import (
@@ -135,7 +136,13 @@ class DiskIndex:
         self.disk.link(file, entry, src_dir_fd=self.fd, dst_dir_fd=self.fd, follow_symlinks=False)
 
     def _touch(self, name: bytes) -> None:
-        self.disk.close(self.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd))
+        try:
+            self.disk.close(self.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd))
+        except OSError as error:
+            if error.errno not in SHORTAGE:
+                raise
+            with suppress(FileExistsError):  # mknod needs no descriptor, but not every file system has it
+                self.disk.mknod(name, 0o600, dir_fd=self.fd)
 
 
 @cache
