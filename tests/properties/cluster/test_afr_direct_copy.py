@@ -19,6 +19,7 @@ from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
 from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.default.heal import batch
@@ -259,6 +260,7 @@ async def heal_with(directory, mode, monkeypatch, before):
 @each_mode
 async def test_direct_copy_recovers_from_kill_before_any_system_call(tmp_path, monkeypatch, mode):
     directory, states = tmp_path / "disks", []
+    monkeypatch.setattr(Disk, "file_id", lambda *_: "")  # each copy stands for the killed process's own directory
 
     def keep_state(name, args):
         states.append(tmp_path / str(len(states)))

@@ -31,7 +31,7 @@ from volgraph.graph import (
     fail,
     option,
 )
-from volgraph.graph.admin import Diagnosable, LocalDisk, Remote, Replicating, find_all
+from volgraph.graph.admin import Diagnosable, Listening, LocalDisk, Remote, Replicating, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.running import RunningChanges
@@ -511,13 +511,14 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         return any(len(node.below) > 1 for node in self._ancestors())
 
     def _is_mirrored_to_server(self) -> bool:
-        return any(find_all(children_first(mirror), Remote) for mirror in find_all(self._ancestors(), Replicating))
+        mirrors = find_all(self._ancestors(past_servers=False), Replicating)
+        return any(find_all(children_first(mirror), Remote) for mirror in mirrors)
 
-    def _ancestors(self) -> set[Translator]:
+    def _ancestors(self, past_servers: bool = True) -> set[Translator]:
         above, seen = list(self.parents), set[Translator]()
         while above:
             node = above.pop()
-            if node not in seen:
+            if node not in seen and (past_servers or not isinstance(node, Listening)):
                 seen.add(node)
                 above += node.parents
         return seen

@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
+from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import PosixBench, running
 from tests.support.storage.disk_faults import seams_with, wait_for_state
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, State
@@ -173,6 +174,7 @@ STACKS = {
     "strict": lambda brick, server: Afr("top", [brick, server, Memory("m")], strict_writes=True),
     "nested": lambda brick, server: Afr("top", [Afr("inner", [brick, Memory("m")]), server]),
     "local": lambda brick, server: Afr("top", [brick, Memory("m")]),
+    "served": lambda brick, server: Afr("top", [wired(brick), server]),
     "pool": lambda brick, server: Unify("top", [brick, server], namespace=Memory("m")),
 }
 
@@ -180,7 +182,7 @@ STACKS = {
 @pytest.mark.parametrize(
     ("stack", "kind", "io_mode", "worker"),
     [
-        *((stack, Posix, "auto", stack not in ("local", "pool")) for stack in STACKS),
+        *((stack, Posix, "auto", stack not in ("local", "served", "pool")) for stack in STACKS),
         ("server", Subclass, "auto", False),
         ("server", Posix, "inline", False),
     ],
