@@ -29,7 +29,6 @@ from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
 from volgraph.translators.storage.posix.disk.index import XattrWriter
 from volgraph.translators.storage.posix.disk.lockfile import BrickOwner
-from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 from volgraph.translators.storage.posix.fops import file_ops
@@ -83,10 +82,8 @@ def _fsyncdir_skips_handles() -> AbstractContextManager[object]:
 def _fsync_skips_metadata() -> AbstractContextManager[object]:
     sync = file_ops._sync
 
-    def data_only(
-        descriptor: int, disk: Disk, metadata: InodeMetadata, gfid: Any, hidden: int, datasync: int, more: bool
-    ) -> Any:
-        return sync(descriptor, disk, metadata, gfid, hidden, 1, more)
+    def data_only(*args: Any) -> Any:
+        return sync(*args[:-1], datasync=1)
 
     return mock.patch.object(file_ops, "_sync", data_only)
 
