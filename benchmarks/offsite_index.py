@@ -96,7 +96,7 @@ async def measure(store: Store, rows: int) -> None:
     await store.delete_old_segments()
     await step("load", store.load(both_copies=True))
     await step("check listing", store.verify_listing())
-    await step("rewind", store.rewind(next(store.history.states()).time))
+    await step("rewind", store.rewind(next(store.history.states())))
     assert (catalog.row_count, next(catalog.rows())[1]) == (rows, row_of(0, 1))
     store.keep_ns = 0
     await step("expire", store.prune())

@@ -54,6 +54,13 @@ class FakeBucket(Target):
 
     def __init__(self, link):
         self.link, self.objects = link, {}
+        self.clock = None
+
+    async def read_clock(self, key):
+        async def request():
+            return self.clock.time_ns()
+
+        return self.clock and await self.link.send("clock", request)
 
     def files(self):
         return {key: data for key, (data, _) in self.objects.items()}

@@ -6,7 +6,9 @@ import os
 import re
 import sys
 import threading
+import time
 from base64 import b64encode
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -28,6 +30,7 @@ class Object(NamedTuple):
     data: bytes
     metadata: dict
     etag: str
+    modified: float = 0.0
 
 
 class Request(NamedTuple):
@@ -63,6 +66,10 @@ class SmallS3(ThreadingHTTPServer):
         self.archived = set()
         """The etags of the objects that can be neither read nor copied."""
         self.page_size = 1000
+        self.clock = time.time
+        self.copy_polls = 0
+        """The number of reads for which a copy stays empty, as on Azure. It fails if its source changes meanwhile."""
+        self._pending = {}
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
@@ -81,7 +88,9 @@ class SmallS3(ThreadingHTTPServer):
 
     def store(self, key, data, metadata=(), etag=None):
         """Create or replace an object, and return its etag."""
-        self.objects[self.normalize(key)] = stored = Object(key, data, dict(metadata), etag or _etag(data))
+        self.objects[self.normalize(key)] = stored = Object(
+            key, data, dict(metadata), etag or _etag(data), self.clock()
+        )
         return stored.etag
 
     # --- operations, which return the status, the headers and the body of the reply -----------------------------------
@@ -114,11 +123,20 @@ class SmallS3(ThreadingHTTPServer):
             raise Refusal(403, "InvalidObjectState")
         return found
 
+    def _advance_copy(self, key):
+        source, empty, polls = self._pending.pop(key)
+        if polls:
+            self._pending[key] = source, empty, polls - 1
+        elif self.objects.get(source.key) is source and self.objects.get(key) is empty:
+            self.store(key, source.data, source.metadata)
+
     def _get(self, request):
+        if request.key in self._pending:
+            self._advance_copy(request.key)
         found = self._find(request.key, request.method == "GET")
         if request.headers.get("if-match", found.etag) != found.etag:
             raise Refusal(412, "PreconditionFailed")
-        headers = {"ETag": found.etag, "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT", **found.metadata}
+        headers = {"ETag": found.etag, "Last-Modified": formatdate(found.modified, usegmt=True), **found.metadata}
         if not (span := re.fullmatch(r"bytes=(\d+)-(\d*)", request.headers.get("range", ""))):
             return 200, headers, found.data
         start, size = int(span[1]), len(found.data)
@@ -129,7 +147,10 @@ class SmallS3(ThreadingHTTPServer):
     def _put(self, request):
         if source := request.headers.get("x-amz-copy-source"):
             old = self._find(_key_of(source))
-            return 200, {}, _xml("CopyObjectResult", ETag=self.store(request.key, old.data, old.metadata))
+            etag = self.store(request.key, b"" if self.copy_polls else old.data, old.metadata)
+            if self.copy_polls:
+                self._pending[request.key] = old, self.objects[request.key], self.copy_polls
+            return 200, {}, _xml("CopyObjectResult", ETag=etag)
         if "if-none-match" in request.headers and self.normalize(request.key) in self.objects:
             raise Refusal(412, "PreconditionFailed")
         return 200, {"ETag": self.store(request.key, request.body, _metadata(request))}, b""
@@ -137,7 +158,7 @@ class SmallS3(ThreadingHTTPServer):
     def _list(self, query):
         prefix, entries = query.get("prefix", ""), {}
         after = query.get("continuation-token") or query.get("marker") or query.get("start-after", "")
-        for key, data, _, etag in list(self.objects.values()):
+        for key, data, _, etag, _ in list(self.objects.values()):
             if not key.startswith(prefix):
                 continue
             if query.get("delimiter") and (end := key.find("/", len(prefix)) + 1):

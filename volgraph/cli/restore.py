@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -46,7 +48,7 @@ def register(commands: Any) -> None:
     mode.add_argument("--check", action="store_true", help="download and verify every version, and write nothing")
     parser.add_argument(
         "--as-of",
-        type=moment,
+        type=_state_time,
         metavar="TIME",
         help="restore the state at this time: '2026-12-29 16:00', 16:00, 'yesterday 16:00', or an age such as 2h",
     )
@@ -71,6 +73,14 @@ def register(commands: Any) -> None:
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default text)")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(restore, args))
+
+
+def _state_time(text: str) -> float:
+    """Like `moment`, but a time in the format of --list may be in the future, where a wrong clock has put it."""
+    if re.search(r":\d\d\.\d{3}", text):
+        with suppress(ValueError, OverflowError):
+            return datetime.fromisoformat(text.strip()).timestamp()
+    return moment(text)
 
 
 async def restore(args: argparse.Namespace) -> int:

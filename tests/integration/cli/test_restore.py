@@ -16,6 +16,7 @@ from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import wait_until
 from volgraph.cli.common import moment
 from volgraph.cli.restore import time_text
+from volgraph.graph.runtime.seams import Clock, Seams
 
 FOLLOW = """\
 volume far
@@ -170,6 +171,24 @@ def test_listed_time_selects_its_version_and_hints_keep_the_options(workdir, run
 
     assert (status, run(*hinted(output, "--overwrite"))[0]) == (1, 0)
     assert [(workdir / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]
+
+
+def test_ambiguous_time_fails_and_its_hints_restore_a_state_with_a_future_date(workdir, run):
+    class Ahead(Clock):
+        def time_ns(self):
+            return time.time_ns() + 400 * 86400 * 10**9
+
+    with volgraph.open_sync("v.vol", seams=Seams(clock=Ahead())) as vol:
+        vol.write_bytes("/docs/one", b"ahead")
+        vol.heal()
+
+    command = [*VOLGRAPH, "restore", "--as-of", "0s", "--to", "/old", "v.vol", "/docs/one"]
+    refused = subprocess.run(command, capture_output=True, text=True)
+
+    assert (refused.returncode, (workdir / "a/old").exists()) == (1, False)
+    for directory, text in ("candidate-1", "one"), ("candidate-2", "ahead"):
+        assert run(*hinted(refused.stderr, f"/{directory}"))[0] == 0
+        assert (workdir / "a" / directory / "one").read_text() == text
 
 
 def test_printed_time_is_unambiguous_when_the_clocks_go_back(monkeypatch):

@@ -339,3 +339,26 @@ async def test_store_that_normalizes_keys_keeps_both_forms_of_a_name(s3):
         await send(volume, {})
 
         assert await restored(s3) == await tree_of(volume)
+
+
+@pytest.mark.parametrize("polls", [3, 1000], ids=["late", "never"])
+async def test_object_is_replaced_only_after_its_copy_is_complete(s3, polls):
+    s3.copy_polls = polls
+    async with opened(s3) as volume:
+        await send(volume, {"/edited": b"good", "/removed": b"gone", "/renamed": b"moved"})
+        before = (await volume.list_offsite())[-1].time
+        await volume.unlink("/removed")
+        await volume.rename("/renamed", "/moved")
+        await send(volume, {"/edited": b"damaged"})
+
+        assert (await volume.check_offsite()).notes == []
+        assert await restored(s3) == await tree_of(volume)
+        assert (await volume.restore_offsite(as_of=before, to="/old")).is_whole
+        assert await volume.read_bytes("/old/edited") == b"good"
+    assert all(each.data for each in s3.objects.values())
+
+
+async def test_clock_of_the_bucket_is_the_date_of_a_new_object(s3):
+    s3.clock = lambda: 1_700_000_000
+    async with target_of(s3) as target:
+        assert await target.read_clock("clock") == 1_700_000_000 * 10**9

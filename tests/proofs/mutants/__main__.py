@@ -26,6 +26,7 @@ from tests.proofs.mutants.edits import EDITS
 from tests.proofs.mutants.fencing import FENCING
 from tests.proofs.mutants.heals import HEALS
 from tests.proofs.mutants.locks import LOCKS
+from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
 from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
@@ -50,6 +51,7 @@ MUTANTS = tuple(
             *BRICKS_AND_PROTOCOL,
             *OUT_OF_BAND_CHANGES,
             *EDITS,
+            *OFFSITE,
             *SEVERAL_CLIENTS,
             *ARBITERS,
             *STRICT,

@@ -8,6 +8,7 @@ sender    rounds: sends what differs between that tree and the index
 reader    reads one version of a file that may be changing
 objects   writes, reuses and deletes the target's objects, and saves those that the history needs
 history   the rows of earlier times; expiry and thinning
+clocks    how much time has passed, and which state a date means, if a clock may be wrong
 restore   rebuilds files from the target; `unreadable` decides on those that the volume cannot read
 retrieval selects and lists states, and verifies objects, for `restore` and `restore --check`
 store     the format on the target: owner record, index segments, object keys

@@ -23,7 +23,18 @@ from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
-from .target import PIECE_BYTES, RETRY_PAUSES, STAGING, Archived, KeyRefused, Metadata, Sink, Source, Target
+from .target import (
+    PIECE_BYTES,
+    RETRY_PAUSES,
+    STAGING,
+    Archived,
+    CopyAbandoned,
+    KeyRefused,
+    Metadata,
+    Sink,
+    Source,
+    Target,
+)
 
 R = TypeVar("R")
 
@@ -496,7 +507,30 @@ class BucketTarget(Target):
             raise KeyRefused(errno.EFBIG, os.strerror(errno.EFBIG), new)
         with _writing(new):
             await self._request(partial(self._stores.slow.copy, old, new))
-            return _etag(await self._request(partial(self._stores.quick.head, new)))
+        return await self._await_copy(old, new, size)
+
+    async def _await_copy(self, old: str, new: str, size: int) -> str:
+        """Azure may reply while the destination is still empty. obstore hides that status, so the sizes decide."""
+        head = self._stores.quick.head
+        found = await self._request(partial(head, new))
+        if not size or found["size"] != size:  # the caller may not know the stored size
+            size = (await self._request(partial(head, old)))["size"]
+        pauses = iter(RETRY_PAUSES)
+        while found["size"] != size:
+            if (pause := next(pauses, None)) is None:
+                log.warning("%s: deleting %r, an incomplete copy of %r", self._settings.url, new, old)
+                await self.delete([new])
+                raise CopyAbandoned(errno.ETIMEDOUT, "the copy was not completed", new)
+            await self._clock.sleep(pause)
+            found = await self._request(partial(head, new))
+        return _etag(found)
+
+    async def read_clock(self, key: str) -> int | None:
+        with _writing(key):
+            await self._put_once(key, b"\n")
+        found = await self._head(key)
+        seconds = int(found["last_modified"].timestamp()) if found else 0
+        return seconds * 10**9 or None  # obstore returns the epoch if the store sends no date
 
     async def delete(self, keys: Sequence[str]) -> None:
         try:

@@ -66,8 +66,10 @@ CREATE INDEX versions_key ON versions (key, until);
 CREATE INDEX versions_sha256 ON versions (sha256, until);
 CREATE INDEX versions_size ON versions (size, gfid);
 CREATE INDEX versions_gaps ON versions (since, path) WHERE fields IS NULL;
-CREATE TABLE states (time PRIMARY KEY, pending) WITHOUT ROWID;
-CREATE TABLE strays (key PRIMARY KEY, since) WITHOUT ROWID;
+CREATE TABLE states (time PRIMARY KEY, pending, label, age, skew, setback) WITHOUT ROWID;
+CREATE INDEX states_label ON states (label);
+CREATE INDEX states_age ON states (age);
+CREATE TABLE strays (key PRIMARY KEY, since, age) WITHOUT ROWID;
 BEGIN;
 """
 
@@ -131,8 +133,10 @@ class Row(NamedTuple):
         is_same = (self.gfid, self.mode, self.size) == (entry.gfid.hex(), entry.mode, entry.size)
         return is_same and abs(_clamped(self.mtime) - entry.mtime) < SETTLE_NS
 
-    def is_current(self, entry: Entry) -> bool:
+    def is_current(self, entry: Entry, now: int) -> bool:
         """Return whether the object is known to be unchanged: its last change lies well before the row was made."""
+        if self.seen > now + SETTLE_NS and entry.ctime != self.ctime:  # made with a clock that may have been ahead
+            return False
         return self.resembles(entry) and entry.ctime < self.seen - SETTLE_NS and not self.suspect
 
     def has_times_of(self, later: Row) -> bool:

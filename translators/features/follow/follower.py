@@ -39,14 +39,14 @@ from volgraph.translators.common.encryption import Secret
 
 from .catalog import TIME_MAX, Catalog, Lane
 from .changes import Changes
+from .clocks import TOLERANCE_NS
 from .helpers import paced, reason_of
-from .objects import NO_SPACE
 from .restore import RESUME, Restore
 from .retrieval import Check, restore_points
 from .sender import RETRY_SECONDS_MAX, Sender, retry_seconds
 from .state import SUMMARY_PREFIX, Summary
 from .store import EMPTIED, MAY_BE_DAMAGED, NOT_OWNER, RESTORE, TARGET_FULL, Store, text_of
-from .target import Target
+from .target import NO_SPACE, Target
 
 log = get_logger("follow")
 
@@ -134,8 +134,7 @@ class Follower(Following, Diagnosable):
 
     def _begin(self) -> None:
         self._catalog = Catalog()
-        store = self._store(self._catalog)
-        self._new_keys = store.new_keys
+        self._index = store = self._store(self._catalog)
         self._sender = Sender(self._child, store, self._changes, self._settings.exclude)
         self._sender.rate = lambda: min([self._settings.rate, *(heal.request.rate for heal in self._heals)])
         self._sender.on_sent = self._report_sent
@@ -251,7 +250,16 @@ class Follower(Following, Diagnosable):
         left = (catalog.todo_count, catalog.todo_bytes, unscanned_since or catalog.oldest_todo() or 0)
         history_bytes = before.history_bytes if sender.doubt else catalog.retained_bytes  # in doubt it is not counted
         note = next(self._obstacles(), _Obstacle(sender.scanner.failure))
-        self._summary = Summary(began, *left, *note, history_bytes, scope=self._scope)
+        self._summary = Summary(
+            began,
+            *left,
+            *note,
+            history_bytes,
+            scope=self._scope,
+            highest_label=self._index.history.highest_label,
+            skew=self._index.skew,
+            is_expiry_held=self._index.is_expiry_held,
+        )
         self._remedies, self._has_finished_a_round = (), True
         # An idle round writes nothing. The write would wake the followers of other clients, and theirs this one.
         if is_full or sender.done or self._stored != attrs.evolve(self._summary, began=(self._stored or before).began):
@@ -310,7 +318,24 @@ class Follower(Following, Diagnosable):
         if lag.seconds > self._settings.max_lag:
             message = f"{name} is {lag_text(lag)}, more than its max-lag of {duration(self._settings.max_lag)}"
             problems.append(Problem("lagging", name, message, () if summary.error else (SEND,)))
-        return [*problems, *self._held_back(), *self._settings.misplaced]
+        return [*problems, *self._held_back(), *self._clock_notices(), *self._settings.misplaced]
+
+    def _clock_notices(self) -> Iterator[Problem]:
+        name, location, summary = self._node.name, self._settings.location, self._summary or Summary()
+        check = Remedy("check the date and time of this machine")
+        if (behind := (summary.highest_label or summary.began) - self._clock.time_ns()) > TOLERANCE_NS:
+            message = f"{name}: the clock is {duration(behind / 1e9)} behind the index on {location}"
+            listing = ("volgraph", "restore", "--list", "--from", name, SPEC)
+            remedies = check, Remedy("if they are right, some states have wrong dates; to see them", listing)
+            yield Problem("clock-behind", name, message, remedies, Impact.NOTICE)
+        if summary.skew:
+            offset = f"{duration(abs(summary.skew) / 1e9)} {'ahead of' if summary.skew > 0 else 'behind'}"
+            message = f"{name}: the clock of {location} was {offset} the sender's when they were last compared"
+            yield Problem("target-clock", name, message, (Remedy("check both clocks"),), Impact.NOTICE)
+        if summary.is_expiry_held:
+            message = f"{name} holds expiry back: no second clock confirms that its oldest versions are older than keep"
+            lower = Remedy(f"they expire later; to give up history now, lower option keep of {name} (0 frees all)")
+            yield Problem("expiry-held-back", name, message, (check, lower), Impact.NOTICE)
 
     def _held_back(self) -> Iterator[Problem]:
         name, summary = self._node.name, self._summary or Summary()
@@ -456,5 +481,5 @@ class Follower(Following, Diagnosable):
     def _separate_store(self) -> Iterator[Store]:
         with _temporary_file_errors(), closing(Catalog()) as catalog:
             store = self._store(catalog)
-            store.new_keys.update(self._new_keys)
+            store.new_keys.update(self._index.new_keys)
             yield store

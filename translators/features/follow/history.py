@@ -1,13 +1,14 @@
 """The history of the index: which row each path had at which time, and the rules that shorten it.
 
 The same calls build it when a segment is written and when it is read, so every process arrives at the same history.
-Times are in nanoseconds since the epoch. Nothing here does I/O on the target. A method that returns `Iterator[None]`
-does a little work for each step, so that the caller can yield to the event loop.
+`time`, `since`, `until` and `horizon` are sequence numbers of states, and say nothing about dates or durations. Nothing
+here does I/O on the target. A method that returns `Iterator[None]` does a little work for each step, so that the caller
+can yield to the event loop.
 
 | table | contents |
 |---|---|
 | `versions` | every saved row, past or current; one without fields is a gap that thinning has left |
-| `states` | the time of each commit that changed something |
+| `states` | each commit that changed something, with its clock readings |
 | `strays` | the objects that no row identifies, and when they were found |
 """
 
@@ -18,6 +19,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, TypeAlias
 
 from .catalog import PAGE_ROWS, TIME_MAX, Catalog, Row, parse_row
+from .clocks import SPACING_NS, UNDATED, Reading, State
 
 THIN_AFTER_NS = 3600 * 10**9
 """Every version stays for this long after it was replaced."""
@@ -25,21 +27,13 @@ STABLE_NS = 600 * 10**9
 """A version that lasted this long is never thinned."""
 GRID_NS = 3600 * 10**9
 """The state at each multiple of this time is never thinned."""
-SPACING_NS = 10**6
-"""The least time between states, so that a time in milliseconds can select each."""
+JITTER_NS = 10**9
+"""A clock that goes back by less than this leaves the labels in order."""
 UNKNOWN = -1
 """The `pending` of a state that depends on a lost segment."""
 CURRENT = TIME_MAX
 """The `until` of a current version in the table."""
 KEYS_MAX = 10
-
-
-class State(NamedTuple):
-    """The index as one commit left it."""
-
-    time: int
-    pending: int
-    """The number of paths that were still to be sent."""
 
 
 class Version(NamedTuple):
@@ -63,6 +57,8 @@ class Stray(NamedTuple):
 
     key: str
     since: int
+    """The sender's clock when it was found. Only release 0.3.0 uses this."""
+    age: int
 
 
 Record: TypeAlias = State | Version | Gap | Stray
@@ -104,9 +100,9 @@ class History:
         """Add a record. Adding it again, as an interrupted snapshot does, changes nothing."""
         match record:
             case State():
-                self._run("REPLACE INTO states VALUES (?, ?)", record)
+                self._run("REPLACE INTO states VALUES (?, ?, ?, ?, ?, ?)", record)
             case Stray():
-                self._run("REPLACE INTO strays VALUES (?, ?)", record)
+                self._run("REPLACE INTO strays VALUES (?, ?, ?)", record)
             case Version(path, since, until, row):
                 values = (path, since, until or CURRENT, row.gfid, row.key, row.sha256, row.size, json.dumps(row))
                 self._run("REPLACE INTO versions VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
@@ -123,7 +119,7 @@ class History:
         if not self._run(extend, (until, path, since)).rowcount:
             self._run("INSERT INTO versions (path, since, until) VALUES (?, ?, ?)", (path, since, until))
         elif not self._one("SELECT 1 FROM versions WHERE since = ? OR until = ?", since, since):
-            self._run("DELETE FROM states WHERE time = ?", (since,))
+            self._run("DELETE FROM states WHERE time = ? AND setback = 0", (since,))
 
     def drop_stray(self, key: str) -> None:
         self._run("DELETE FROM strays WHERE key = ?", (key,))
@@ -133,9 +129,26 @@ class History:
         for path, since, until, fields in self._ordered("path, since", "until, fields", "versions"):
             yield _version(path, since, until, fields) if fields else Gap(path, since, until)
         yield from self.strays()
-        yield from map(State._make, self._ordered("time", "pending", "states"))
+        yield from self.all_states()
 
     # --- expiry and thinning ------------------------------------------------------------------------------------------
+
+    @property
+    def oldest_end(self) -> int | None:
+        """The `until` of the version that expires next, if any has ended."""
+        until: int | None = self._one("SELECT min(until) FROM versions WHERE until < ?", CURRENT)[0]
+        return until
+
+    @property
+    def has_past(self) -> bool:
+        """Whether anything is waiting to expire."""
+        has_earlier_state = self._one("SELECT 1 FROM states LIMIT 1 OFFSET 1")
+        return bool(has_earlier_state or self.oldest_end or self._one("SELECT 1 FROM strays"))
+
+    def time_at_age(self, age: int) -> int:
+        """Return the last state that was recorded by a credited age, or 0."""
+        found = self._one("SELECT time FROM states WHERE age <= ? ORDER BY age DESC, time DESC", max(age, -TIME_MAX))
+        return int(found[0]) if found else 0
 
     def expire(self, horizon: int) -> Iterator[None]:
         """Drop what is needed only for times before `horizon`. There is no step unless something is dropped."""
@@ -146,15 +159,22 @@ class History:
             while self._run(f"DELETE FROM {expired}", (self.horizon,)).rowcount:
                 yield
 
-    def thin(self, now: int) -> Iterator[Gap | None]:
+    def thin(self, age: int) -> Iterator[Gap | None]:
         """Examine each version that has become old enough. Yield the gap that is to replace it, or None."""
-        after, end = f"until > {self._thinned_until}", now - THIN_AFTER_NS
+        after, end = f"until > {self._thinned_until}", self.time_at_age(age - THIN_AFTER_NS)
         due = self._ordered("until, path", "since, fields", "versions", "until <= ?", end, after=after)
         for until, path, since, fields in due:
-            is_brief = until - since < STABLE_NS and (since - 1) // GRID_NS == (until - 1) // GRID_NS
             gap = Gap(path, since, until)
-            yield gap if is_brief and fields and self._is_intermediate(gap, parse_row(fields)) else None
+            yield gap if fields and self._is_brief(gap) and self._is_intermediate(gap, parse_row(fields)) else None
         self._thinned_until = end
+
+    def _is_brief(self, gap: Gap) -> bool:
+        """Return whether a period is short by every clock, and includes no full hour."""
+        first, last = self.state_at(gap.since), self.state_at(gap.until)
+        if first is None or last is None or first.setback or last.setback:
+            return False
+        is_short = 0 < last.label - first.label < STABLE_NS and last.age - first.age < STABLE_NS
+        return is_short and (first.label - 1) // GRID_NS == (last.label - 1) // GRID_NS
 
     def _is_intermediate(self, gap: Gap, row: Row) -> bool:
         """Return whether a version of a file lies between two others, and its object has made way for them.
@@ -176,8 +196,44 @@ class History:
         return found and State(*found)
 
     def next_time(self, now: int) -> int:
-        """Return the time for a new state. Times increase even if the clock is set back."""
+        """Return the sequence number for a new state."""
         return max(now, self.latest.time + SPACING_NS if self.latest else 1)
+
+    def next_age(self, reading: Reading) -> int:
+        return max(reading.age, self.latest.age) if self.latest else reading.age
+
+    def next_state(self, reading: Reading, pending: int, setback: int) -> State:
+        """Return a state to follow the latest, with a label that no other has."""
+        label, latest = reading.wall, self.latest
+        if latest and label > latest.label - JITTER_NS:
+            label = max(label, latest.label + SPACING_NS)
+        while self._one("SELECT 1 FROM states WHERE label > ? AND label < ?", label - SPACING_NS, label + SPACING_NS):
+            label += SPACING_NS
+        time = self.next_time(max(reading.wall, self.horizon + 1))
+        return State(time, pending, label, self.next_age(reading), reading.skew, setback)
+
+    def inferred_state(self, time: int, pending: int) -> State:
+        """Return a state for which no clock readings are stored, because it is lost or from an earlier release."""
+        before = self.state_at(time)
+        if before is None:
+            return State(time, pending, time, time)
+        if before.time == time:
+            return before._replace(pending=pending)
+        step = time - before.time
+        age = min(before.age + step, max(before.age, time))
+        if step == SPACING_NS and pending == UNKNOWN:
+            return State(time, pending, before.label + step, age, before.skew)
+        return State(time, pending, time, age, setback=UNDATED if step == SPACING_NS else 0)
+
+    @property
+    def highest_label(self) -> int:
+        return int(self._one("SELECT max(label) FROM states")[0] or 0)
+
+    def label_at(self, time: int) -> int:
+        return state.label if (state := self.state_at(time)) else time
+
+    def all_states(self) -> Iterator[State]:
+        return map(State._make, self._ordered("time", "pending, label, age, skew, setback", "states"))
 
     def state_at(self, time: int) -> State | None:
         found = self._one("SELECT * FROM states WHERE time <= ? ORDER BY time DESC LIMIT 1", time)
@@ -198,11 +254,11 @@ class History:
         """Yield the states, oldest first, in which no file at or below `top` has been thinned."""
         gaps = self.gaps(top)
         gap, thinned_until = next(gaps, None), 0
-        for time, pending in self._ordered("time", "pending", "states"):
-            while gap is not None and gap.since <= time:
+        for state in self.all_states():
+            while gap is not None and gap.since <= state.time:
                 thinned_until, gap = max(thinned_until, gap.until), next(gaps, None)
-            if time >= thinned_until and pending != UNKNOWN:
-                yield State(time, pending)
+            if state.time >= thinned_until and state.pending != UNKNOWN:
+                yield state
 
     def versions(self, path: bytes | None = None) -> Iterator[Version]:
         """Yield the versions of one path or of all, oldest first. None begins before the oldest state."""
@@ -254,7 +310,7 @@ class History:
         return [parse_row(fields) for (fields,) in self._run(sql, (sha256, CURRENT, KEYS_MAX))]
 
     def strays(self) -> Iterator[Stray]:
-        return map(Stray._make, self._ordered("key", "since", "strays"))
+        return map(Stray._make, self._ordered("key", "since, age", "strays"))
 
     def stray(self, key: str) -> Stray | None:
         found = self._one("SELECT * FROM strays WHERE key = ?", key)

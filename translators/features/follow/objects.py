@@ -21,11 +21,10 @@ from volgraph.translators.common.encryption import Unsealer
 from .catalog import SMALL_BYTES, Row
 from .helpers import Locks, paced, run_steps
 from .store import MARKER, OLD, OTHER, OTHER_KEY, UNINDEXED, Outdated, Store, bytes_of, old_key, own_key, sha256_in
-from .target import RESERVED, STAGING, Archived, KeyRefused, Metadata, Source
+from .target import NO_SPACE, RESERVED, STAGING, Archived, CopyAbandoned, KeyRefused, Metadata, Source
 
 log = get_logger("follow")
 
-NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 DELETE_BATCH = 1000
 UNKNOWN_ETAG = "?"
 """Stands for the etag after a write that failed, and may still have taken effect."""
@@ -130,6 +129,9 @@ class Objects:
         await self._store.verify()
         try:
             etag = await request()
+        except CopyAbandoned:
+            self._catalog.set_object(key, None)
+            raise
         except OSError as error:
             if not isinstance(error, KeyRefused) and error.errno not in NO_SPACE:
                 self._catalog.set_object(key, UNKNOWN_ETAG)
@@ -151,7 +153,7 @@ class Objects:
             return not store.keep_ns
         if not sha256:
             log.warning("%s: the index does not describe the object %r; it is kept as %s", store.location, key, saved)
-            store.add_stray(saved)
+            await store.add_stray(saved)
         catalog.add_garbage(saved)
         return True
 
@@ -176,7 +178,7 @@ class Objects:
             if OTHER_KEY.fullmatch(key) or key.startswith(OLD):
                 catalog.add_garbage(key)
                 if not store.is_indexed(key):
-                    store.add_stray(key)
+                    await store.add_stray(key)
             elif key.startswith(STAGING):
                 catalog.add_garbage(key)
             elif store.key is None and own_key(bytes_of(key)):
@@ -211,7 +213,7 @@ class Objects:
         log.info("%s is full: deleting the versions that have been unused for longer than keep", store.location)
         await run_steps(store.history.check_out())
         await self.find_garbage()  # after the expiry, the objects would be taken for strays
-        await run_steps(store.history.expire(store.seams.clock.time_ns() - store.keep_ns))
+        await store.expire_history()
         garbage = ((key, True) for key, _, is_ours in catalog.garbage() if is_ours)
         while batch := list(islice(garbage, DELETE_BATCH)):
             await self.collect(batch, lambda key: not _is_path(key) or bool(catalog.sha256(key)))
@@ -259,7 +261,7 @@ class Objects:
                 raise
             log_ignored(log, error)
         if not sha256:
-            store.add_stray(key)
+            await store.add_stray(key)
         return self._catalog.size(key)
 
     def _is_under_another_path(self, sha256: str) -> bool:

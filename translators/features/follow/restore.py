@@ -29,12 +29,12 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .catalog import Entry, Row
 from .helpers import ancestors_of, look_up, making, name_of, paced, parent_of, reason_of
-from .objects import NO_SPACE, Objects
+from .objects import Objects
 from .retrieval import MISSING, NO_CHECKSUM, Retrieval
 from .scanner import RESTORING
 from .state import new_volume_id, volume_id
 from .store import META, TARGET_FULL, Outdated, Store, bytes_of
-from .target import PIECE_BYTES, TRANSFER_BYTES
+from .target import NO_SPACE, PIECE_BYTES, TRANSFER_BYTES
 from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable, save_as_conflict_copy
 
 log = get_logger("follow")

@@ -10,6 +10,7 @@ import stat
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
 from volgraph.graph import Assumption, Translator
@@ -25,10 +26,11 @@ from volgraph.graph.following import (
 from volgraph.graph.logs import get_logger
 from volgraph.graph.placement import placement_of
 from volgraph.graph.runtime.concurrency import run_concurrently
-from volgraph.graph.status import SPEC, Remedy, with_remedies
+from volgraph.graph.status import SPEC, Remedy, refusal, with_remedies
 from volgraph.translators.common.encryption import Unsealer
 
 from .catalog import Row
+from .clocks import SPACING_NS, State, candidates
 from .helpers import paced, reason_of
 from .history import Version, is_within
 from .state import volume_id
@@ -42,6 +44,8 @@ Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
 
 FAILURES_MAX = 100
 """After this many failed downloads in a row, the target is taken to be offline."""
+CANDIDATES_MAX = 8
+"""The number of states that the error for an ambiguous time names."""
 MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
 DAMAGED, MISSING = "it is damaged on the target", "it is missing on the target"
 NO_CHECKSUM = "the index has no checksum for this version"
@@ -83,17 +87,25 @@ class Retrieval:
             state = store.history.latest
             await run_concurrently(self._adopt, store.unindexed())
         else:
-            try:
-                state = await store.rewind(round(request.as_of * 10**6) * 1000)
-            except FileNotFoundError as error:
-                raise with_remedies(error, [_listing(request.path)]) from None
+            state = await store.rewind(await self._state_as_of(round(request.as_of * 10**6) * 1000))
             await self._substitute_thinned(state.time)
         if state is not None:
-            report.time = _seconds(state.time)
+            report.time = _seconds(state.label)
             if state.pending > 0:
-                complete = (each.time for each in store.history.states(request.path) if not each.pending)
-                earlier = (_seconds(time) for time in complete if time < state.time)
-                report.pending, report.last_complete = state.pending, max(earlier, default=None)
+                complete = (each for each in store.history.states(request.path) if not each.pending)
+                last = max((each for each in complete if each.time < state.time), default=None)
+                report.pending, report.last_complete = state.pending, _seconds(last.label) if last else None
+
+    async def _state_as_of(self, as_of: int) -> State:
+        """Return the last state up to a time. Errors: ENOENT, EINVAL (a wrong clock makes the time ambiguous)."""
+        store, path = self._store, self._request.path
+        states = [state async for state in paced(store.history.all_states())]
+        found = await store.seams.blocking.run(candidates, states, as_of, store.seams.clock.time_ns())
+        if len(found) > 1:
+            raise _ambiguous(store, path, [state for state in found if state], as_of)
+        if found[0] is None:
+            raise refusal(errno.ENOENT, f"{store.location} has no state of that time", _listing(path))
+        return found[0]
 
     async def _substitute_thinned(self, time: int) -> None:
         """Select the previous version of each file whose version at this time has been thinned."""
@@ -110,7 +122,7 @@ class Retrieval:
     async def _note_gaps(self, everywhere: bool) -> None:
         """Note what the selected state may lack. With `everywhere`, include what only later states may lack."""
         store, path, report, latest = self._store, self._request.path, self._report, self._store.history.latest
-        if everywhere or latest is None or report.time == _seconds(latest.time):
+        if everywhere or latest is None or report.time == _seconds(latest.label):
             await self._note_unidentified()
         for key, reason in store.damage.items():
             self._note(RestoreOutcome.FAILED, key.encode(), f"{reason}; files may be missing or outdated")
@@ -262,17 +274,18 @@ async def restore_points(store: Store, path: bytes) -> list[RestorePoint]:
     versions = list(store.history.versions(path))
     if path and not versions:
         raise _not_found(store, path)
+    label = store.history.label_at
     points = [
-        RestorePoint(_seconds(each.since), 1, each.row.size, 1, until=each.until and _seconds(each.until))
-        for each in versions
-        if not each.row.is_dir
+        (since, RestorePoint(_seconds(label(since)), 1, row.size, 1, until=until and _seconds(label(until))))
+        for _, since, until, row in versions
+        if not row.is_dir
     ]
     if not path or len(points) < len(versions):
         points += await _states_of(store, path)
-    return sorted(points, key=lambda point: point.time)
+    return [point for _, point in sorted(points, key=lambda each: each[0])]
 
 
-async def _states_of(store: Store, top: bytes) -> list[RestorePoint]:
+async def _states_of(store: Store, top: bytes) -> list[tuple[int, RestorePoint]]:
     """Sum up the versions below a directory for each state. Each counter holds the differences at a time."""
     files, size, written, exists = (Counter[int]() for _ in range(4))
     async for path, since, until, row in paced(store.history.versions()):
@@ -284,13 +297,14 @@ async def _states_of(store: Store, top: bytes) -> list[RestorePoint]:
                 exists[time] += sign
                 files[time] += 0 if row.is_dir else sign
                 size[time] += sign * row.size
-    pending = {state.time: state.pending for state in store.history.states(top)}
-    points, total = list[RestorePoint](), Counter[str]()
-    async for time in paced(sorted({*exists, *pending})):
+    states = {state.time: state for state in store.history.states(top)}
+    points, total = list[tuple[int, RestorePoint]](), Counter[str]()
+    async for time in paced(sorted({*exists, *states})):
         total.update(files=files[time], size=size[time], written=written[time], exists=exists[time])
-        if time in pending and total["exists"]:
+        if (state := states.get(time)) and total["exists"]:
             changed = total.pop("written")
-            points.append(RestorePoint(_seconds(time), total["files"], total["size"], changed, pending[time]))
+            point = RestorePoint(_seconds(state.label), total["files"], total["size"], changed, state.pending)
+            points.append((time, point))
     return points
 
 
@@ -303,6 +317,25 @@ async def _load(store: Store, both_copies: bool = False) -> None:
 
 def _listing(path: bytes) -> Remedy:
     return Remedy("to see the available times", ("volgraph", "restore", "--list", f"{SPEC}:/{os.fsdecode(path)}"))
+
+
+def _ambiguous(store: Store, path: bytes, states: list[State], as_of: int) -> OSError:
+    """Return an error that names the first candidate, the last, and those that either clock puts nearest the time."""
+
+    def distance(state: State) -> int:
+        if state in (states[0], states[-1]):
+            return 0
+        return min(abs(state.label - as_of), abs(state.label + (state.skew or 0) - as_of))
+
+    remedies = []
+    for state in sorted(sorted(states, key=distance)[:CANDIDATES_MAX]):
+        date = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=-(-state.label // SPACING_NS))
+        number = states.index(state) + 1
+        options = ("--as-of", date.astimezone().isoformat(" ", "milliseconds"), "--to", f"/candidate-{number}")
+        command = ("volgraph", "restore", *options, f"{SPEC}:/{os.fsdecode(path)}")
+        remedies.append(Remedy(f"to restore candidate {number:,} of {len(states):,}", command))
+    message = f"that time is ambiguous on {store.location}, because a clock is or was wrong"
+    return refusal(errno.EINVAL, message, *remedies, _listing(path))
 
 
 def _not_found(store: Store, path: bytes, pending: int = 0) -> OSError:

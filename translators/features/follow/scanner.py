@@ -149,7 +149,7 @@ class Scanner:
         row, todo = catalog.row(entry.path), catalog.todo(entry.path)
         if row is None or not row.resembles(entry):
             catalog.mark(entry.path, entry, min(max(entry.ctime, self.sent_until), now), forced)
-        elif forced or todo is not None or not row.is_current(entry) or not catalog.is_intact(row):
+        elif forced or todo is not None or not row.is_current(entry, now) or not catalog.is_intact(row):
             catalog.mark(entry.path, entry, now, forced)
 
     async def _drop(self, path: bytes) -> None:

@@ -25,7 +25,7 @@ from volgraph.translators.common.encryption import Sealer
 from .catalog import Entry, Lane, Row, Todo
 from .changes import Changes
 from .helpers import Locks, ancestors_of, look_up, paced, reason_of
-from .objects import DELETE_BATCH, NO_SPACE, Objects
+from .objects import DELETE_BATCH, Objects
 from .reader import Skipped, Unstable, VersionReader
 from .scanner import Scanner
 from .state import new_volume_id, volume_id
@@ -41,7 +41,7 @@ from .store import (
     text_of,
     upload_key,
 )
-from .target import PIECE_BYTES, TRANSFER_BYTES, KeyRefused
+from .target import NO_SPACE, PIECE_BYTES, TRANSFER_BYTES, KeyRefused
 
 log = get_logger("follow")
 
@@ -499,7 +499,7 @@ class Sender:
         """Upload an object unless the target has its contents, and return its row."""
         catalog, path, old = self._catalog, entry.path, self._catalog.row(entry.path)
         key = self._readable_key(entry, todo)
-        if old and not todo.forced and old.is_current(entry) and catalog.is_intact(old):
+        if old and not todo.forced and old.is_current(entry, self._clock.time_ns()) and catalog.is_intact(old):
             is_placed = key in (None, old.key) or self.doubt
             return old if is_placed else await self._objects.reuse(old, key) or old
         row = await reader.describe()

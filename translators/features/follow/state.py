@@ -65,6 +65,11 @@ class Summary:
     """The first of the failures since the last round that succeeded."""
     scope: str = ""
     """A hash of the options that decided what the round sent, and how."""
+    highest_label: int = 0
+    """The latest date of any state in the index."""
+    skew: int = 0
+    """The target's clock minus the sender's, if they disagree."""
+    is_expiry_held: bool = False
 
     @classmethod
     async def read(cls, child: Translator, key: str) -> Summary:

@@ -20,16 +20,17 @@ import anyio
 import attrs
 
 from volgraph.graph import Seams, SecretFile
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.translators.common.encryption import Key, Secret
 
 from .catalog import TIME_MAX, Catalog, Row
+from .clocks import TOLERANCE_NS, UNDATED, Reading, State, credited
 from .helpers import paced, reason_of, run_steps
-from .history import UNKNOWN, Gap, History, Record, State, Stray, Version
-from .target import RESERVED, STAGING, Archived, Metadata, Target, source_of
+from .history import UNKNOWN, Gap, History, Record, Stray, Version
+from .target import NO_SPACE, RESERVED, STAGING, Archived, KeyRefused, Metadata, Target, source_of
 
 log = get_logger("follow")
 
@@ -37,8 +38,11 @@ T = TypeVar("T")
 
 FORMAT = 1
 HISTORY_FORMAT = 1
+CLOCKS_FORMAT = 1
 META = f"{RESERVED}/meta/"
 OWNER = f"{META}owner"
+CLOCK = f"{META}clock"
+"""An object that is written only to learn the target's time."""
 COPY = f"{META}copy-"
 """The prefix of the second copy of the owner record and of each segment."""
 SEGMENT = re.compile(re.escape(META) + r"(?:copy-)?index-([0-9]{12})")
@@ -61,6 +65,10 @@ ROWS_PER_SEGMENT_BEFORE_SNAPSHOT = 1000
 """A large index is rewritten less often: at most once in as many segments as it has thousands of rows."""
 META_OBJECTS_MAX = 400_000
 PREFETCHED = 8
+UNSAVED_AGE_NS = 6 * 3600 * 10**9
+"""After this time an idle round writes a segment, so that the next process need not take it for a clock jump."""
+OVERDUE_NS = 3600 * 10**9
+"""A shorter delay of expiry is not reported."""
 
 XATTR_PREFIXES = ("user.", "security.", "system.posix_acl_")
 """The xattrs that are copied. `trusted.` ones hold the state of bricks and clusters."""
@@ -155,6 +163,7 @@ _RANGES = {
     "ctime": range(1 << 63),
     "suspect": range(2),
 }
+NUMBER_MAX = TIME_MAX - 10**18
 _MALFORMED = (ValueError, TypeError, AttributeError, KeyError, RecursionError, zlib.error)
 
 
@@ -189,20 +198,34 @@ def _encode_record(record: Record) -> bytes:
     return encode_row(record.path, row, since=record.since, until=record.until or 0)
 
 
-def _decode_record(fields: Any) -> Record:
+def _decode_record(fields: Any, history: History, age: int) -> Record:
+    """`age` is that of the segment. The history supplies what the states of earlier releases lack."""
     if "pending" in fields:
-        return State(_number(fields["time"]), _number(fields["pending"], UNKNOWN))
+        time, pending = _number(fields["time"]), _number(fields["pending"], UNKNOWN)
+        if "label" not in fields:
+            return history.inferred_state(time, pending)
+        return State(time, pending, *_decode_reading(fields, "label"), _number(fields["setback"], UNDATED))
     since = _number(fields.pop("since"))
     if "path" not in fields:
-        return Stray(fields["key"].encode().decode(), since)
+        return Stray(fields["key"].encode().decode(), since, _number(fields.get("age", age), -NUMBER_MAX))
     until = _number(fields.pop("until"), 1)
     path, row = _decode_row(fields)
     return Gap(path, since, until) if row is None else Version(path, since, until, row)
 
 
+def _decode_reading(fields: Any, wall: str = "wall") -> Reading:
+    skew = None if fields["skew"] is None else _number(fields["skew"], -NUMBER_MAX)
+    return Reading(_number(fields[wall]), _number(fields["age"], -NUMBER_MAX), skew)
+
+
+def _bounded(value: int, low: int = -NUMBER_MAX) -> int:
+    """Return the nearest number that a reader accepts, with a margin for the states that follow."""
+    return max(low, min(value, NUMBER_MAX - 10**17))
+
+
 def _number(value: object, low: int = 0) -> int:
     """Validate a time or a count. The bound leaves a range for the times that follow it."""
-    if type(value) is not int or not low <= value < TIME_MAX - 10**18:
+    if type(value) is not int or not low <= value < NUMBER_MAX:
         raise ValueError("a number is out of range")
     return value
 
@@ -242,6 +265,7 @@ class _Segment(NamedTuple):
     """0 if its writer kept no history."""
     horizon: int = 0
     records: tuple[Any, ...] = ()
+    reading: Reading | None = None
 
 
 class Outdated(Exception):
@@ -270,6 +294,15 @@ class Store:
     has_unsaved_history: bool = attrs.field(init=False, default=False)
     new_keys: set[str] = attrs.field(init=False, factory=set)
     """The random keys that this process has chosen and not yet indexed. They are no sign of a lost segment."""
+    is_expiry_held: bool = attrs.field(init=False, default=False)
+    """Whether the last `prune` kept a version that is older than `keep` by the sender's clock."""
+    _reading: Reading | None = attrs.field(init=False, default=None)
+    _read_at: int | None = attrs.field(init=False, default=None)
+    """The monotonic time of `_reading`, if this process took it."""
+    _saved_reading: Reading | None = attrs.field(init=False, default=None)
+    _state_offset: int | None = attrs.field(init=False, default=None)
+    """The wall clock minus the monotonic clock at the latest state, if this process recorded it."""
+    _clock_lock: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
     _meta: dict[str, str] = attrs.field(init=False, factory=dict)
     """The etags of the owner record and the segments."""
     _key_record: str = attrs.field(init=False, default="")
@@ -489,8 +522,11 @@ class Store:
             if segment := await self._segment(number):
                 self._base, self._snapshot_end = segment.base, segment.snapshot
                 break
+        known, self._saved_reading = self._saved_reading, None
         await self._replay([number for number in numbers if number >= self._base], both_copies)
-        async for key, _ in paced(self.history.strays()):
+        if known is None or known != self._saved_reading:  # otherwise, what this process has measured since still holds
+            self._reading, self._read_at, self._state_offset = self._saved_reading, None, None
+        async for key, *_ in paced(self.history.strays()):
             if key not in self._meta and self.catalog.etag(key) is None:
                 self.history.drop_stray(key)
         await run_steps(self.history.check_out())
@@ -509,7 +545,7 @@ class Store:
             if number != expected:
                 self.damage[_segment_key(expected)] = "it is missing"
             if is_whole and (segment is None or number != expected):
-                self.history.add(State(self.history.next_time(0), UNKNOWN))
+                self.history.add(self.history.inferred_state(self.history.next_time(0), UNKNOWN))
                 is_whole = False
             if segment is not None:
                 is_whole = await self._apply(number, segment, is_whole)
@@ -528,11 +564,13 @@ class Store:
                 history.set_row(path, row, since)
             except _MALFORMED:
                 self.damage[_segment_key(number)], is_whole = "it has invalid rows", False
+        wall = segment.time or seen
+        self._saved_reading = reading = segment.reading or Reading(wall, history.inferred_state(wall, 0).age)
         # A writer without history has replaced objects, so its last state is the only one.
-        async for fields in paced(segment.records if segment.time else [State(seen, 0)._asdict()]):
+        async for fields in paced(segment.records if segment.time else [{"time": seen, "pending": 0}]):
             try:
-                record = _decode_record(fields)
-                history.add(State(record.time, UNKNOWN) if isinstance(record, State) and not is_whole else record)
+                record = _decode_record(fields, history, reading.age)
+                history.add(record._replace(pending=UNKNOWN) if isinstance(record, State) and not is_whole else record)
             except _MALFORMED:
                 self.damage[_segment_key(number)], is_whole = "it has invalid history records", False
         await run_steps(history.expire(segment.horizon if segment.time else seen))
@@ -553,18 +591,16 @@ class Store:
             raise ValueError("invalid segment")
         if "history" not in header:
             return _Segment(base, snapshot, rows)
-        if header["history"] != HISTORY_FORMAT:
+        if header["history"] != HISTORY_FORMAT or header.get("clocks", CLOCKS_FORMAT) != CLOCKS_FORMAT:
             raise self._misconfigured("was written by a later release of volgraph")
         time, horizon = _number(header["time"], 1), _number(header["horizon"])
-        return _Segment(base, snapshot, rows, time, horizon, tuple(header["records"]))
+        reading = _decode_reading(header) if "clocks" in header else None
+        return _Segment(base, snapshot, rows, time, horizon, tuple(header["records"]), reading)
 
     # --- reading the history ------------------------------------------------------------------------------------------
 
-    async def rewind(self, as_of: int) -> State:
-        """Give the catalog the rows of the last state up to a time. A file that was thinned there has no row."""
-        chosen = self.history.state_at(as_of)
-        if chosen is None:
-            raise OSError(errno.ENOENT, f"{self.location} has no state of that time")
+    async def rewind(self, chosen: State) -> State:
+        """Give the catalog the rows of a state. A file that was thinned there has no row."""
         if chosen.pending == UNKNOWN and not self.damage:
             self.damage[META] = "a part of the index of that time was lost"
         await run_steps(self.history.check_out(chosen.time))
@@ -597,15 +633,82 @@ class Store:
     def unindexed(self) -> Iterator[str]:
         return (key for key in self.catalog.keys() if not self.is_indexed(key))  # noqa: SIM118
 
+    # --- clocks -------------------------------------------------------------------------------------------------------
+
+    @property
+    def skew(self) -> int:
+        return (self._reading and self._reading.skew) or 0
+
+    def _now(self) -> tuple[int, int]:
+        """Return the wall clock and the monotonic clock."""
+        return _bounded(self.seams.clock.time_ns(), 1), int(self.seams.clock.monotonic() * 1e9)
+
+    async def _read_clocks(self, recheck: bool = False) -> Reading:
+        """Credit the time since the last reading. The target is asked unless the monotonic clock confirms that time.
+
+        With `recheck`, it is also asked if it did not agree the last time.
+        """
+        async with self._clock_lock:
+            last, read_at, (wall, monotonic) = self._reading, self._read_at, self._now()
+            is_steady = last and read_at is not None and abs(wall - last.wall - (monotonic - read_at)) <= TOLERANCE_NS
+            if last and is_steady and (last.skew == 0 or not recheck):
+                skew = last.skew
+            else:
+                skew = await self._measure_skew() if self.keep_ns else None
+                wall, monotonic = self._now()
+            measured = 0 if read_at is None else monotonic - read_at
+            age = last.age + credited(last, wall, skew, measured, self.history.highest_label) if last else wall
+            self._reading, self._read_at = Reading(wall, _bounded(age), skew), monotonic
+            return self._reading
+
+    async def _measure_skew(self) -> int | None:
+        await self.verify()
+        _, began = self._now()
+        try:
+            theirs = await self.target.read_clock(CLOCK)
+        except OSError as error:
+            if not isinstance(error, KeyRefused) and error.errno not in NO_SPACE:
+                raise
+            log_ignored(log, error)  # expiry must still be able to free a full target
+            return None
+        if theirs is None:
+            return None
+        ours, ended = self._now()
+        return 0 if began - ended - TOLERANCE_NS <= theirs - ours <= TOLERANCE_NS else _bounded(theirs - ours)
+
+    def _setback(self) -> int:
+        """Return how far the clock is known to have gone back since the latest state."""
+        if (latest := self.history.latest) is None:
+            return 0
+        wall, monotonic = self._now()
+        expected = latest.label if self._state_offset is None else monotonic + self._state_offset
+        return _bounded(expected - wall) if expected - wall > TOLERANCE_NS else 0
+
     # --- shortening the history ---------------------------------------------------------------------------------------
+
+    async def expire_history(self) -> Reading:
+        """Drop the versions that have been unused for `keep`, in credited time. Return the reading that decided."""
+        history, reading = self.history, await self._read_clocks(recheck=True)
+        horizon = history.time_at_age(reading.age - self.keep_ns if self.keep_ns else TIME_MAX)
+        if await run_steps(history.expire(horizon)):
+            log.info("%s: expiring the versions that have been unused for longer than keep", self.location)
+            self.has_unsaved_history = True
+        return reading
 
     async def prune(self) -> None:
         """Expire and thin the history. The objects that this frees may be deleted after the next commit."""
-        now, thinned = self.seams.clock.time_ns(), 0
-        if await run_steps(self.history.expire(now - self.keep_ns)):
-            log.info("%s: expiring the versions that have been unused for longer than keep", self.location)
+        history, saved, thinned = self.history, self._saved_reading, 0
+        self.is_expiry_held = False
+        if self._setback():  # the labels alone may not show it by the time of the next change
             self.has_unsaved_history = True
-        async for gap in paced(self.history.thin(now)):
+        if not (history.has_past or self.skew):
+            return
+        reading = await self.expire_history()
+        if saved and history.has_past and abs(reading.wall - saved.wall) >= UNSAVED_AGE_NS:
+            self.has_unsaved_history = True
+        if until := history.oldest_end:
+            self.is_expiry_held = reading.wall - history.label_at(until) > self.keep_ns + OVERDUE_NS
+        async for gap in paced(history.thin(reading.age)):
             if gap is not None:
                 self._add(gap)
                 thinned += 1
@@ -614,13 +717,16 @@ class Store:
         async for key in paced(self.catalog.retained()):
             self.catalog.add_garbage(key)
 
-    def add_stray(self, key: str) -> None:
+    async def add_stray(self, key: str) -> None:
         if self.keep_ns and not self.history.stray(key):
-            self._add(Stray(key, self.seams.clock.time_ns()))
+            reading = await self._read_clocks()
+            self._add(Stray(key, reading.wall, self.history.next_age(reading)))
 
     def keeps_stray(self, key: str) -> bool:
         stray = self.history.stray(key)
-        return stray is not None and self.seams.clock.time_ns() < stray.since + self.keep_ns
+        if stray is None or not self.keep_ns:
+            return False
+        return self._reading is None or self._reading.age < stray.age + self.keep_ns
 
     def _add(self, record: Record) -> None:
         self.history.add(record)
@@ -633,14 +739,20 @@ class Store:
         """Write the unsaved rows and history records as new segments. `pending` paths are still to be sent."""
         await self.verify()
         history, latest, batch = self.history, self.history.latest, _Batch()
-        time = history.next_time(max(self.seams.clock.time_ns(), history.horizon + 1))
+        state = history.next_state(await self._read_clocks(), pending, self._setback())
+        time, (wall, monotonic) = state.time, self._now()
         is_new_state = latest is None or latest.pending == UNKNOWN or bool(latest.pending) != bool(pending)
+        if state.setback:
+            log.warning(
+                "%s: the clock has gone back by %d s since the last state", self.location, state.setback // 10**9
+            )
+            is_new_state = True
         self.has_unsaved_history = False
 
         async def flush(left: int) -> None:
             if is_new_state:
-                history.add(State(time, left))
-                batch.add_record(_encode_record(State(time, left)))
+                history.add(state._replace(pending=left))
+                batch.add_record(_encode_record(state._replace(pending=left)))
             if not self.keep_ns:
                 await run_steps(history.expire(time))
             await self._write_segment(batch, time)
@@ -658,6 +770,8 @@ class Store:
                     is_new_state |= history.set_row(path, row, time)
                     batch.add_row(encode_row(path, row))
         await flush(pending)
+        if is_new_state:
+            self._state_offset = wall - monotonic
         async for key in paced(tuple(self.new_keys)):
             if history.newest_with_key(key) or history.stray(key):
                 self.new_keys.discard(key)
@@ -675,7 +789,7 @@ class Store:
             log.warning("%s: replacing the index, because of %s: %s", self.location, key, fault)
         if self.damage:
             for key in filter(SEGMENT.fullmatch, self._meta):
-                self.add_stray(key)
+                await self.add_stray(key)
         first, time, batch, self._snapshot_rows = self._last + 1, self.history.next_time(0), _Batch(), 0
         async for record in paced(self.history.records()):
             if batch.is_full:
@@ -690,8 +804,10 @@ class Store:
 
     async def _write_segment(self, batch: _Batch, time: int) -> None:
         number, (rows, records) = self._last + 1, batch.take()
+        reading = self._reading or await self._read_clocks()
         header = {"number": number, "base": self._base, "snapshot": self._snapshot_end}
         header |= {"history": HISTORY_FORMAT, "time": time, "horizon": self.history.horizon}
+        header |= {"clocks": CLOCKS_FORMAT, **reading._asdict()}
         first_line = _line(header).removesuffix(b"}\n") + b',"records":[%b]}\n' % b",".join(records)
         deflater = zlib.compressobj(wbits=31)
         data = b"".join([*[deflater.compress(line) async for line in paced([first_line, *rows])], deflater.flush()])
@@ -701,7 +817,7 @@ class Store:
             )
         except FileExistsError:
             raise Outdated from None
-        self._last = number
+        self._last, self._saved_reading = number, reading
 
     async def delete_old_segments(self) -> None:
         superseded = (key for key in self._meta if (found := SEGMENT.fullmatch(key)) and int(found[1]) < self._base)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import ClassVar, TypeAlias
@@ -23,9 +24,15 @@ RESERVED = ".volgraph"
 STAGING = f"{RESERVED}/tmp/"
 """The prefix of incomplete objects, for a target that cannot hide them."""
 
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+
 
 class KeyRefused(OSError):
     """The target works, but cannot store an object under this key."""
+
+
+class CopyAbandoned(KeyRefused):
+    """The target did not complete a copy in time. The destination has been deleted."""
 
 
 class Archived(OSError):
@@ -63,11 +70,18 @@ class Target(ABC):
 
     @abstractmethod
     async def copy(self, old: str, new: str, size: int) -> str:
-        """Copy an object within the target, replacing `new`, and return its etag. Errors: ENOENT, `KeyRefused`."""
+        """Copy an object within the target, replacing `new`, and return its etag once the copy is complete.
+
+        Errors: ENOENT, `KeyRefused`, `CopyAbandoned`.
+        """
 
     @abstractmethod
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete objects. One that does not exist counts as deleted."""
+
+    async def read_clock(self, key: str) -> int | None:
+        """Return the target's time in nanoseconds, or None if it has no clock of its own. This may write `key`."""
+        return None
 
     def close(self) -> None:
         """Release all resources, without waiting for requests in flight."""

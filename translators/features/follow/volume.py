@@ -260,6 +260,13 @@ class VolumeTarget(Target):
 
         return _etag(await self._named(new, link, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV, errno.EEXIST))
 
+    async def read_clock(self, key: str) -> int | None:
+        """A local brick has the sender's clock."""
+        if not all(node.remote for node in children_first(self._top) if not node.below):
+            return None
+        await self.put(key, source_of(b""), 0, {})
+        return (await self._file(key)).ctime_ns
+
     async def _staging_place(self) -> Loc:
         staging = await self._directory(STAGING.rstrip("/").encode(), create=True)
         assert staging is not None
