@@ -69,7 +69,7 @@ OFFSITE = (
     Mutant(
         "O05",
         "a gap counts although the target's clock denies it",
-        replacing(clocks, "TOLERANCE_NS", math.inf),
+        returning(store.Store, "_measure_skew", 0),
         by_clocks(scenarios.stray_survives_a_jump, "bucket"),
     ),
     Mutant(

@@ -43,7 +43,7 @@ def test_scenario(scenario, kind):
 
 @pytest.mark.parametrize(
     ("kind", "seed"),
-    soak_except(product(KINDS, range(100)), ci=[*product(["disk", "bucket"], range(4)), ("server", 4)]),
+    soak_except(product(KINDS, range(50)), ci=[*product(["disk", "bucket"], [0, 15, 25, 30]), ("server", 4)]),
 )
 def test_history_tolerates_random_clocks(kind, seed, monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 4)

@@ -55,8 +55,8 @@ def credited(last: Reading, wall: int, skew: int | None, measured: int, highest_
     gap, limit = wall - last.wall, measured + UNCONFIRMED_NS_MAX
     if skew is not None and last.skew is not None:
         limit = max(limit, wall - highest_label)  # both clocks may have been behind the index, as after a power cut
-        if abs(drift := skew - last.skew) > TOLERANCE_NS:
-            gap = max(measured, min(gap, gap + drift))
+        if skew or last.skew:  # either clock may be the wrong one, at either end
+            gap = max(measured, gap + min(skew, 0) - max(last.skew, 0))
     elif skew:
         return measured
     return max(measured - UNCONFIRMED_NS_MAX, min(gap, limit))

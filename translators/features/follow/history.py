@@ -173,7 +173,8 @@ class History:
         first, last = self.state_at(gap.since), self.state_at(gap.until)
         if first is None or last is None or first.setback or last.setback:
             return False
-        is_short = 0 < last.label - first.label < STABLE_NS and last.age - first.age < STABLE_NS
+        gap_ns, drift = last.label - first.label, abs((last.skew or 0) - (first.skew or 0))
+        is_short = 0 < gap_ns < STABLE_NS - drift and last.age - first.age < STABLE_NS
         return is_short and (first.label - 1) // GRID_NS == (last.label - 1) // GRID_NS
 
     def _is_intermediate(self, gap: Gap, row: Row) -> bool:
