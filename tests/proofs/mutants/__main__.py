@@ -20,6 +20,7 @@ import attrs
 from tests.proofs.mutants.arbiters import ARBITERS
 from tests.proofs.mutants.bricks_and_protocol import BRICKS_AND_PROTOCOL
 from tests.proofs.mutants.client_crashes import CLIENT_CRASHES
+from tests.proofs.mutants.clocks_and_databases import CLOCKS_AND_DATABASES
 from tests.proofs.mutants.detectors import Mutant, majority, mirror
 from tests.proofs.mutants.durability import DURABILITY
 from tests.proofs.mutants.edits import EDITS
@@ -43,6 +44,7 @@ MUTANTS = tuple(
             *TRANSACTIONS,
             *DURABILITY,
             *CLIENT_CRASHES,
+            *CLOCKS_AND_DATABASES,
             *HEALS,
             *FENCING,
             *SUSPECTS,
