@@ -55,3 +55,23 @@ def test_first_call_after_suspend_confirms_session_without_waiting_for_a_timer(m
             return anyio.current_time() - began
 
     assert simulate(scenario) < 1  # in virtual time
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_data_reads_are_spread_over_replicas(mode, monkeypatch):
+    readers, readv = set(), client.Client.readv
+
+    def counting(self, *args):
+        readers.add(self.name)
+        return readv(self, *args)
+
+    async def scenario():
+        async with skewed_servers(0, 0, 0) as connect, connect(**MODES[mode]) as vol:
+            for number in range(8):
+                await vol.write_bytes(f"/{number}", b"data")
+                async with vol.open(f"/{number}", "r+b") as file:
+                    assert await file.pread(4, 0) == b"data"
+
+    monkeypatch.setattr(client.Client, "readv", counting)
+    simulate(scenario)
+    assert len(readers) > 1
