@@ -89,7 +89,7 @@ async def use_and_close(vol, files):
         await file.close()
 
 
-@pytest.mark.parametrize("strict", [False])
+@both_protocols
 async def test_servers_at_descriptor_limit_refuse_only_new_opens(stack, strict):
     with low_limit():
         servers = [serve(stack, name) for name in "abc"]

@@ -15,6 +15,7 @@ from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
+from volgraph.translators.common.descriptors import SHORTAGE
 
 from ..mirror.query import query
 from ..mirror.quorum import combined_error
@@ -133,7 +134,7 @@ def _majority_result(fop: str, outcomes: Outcomes, replicas: int) -> Outcomes:
     for group in groups.values():
         if rules.is_majority(len(group), replicas):
             return group
-    unsure: list[Outcome[Any]] = [each for each in outcomes.values() if each.errno in _FAULTS]
+    unsure: list[Outcome[Any]] = [each for each in outcomes.values() if each.errno in _FAULTS | SHORTAGE]
     if unsure:
         raise combined_error(unsure)
     if all(each.ok for each in outcomes.values()):
