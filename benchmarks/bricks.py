@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
@@ -89,7 +90,8 @@ async def _mirrored_to_server(scale: Scale, workdir: Path) -> list[Row]:
             port, subvolume = stack.enter_context(our_server(workdir, f"far-{io_mode}")).remote
             far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
             mirror = Afr("top", [Posix("near", directory=directory, io_mode=io_mode), far])
-            contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
+            volume = await stack.enter_async_context(volgraph.open(mirror))
+            contenders.append(contender_of(volume, time.perf_counter))  # uvloop's clock counts whole milliseconds
         for turn in range(min(scale.turns, 6)):
             for contender in contenders[:: -1 if turn % 2 else 1]:
                 await contender.take_turn(scale.fewer(30).calls)

@@ -49,7 +49,7 @@ def steps(volume: volgraph.Volume, file: volgraph.File) -> dict[str, Step]:
     }
 
 
-def contender_of(volume: volgraph.Volume) -> Contender:
+def contender_of(volume: volgraph.Volume, clock: Callable[[], float] = anyio.current_time) -> Contender:
     """Time each step, including the post-ops and the destruction of removed files that it leaves for later."""
 
     async def turn(calls: int) -> Turn:
@@ -58,12 +58,12 @@ def contender_of(volume: volgraph.Volume) -> Contender:
             await volume.makedirs(directory, exist_ok=True)
         async with volume.open("/large", "w+") as file:
             for name, step in steps(volume, file).items():
-                wall, cpu = anyio.current_time(), time.process_time()
+                wall, cpu = clock(), time.process_time()
                 for number in range(calls):
                     await step(number)
                 await volume.graph.top.rest()
                 await volume.statvfs("/")
-                figures[name] = (anyio.current_time() - wall) / calls, (time.process_time() - cpu) / calls
+                figures[name] = (clock() - wall) / calls, (time.process_time() - cpu) / calls
         return figures
 
     return Contender(turn)
