@@ -652,6 +652,10 @@ def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
 @pytest.mark.parametrize("version", [THIRD, soak(FOURTH)])
 @pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
 def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
+    def objects():
+        files = (path for path in (tmp_path / "far").rglob("*") if ".glusterfs" not in path.parts and path.is_file())
+        return {(path, path.stat().st_ino) for path in files if not path.match(".volgraph/meta/*")}
+
     (tmp_path / "far").mkdir()
     far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
     key = secret(release, tmp_path, option) if option else {}
@@ -660,8 +664,9 @@ def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_pa
     assert (tmp_path / "far/t/long").exists() == (option is None)
 
     succeed(run, "cp", spec, f"{spec}:/later")
-    sent = json.loads(CURRENT.command("heal", "--format", "json", spec))["healed"]
-    assert [item["path"] for item in sent] == ["/later"], "the release's objects are not sent again"
+    before = objects()
+    CURRENT.command("heal", spec)  # it may update rows whose mtime the release took from the other replica
+    assert (len(objects() - before), before - objects()) == (1, set()), "the release's objects are not sent again"
     release.command("restore", spec, "/later")  # the release still reads the index
     for first_copy in (tmp_path / "far/.volgraph/meta").glob("[io]*"):
         first_copy.unlink()
