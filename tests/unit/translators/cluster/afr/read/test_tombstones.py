@@ -41,7 +41,7 @@ def test_xattrop_of_zeros_blames_no_replica():
     scenarios.xattrop_of_zeros_blames_no_replica()
 
 
-@pytest.mark.parametrize("fop", ["lookup", "setxattr", "inodelk", "truncate", "link", "writev", "mkdir"])
+@pytest.mark.parametrize("fop", ["lookup", "setxattr", "inodelk", "open", "truncate", "link", "writev", "mkdir"])
 def test_second_client_that_saw_no_outage_gets_estale(fop):
     async def main():
         async with empty_tree() as tree:
