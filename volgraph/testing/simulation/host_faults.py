@@ -13,7 +13,7 @@ from enum import Enum
 import attrs
 
 from .history import HEALED_SECONDS
-from .plan import AFR, BRICK, CRASHES, NAMES, UNDONE_BY, Do, Fault, Go, Step, Tree, draw_step
+from .plan import AFR, BLOCKS, BRICK, CRASHES, NAMES, UNDONE_BY, Do, Fault, Go, Step, Tree, draw_step
 
 
 class HostFault(Enum):
@@ -107,10 +107,10 @@ OUTAGES = ((3.0, 8.0), (15.0, 20.0))
 def draw_host_workload(seed: int, clients: int = 2) -> list[list[Step]]:
     """Return a random workload for `draw_host_faults`.
 
-    Either the clients are busy and sync some writes much later, or one renames, overwrites and removes a few files.
+    The clients are busy, or each leaves one write unsynced during the faults, or one changes a file in each outage.
     """
     rng = random.Random(f"{seed}/host workload")
-    draw = rng.choice((_busy_steps, _sparse_steps))
+    draw = rng.choice((_busy_steps, _sparse_steps, _busy_steps, _unsynced_write))
     workload: list[list[Step]] = [[] for _ in range(clients)]
     for client, steps in enumerate(workload):
         now = 0.0
@@ -132,6 +132,10 @@ def _busy_steps(rng: random.Random, client: int) -> Iterator[tuple[float, Step]]
         hold = 10.0 if step.do is Do.WRITE and rng.random() < 0.3 else 0.0
         yield when + step.pause, attrs.evolve(step, hold=hold)
         when += step.pause + hold
+
+
+def _unsynced_write(rng: random.Random, client: int) -> Iterator[tuple[float, Step]]:
+    yield rng.uniform(8, 12), Step(0.0, Do.WRITE, rng.choice(NAMES[:2]), rng.randrange(BLOCKS), hold=BUSY_SECONDS)
 
 
 def _sparse_steps(rng: random.Random, client: int) -> Iterator[tuple[float, Step]]:
