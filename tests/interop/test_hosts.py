@@ -12,6 +12,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.gluster.volfiles import volume
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.storage.descriptors import low_limit, until_refused
@@ -202,3 +203,25 @@ async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(sta
             assert (await vol.health()).verdict == "degraded"
         await heal_until_healthy(vol)
     assert contents("disk/a") == contents("b") == {"f": b"new", "g": b"more"}
+
+
+@needs_root
+async def test_reload_leaves_frozen_disk_offline_until_it_thaws(stack):
+    stack.enter_context(file_system("disk", "ext4"))
+    remote = {"remote-host": "127.0.0.1", "remote-port": serve(stack, "b").port, "remote-subvolume": "brick"}
+
+    def spec(seconds):
+        near = volume("a", "storage/posix", {"directory": made("disk/a"), "io-timeout": seconds})
+        return volgraph.parse(near + volume("b", "protocol/client", remote) + volume("m", "cluster/afr", {}, *"ab"))
+
+    old, new = spec(4), spec(3)
+    async with volgraph.open(old, wait=HANG_SECONDS, reloadable=True) as vol:
+        await heal_until_healthy(vol)
+        await until(Path("disk/a/.glusterfs/volgraph.sock").exists)
+        with frozen("disk"):
+            await vol.write_bytes("f", b"old")
+            await wait_for_state(vol.graph.node("a"), State.DOWN)
+            await vol.reconfigure(new)
+            await vol.write_bytes("f", b"new")
+        await heal_until_healthy(vol)
+    assert contents("disk/a") == contents("b") == {"f": b"new"}

@@ -334,7 +334,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     @property
     def holds_disk(self) -> bool:
-        return self._opened is not None
+        return self._opened is not None or self._is_hung  # the call that hangs may be the open
+
+    @property
+    def _is_hung(self) -> bool:
+        return self.fault is not None and self.fault.code == HUNG
 
     @property
     def may_hang(self) -> bool:
@@ -409,7 +413,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 self._new_fd = lock_new(disk, self.directory)
                 self._claimed = BrickOwner.claim(disk, self.directory)  # another process may have just made it a brick
         except OSError as error:
-            if error.errno == errno.EBUSY:
+            if error.errno == errno.EBUSY and not self._may_start_down(error):
                 raise
 
     def unclaim_disk(self) -> None:
@@ -447,7 +451,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             await self._run(self._open)
         except OSError as error:
             self.fault = self._problem_of(error)
-            if error.errno not in _GONE or not self._in_cluster():
+            if not self._may_start_down(error):
                 if error.errno == errno.ENOENT and error.filename == self.directory:
                     with_remedies(error, (*self.fault.remedies, self._mkdir))
                 raise
@@ -457,6 +461,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             self._come_up()
         if not self.graph.options.dry_run:  # a health check writes
             self.tasks.start_daemon(self._watch.run())
+
+    def _may_start_down(self, error: OSError) -> bool:
+        """After a reload, a hung call of the previous node may still hold the lock. That is a disk failure too."""
+        return (error.errno in _GONE or (self._on_worker and cause_of(error) == HUNG)) and self._in_cluster()
 
     async def _run(self, call: Callable[[], None]) -> None:
         """Run `call` where fops run: on the worker thread, or inline."""
@@ -865,6 +873,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     async def stop(self) -> None:
         """Release the brick. If its disk hangs, the worker thread releases it when the disk responds."""
+        brick, is_responsive = self._opened, not self.fault or not (self._is_hung or self._may_hang)
         was_up, self.fault = not self.fault, self._offline("stopped", "stopped")
         self._forget_ejection()
         if was_up:
@@ -878,8 +887,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                     self._close_brick(written)
             else:
                 closed = self._worker.run_anyway(self._close_brick, was_up)
-                with anyio.move_on_after(self.io_timeout if was_up else 0):
+                with anyio.move_on_after(self.io_timeout if is_responsive else 0) as limit:
                     await closed
+                if brick is not None:
+                    brick.owner.is_hung = limit.cancelled_caught
         finally:
             self._worker.close()
             self._watch.checks.close()

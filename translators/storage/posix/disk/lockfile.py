@@ -20,8 +20,11 @@ from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import refusal
 from volgraph.graph.xdata import VERIFIER_BYTES
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
+
+from .diagnose import HUNG
 
 log = get_logger("posix")
 
@@ -72,6 +75,8 @@ class BrickOwner:
     """Whether other processes may use the brick through this one once its volume is up."""
     is_reservation: bool = False
     """Whether this only holds the lock for the next owner in this process."""
+    is_hung: bool = False
+    """Whether this owner has stopped, and keeps the lock only until a system call returns."""
     verifier: bytes = field(init=False, factory=lambda: os.urandom(VERIFIER_BYTES))
     """The write verifier. It passes from owner to owner, unless unsynced data may have been lost."""
     synced_ns: int = field(init=False, default=0)
@@ -112,6 +117,8 @@ class BrickOwner:
                 disk.flock(fd, lock | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 ours = _holders(disk, fd)
+                if any(each.is_hung for each in ours):
+                    raise refusal(errno.EBUSY, f"brick {directory}: a system call still hangs", cause=HUNG) from error
                 if not ours or not all(each.is_reservation for each in ours):
                     raise _busy(_read(disk, fd), directory, bool(ours)) from error
                 unlocked, fd = fd, disk.dup(ours[0].fd)  # a duplicate shares the lock
