@@ -238,9 +238,11 @@ class BrickHost:
                 self.gate.close()
             case Go.SNAPSHOT:
                 self._snapshot = deepcopy(self.store)
+                for inode in (*self._snapshot.inodes.values(), self._snapshot.parking):
+                    inode.pin()  # a file system flushes its cache into a snapshot
 
     async def roll_back(self) -> None:
-        """Stop the server, and revert its disk to what was durable at the last snapshot, or is now if there is none."""
+        """Stop the server, and revert its disk to the last snapshot. Without one, this is a power loss."""
         await self.kill("all")
         self.store = deepcopy(self._snapshot or self.store)
         self.store.lose("synced", self.rng)

@@ -80,7 +80,9 @@ def _scene_faults(rng: random.Random, kind: HostFault, disks: str, writer: str) 
         case HostFault.NO_DESCRIPTORS:
             text = "4 DISK exhausted; 7 DISK well"
         case HostFault.ROLLBACK:  # of one disk, and only if another has the data
-            text, victims = "4 DISK snapshot; 7 DISK rollback", victims[:1] if len(disks) > 1 else []
+            victims = victims[:1] if len(disks) > 1 else []
+            # The writer keeps running, because a mirror records a new generation when it closes.
+            text = f"4 DISK snapshot; 7 DISK rollback; 20 {writer} get x"
         case HostFault.CLOCK_JUMP:
             return [f"4 {host} clock {rng.choice(SKEWS):+}" for host in _some(rng, [*disks, writer])]
         case _:
