@@ -48,3 +48,13 @@ def test_scenario(scenario, kind):
 def test_history_tolerates_random_clocks(kind, seed, monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 4)
     run(scenarios.random_clocks, kind, seed)
+
+
+def test_lowering_keep_frees_space_after_the_clock_went_back():
+    async def scenario(hosts):
+        for contents in b"first", b"second", b"third":
+            await hosts.send(contents, pause=2 * HOUR)
+        await hosts.send(error=-YEAR, keep=60)
+        assert b"first" not in await hosts.versions()
+
+    run(scenario, "disk")

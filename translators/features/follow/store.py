@@ -689,7 +689,7 @@ class Store:
     async def expire_history(self) -> Reading:
         """Drop the versions that have been unused for `keep`, in credited time. Return the reading that decided."""
         history, reading = self.history, await self._read_clocks(recheck=True)
-        horizon = history.time_at_age(reading.age - self.keep_ns if self.keep_ns else TIME_MAX)
+        horizon = history.time_at_age(history.next_age(reading) - self.keep_ns if self.keep_ns else TIME_MAX)
         if await run_steps(history.expire(horizon)):
             log.info("%s: expiring the versions that have been unused for longer than keep", self.location)
             self.has_unsaved_history = True
