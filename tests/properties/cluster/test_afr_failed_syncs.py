@@ -121,3 +121,23 @@ async def test_inner_mirror_without_a_good_copy_is_rebuilt_from_above():
         await anyio.sleep(60)
         await assert_heals(vol)
         assert {brick.image()["/f"].content for brick in bricks} == {b"data"}
+
+
+@pytest.mark.parametrize("is_newer", [True, False])
+async def test_only_online_copy_is_rewritten_unless_an_offline_one_is_as_new(is_newer):
+    async with open_file(quorum_type="none") as (hosts, vol, file):
+        await file.pwrite(b"new.", 4)
+        await anyio.sleep(5)
+        await hosts.disconnect("app", "bc")
+        if is_newer:
+            await file.pwrite(b"N", 4)
+        with hosts.failing_writeback("a"):
+            assert await errno_of(file.fsync())
+            await anyio.sleep(1)
+        for _ in range(2):  # one starts the rewrite, and one reports that it may have lost data
+            await anyio.sleep(1)
+            assert await errno_of(file.fsync()) == errno.EIO
+        assert await errno_of(file.fsync()) == (0 if is_newer else errno.EIO)
+        await hosts.reconnect()
+        await assert_heals(vol)
+        assert hosts.on_disk() == {b"old.New." if is_newer else b"old.new."}

@@ -345,7 +345,7 @@ class DefaultFops(ProtocolFops):
         writes = unsynced.files.get(fd.gfid)
         done = await self._data.change(WHOLE, Translator.fsync, call, (fd, datasync), True, closes=True)
         if done.error is not None:
-            afr.healer.wake_later()
+            afr.protocol.repairs.rewrite_soon(fd.gfid)
             self._transactions.raise_sync_error(fd.gfid)
             raise done.error
         if writes is not None and writes.first_era != unsynced.era:

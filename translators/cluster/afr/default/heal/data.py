@@ -211,7 +211,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     sinks -= equal
     sources |= equal
     if source in failed:
-        await _rewrite_source(healing, source)
+        await rewrite_source(healing, source)
     log_data_heal(healing, source, sinks - postponed)
     await _mark_superseded(healing, source, sinks)
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
@@ -230,7 +230,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     return True
 
 
-async def _rewrite_source(healing: HealContext, source: int) -> None:
+async def rewrite_source(healing: HealContext, source: int) -> None:
     """Make what can be read of a copy durable, since its sync has failed and no other copy is better."""
     rule = "a sync failed on every current copy, so writes since the last successful one may be lost"
     healing.log(Step.OVERWRITE_DATA, [source], [source], rule)

@@ -29,7 +29,7 @@ from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, GfidLocat
 from ..read.lookup import lookup
 from ..state import DefaultMirror
 from .context import HealContext, HealDeferred, MembershipChanged, SplitBrain
-from .data import keep_edits
+from .data import keep_edits, rewrite_source
 from .entry import heal_one_entry, settle_in_doubt
 from .inode import heal_object
 from .renames import ancestors_on, forget_relocated
@@ -124,6 +124,25 @@ class CallerRepairs:
         if gfid not in self._being_compared:
             self._being_compared.add(gfid)
             self.afr.tasks.start(compare())
+
+    def rewrite_soon(self, gfid: Gfid) -> None:
+        """Have a file rewritten after a sync has failed, even if too few replicas are online for a heal."""
+        self.afr.healer.wake_later()
+        if len(self.afr.replicas.up) == 1 and not self.afr.healer.may_heal:
+            self.afr.tasks.start(self._rewrite_only_copy(gfid))
+
+    async def _rewrite_only_copy(self, gfid: Gfid) -> None:
+        """Rewrite the only online copy if it blames all others, so that none of them can become its source."""
+        healing = HealContext(self.afr, gfid, self.afr.replicas.own_call(), some_copies=True)
+        # The brick keeps its record after a failure, so the next sync fails and starts another attempt.
+        with suppress(HealDeferred, SplitBrain), best_effort(log), self.faults.as_errors(gfid):
+            await healing.inspect()
+            async with healing.holding(Kind.DATA, waits=True):
+                await healing.inspect()
+                for child, copy in healing.copies.items():
+                    others = set(range(len(self.afr.children))) - {child}
+                    if copy.record.sync_failed and all(copy.record.blames(other, [Kind.DATA]) for other in others):
+                        await rewrite_source(healing, child)
 
     async def keep_edits(self, gfid: Gfid) -> None:
         """Before a file is removed, save the out-of-band edits made on a replica that was offline as conflict copies.

@@ -677,6 +677,8 @@ class Transaction:
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
         self.sync_error = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
         self.set_outcome_unknown()
+        if refused:
+            self.afr.protocol.repairs.rewrite_soon(self.gfids[0])
         if kept & participants.good:
             self.note_success(refused)
             yield from self.record_blame(refused)
