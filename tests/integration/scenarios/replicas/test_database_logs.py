@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import volgraph
 from tests.support.scenarios.disk_mirrors import (
     common_files,
     files,
@@ -17,6 +18,8 @@ from tests.support.scenarios.disk_mirrors import (
     unmounted,
     write_replicated,
 )
+from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
+from volgraph.translators import Afr, Posix
 
 
 def download(vol, name: str, local: Path) -> dict[str, bytes]:
@@ -142,6 +145,50 @@ def test_database_moved_to_another_directory_is_not_overwritten_beside_its_log(a
         vol.heal("/one")
         assert conflict_names(vol.heal(full=True)).count("db") == 2
     assert files(a)["one/db"] == files(a)["two/db"] == b"old"
+
+
+@pytest.mark.parametrize("fop", ["create", "writev"])
+def test_one_history_of_which_each_replica_missed_a_part_is_no_conflict(a, b, fop) -> None:
+    write_replicated(a, b, db=b"old", **({} if fop == "create" else {"db-wal": b"old"}))
+    with unmounted(b):
+        write_replicated(a, b, db=b"newer")
+    full = FaultInjector("a", [Posix("disk", directory=a)])
+    with volgraph.open_sync(Afr("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
+        full.decide = lambda moment: failing(errno.ENOSPC) if moment.fop == fop else OK
+        vol.write_bytes("/db-wal", b"its log")
+        full.decide = lambda moment: OK
+        assert files(a).get("db-wal") != b"its log"
+        assert (vol.read_bytes("/db"), vol.read_bytes("/db-wal")) == (b"newer", b"its log")
+    assert healed_files(a, b) == {"db": b"newer", "db-wal": b"its log"}
+
+
+def test_log_is_refused_if_only_a_stale_replica_can_create_it(a, b) -> None:
+    write_replicated(a, b, db=b"old")
+    with unmounted(b):
+        write_replicated(a, b, db=b"newer")
+    full = FaultInjector("a", [Posix("disk", directory=a)])
+    with volgraph.open_sync(Afr("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
+        full.decide = lambda moment: failing(errno.ENOSPC) if moment.fop in ("create", "inodelk") else OK
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+            vol.write_bytes("/db-wal", b"its log")
+    assert healed_files(a, b) == {"db": b"newer"}
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_source_may_be_the_replica_that_removed_or_renamed_the_database(a, b, is_renamed) -> None:
+    write_replicated(a, b, **{"x": b"old", "x-wal": b"old log"})
+    with unmounted(b), open_disk_mirror(a, b) as vol:
+        vol.write_bytes("/x", b"newer")
+        for suffix in ("", "-wal"):
+            vol.rename(f"/x{suffix}", f"/y{suffix}") if is_renamed else vol.unlink(f"/x{suffix}")
+    with unmounted(a):
+        write_replicated(a, b, **{"x-wal": b"log of b"})
+    winner = files(a)
+    with open_disk_mirror(a, b) as vol:
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+            vol.read_bytes("/y-wal" if is_renamed else "/x-wal")
+        assert vol.heal(resolve="source=a").clean
+    assert common_files(a, b) == {**winner, "x.conflict-b": b"old", "x.conflict-b-wal": b"log of b"}
 
 
 def test_database_that_other_replica_only_read_is_no_conflict(a, b) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -42,6 +42,7 @@ from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import HintedLoc
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
+from volgraph.translators.common.cluster import DATABASE_LOGS
 from volgraph.translators.common.missed_changes import expected_by, expecting
 
 from ..mirror.changelog import NO_REPLICAS, without_own
@@ -57,6 +58,7 @@ from .inspection import readable_copies
 from .read.inode_read import good_copies, quorum_copies, read, read_shared_file, settle_inode
 from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
+from .reconcile.databases import heal_database_of_new_log
 from .state import DefaultMirror
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
@@ -102,6 +104,7 @@ class DefaultFops(ProtocolFops):
         if made.iatt.gfid == call.asked("gfid-req"):
             fd.gfid = made.iatt.gfid
             self._transactions.adopt(fd)
+            await self._check_new_log(call, loc, made, done.blame)
         else:
             made = await self._entries.reply_for_existing(call, done)
             if flags & os.O_TRUNC:
@@ -115,10 +118,18 @@ class DefaultFops(ProtocolFops):
         afr, replicas = self._afr, self._afr.replicas
         era = replicas.unsynced.era
         made = await self._entries.make(loc, Translator.mknod, call, loc, mode, rdev, umask)
+        if loc.name.endswith(DATABASE_LOGS):
+            await self._check_new_log(call, loc, made, replicas.last_stale(made.iatt.gfid))
         if call.xdata and call.xdata.get(CONTENTS_KEY) and not afr.is_inner:
             holders = replicas.last_readable(made.iatt.gfid) - afr.suspects.children
             replicas.unsynced.written(made.iatt.gfid, call.client, era, holders)
         return made
+
+    async def _check_new_log(self, call: Call, loc: Loc, made: Made, missed_by: Collection[int]) -> None:
+        """Remove a new log and raise EIO if it exists only beside stale copies of its database."""
+        if not await heal_database_of_new_log(self._afr, loc, made.iatt, missed_by):
+            await self.unlink(call.with_xdata(None), Loc(made.iatt.gfid, parent=loc.parent, name=loc.name), 0)
+            raise fail(errno.EIO, f"{self._afr.name}: no replica with the current database can create its log")
 
     def _with_arbiter_xdata(self, call: Call, name: bytes) -> Call:
         """Return the call for creating a file with this name, so that every copy lists its arbiters from the start."""

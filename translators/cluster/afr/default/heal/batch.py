@@ -82,8 +82,8 @@ from ..journal import contents_pre_images, matches_journal
 from ..state import DefaultMirror
 from .context import HealContext, HealedFile
 from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
-from .databases import may_merge_histories
-from .renames import find_missing_name
+from .databases import needs_own_heal
+from .renames import find_missing_name, sinks_with_archive
 from .run import Run
 from .sources import may_hide_an_edit
 
@@ -510,7 +510,9 @@ class Batch:
         source, sinks = min(file.need.sources), file.need.to_write
         with best_effort(log):  # the file is healed individually
             is_renamed = await find_missing_name(file.healing, source, sinks) is not None
-            return not is_renamed and not await may_merge_histories(file.healing, sinks)
+            if is_renamed or await sinks_with_archive(file.healing, source, sinks):
+                return False
+            return not await needs_own_heal(file.healing, sinks)
         return False
 
     # --- steps for one file ------------------------------------------------------------------------------------------

@@ -39,32 +39,55 @@ async def _was_any_used_alone(healing: HealContext, sinks: Collection[int]) -> b
     return True
 
 
-async def may_merge_histories(healing: HealContext, sinks: Collection[int]) -> bool:
-    """Return whether a complete copy of a file would be overwritten on a replica that has changes of its own."""
+async def _merged_places(healing: HealContext, sinks: Collection[int]) -> list[tuple[Gfid, bytes]]:
+    """Return a file's locations if a complete copy would be overwritten on a replica that has changes of its own."""
     created = healing.run.findings.empty_files.get(healing.gfid, ())
     complete = [sink for sink in sinks if sink not in created and not any(healing.copies[sink].record.incomplete)]
-    return await _was_any_used_alone(healing, complete)
+    places = dict[tuple[Gfid, bytes], None]()
+    if await _was_any_used_alone(healing, complete):
+        for child in sorted(healing.copies):
+            with ignoring(log, *DEFINITE):  # it has no name there
+                place = await healing.place_on(child)
+                places[place.parent, place.name] = None
+    return list(places)
+
+
+async def _directory_in_conflict(healing: HealContext, places: Collection[tuple[Gfid, bytes]]) -> Gfid | None:
+    """Return the directory of a diverged database that the file belongs to, or None."""
+    has_other_names = any(copy.iatt.nlink > 1 for copy in healing.copies.values())  # also during the heal of a rename
+    logs = await _journaled_logs(healing) if places and has_other_names else []
+    for parent, name in [*places, *logs]:
+        database = await diverged_database(healing.afr, parent, name)
+        if database is not None and healing.gfid in database.gfids:
+            return parent
+    return None
+
+
+async def needs_own_heal(healing: HealContext, sinks: Collection[int]) -> bool:
+    """Return whether a file must leave its batch, for `check_file_merge` to block it or to report a merge."""
+    places = await _merged_places(healing, sinks)
+    if await _directory_in_conflict(healing, places) is not None:
+        return True
+    findings, everyone = healing.run.findings, healing.copies.keys()
+    for parent, _ in places:
+        receivers = findings.receivers.setdefault(parent, set())
+        was_merged = receivers >= everyone
+        receivers.update(sinks)
+        if receivers >= everyone and not was_merged:
+            return True
+    return False
 
 
 async def check_file_merge(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Before the data heal of a file, raise HealBlocked if it belongs to a diverged database on any replica."""
-    if not await may_merge_histories(healing, lacking(healing.found) & healing.copies.keys()):
-        return
-    places = dict[tuple[Gfid, bytes], None]()
-    for child in sorted(healing.copies):
-        with ignoring(log, *DEFINITE):  # it has no name there
-            place = await healing.place_on(child)
-            places[place.parent, place.name] = None
-    has_other_names = any(copy.iatt.nlink > 1 for copy in healing.copies.values())  # also during the heal of a rename
-    for parent, name in (*places, *(await _journaled_logs(healing) if has_other_names else ())):
-        database = await diverged_database(healing.afr, parent, name)
-        if database is not None and healing.gfid in database.gfids:
-            if parent not in healing.run.findings.to_compare:
-                healing.request_comparison(parent)
-                found(parent)
-                healing.progress = True
-            raise HealBlocked(f"{DIVERGED}; that conflict must be resolved first")
-    if not (direction := healing.direction(Kind.DATA)).split:
+    places = await _merged_places(healing, lacking(healing.found) & healing.copies.keys())
+    if (directory := await _directory_in_conflict(healing, places)) is not None:
+        if directory not in healing.run.findings.to_compare:
+            healing.request_comparison(directory)
+            found(directory)
+            healing.progress = True
+        raise HealBlocked(f"{DIVERGED}; that conflict must be resolved first")
+    if places and not (direction := healing.direction(Kind.DATA)).split:
         for parent, _ in places:
             await report_merge(healing, parent, direction.sinks)
 
@@ -86,10 +109,13 @@ async def report_merge(healing: HealContext, directory: Gfid, sinks: Collection[
     """Note that the sinks receive changes in a directory. Once every replica has, remark on the merge."""
     if not await _was_any_used_alone(healing, sinks):
         return
-    receivers = healing.run.findings.receivers.setdefault(directory, set())
-    is_reported = receivers.issuperset(healing.members) or directory in healing.run.results.remarks
+    findings = healing.run.findings
+    receivers = findings.receivers.setdefault(directory, set())
     receivers.update(sinks)
-    if receivers.issuperset(healing.members) and not is_reported:
+    if not receivers.issuperset(healing.members) or directory in findings.reported_merges:
+        return
+    findings.reported_merges.add(directory)
+    if directory not in healing.run.results.remarks:  # otherwise a more specific one describes the merge
         path = await path_of_directory(healing.afr, directory) or b"its directory"
         healing.remark(path, f"merged changes that were made separately on {healing.names(healing.members)}")
 
@@ -112,23 +138,29 @@ async def record_conflict(healing: HealContext, database: DivergedDatabase) -> N
 
 
 async def choose_version(healing: HealContext, database: DivergedDatabase) -> int:
-    """Return the replica whose files the policy keeps. Each counts by its largest or newest file. Raises Undecided."""
+    """Return the replica whose files the policy keeps. Raises Undecided."""
     if not healing.policy.decides or healing.run.request.name not in (b"", *database.files):
         raise Undecided
     copies = [(child, copy) for each in database.files.values() for child, copy in each.items()]
-    complete = database.files[database.name].keys() - {child for child, copy in copies if any(copy.record.incomplete)}
-    if not complete:
+    whole = set(healing.members) - {child for child, copy in copies if any(copy.record.incomplete)}
+    named = [child for child in whole if healing.name(child) == healing.policy.source]  # it may have removed them
+    winner = named[0] if named else _choose_by_rule(healing, database, whole & database.files[database.name].keys())
+    for child, copy in copies:
+        if child != winner and not healing.policy.discard and await has_more_blocks(healing, child, copy.iatt.gfid):
+            raise Undecided(CANNOT_BE_KEPT)
+    return winner
+
+
+def _choose_by_rule(healing: HealContext, database: DivergedDatabase, candidates: Collection[int]) -> int:
+    """Apply the policy to each candidate's largest or newest file."""
+    if not candidates:
         raise Undecided("no replica has a complete version")
 
     def rank(iatt: Iatt) -> int:
         return iatt.size if healing.policy.rule == "largest" else iatt.mtime_ns
 
-    versions = {child: max(database.version_on(child).values(), key=rank) for child in sorted(complete)}
-    (winner,) = healing.chosen(versions, [frozenset([child]) for child in versions])
-    for child, copy in copies:
-        if child != winner and not healing.policy.discard and await has_more_blocks(healing, child, copy.iatt.gfid):
-            raise Undecided(CANNOT_BE_KEPT)
-    return winner
+    versions = {child: max(database.version_on(child).values(), key=rank) for child in sorted(candidates)}
+    return min(healing.chosen(versions, [frozenset([child]) for child in versions]))
 
 
 async def keep_version(healing: HealContext, database: DivergedDatabase, winner: int) -> dict[bytes, dict[int, Iatt]]:

@@ -102,6 +102,9 @@ async def _behind(afr: DefaultMirror, parent: Gfid, name: bytes, copies: Mapping
     behind = _missed_writes(afr, copies)
     gfids = {child: copies[child].iatt.gfid if child in copies else NULL_GFID for child in afr.replicas.up}
     if len(set(gfids.values())) > 1:
+        for gfid in sorted(set(gfids.values()) - {NULL_GFID}):  # a replica may have written it under another name
+            outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid))
+            behind |= _missed_writes(afr, copies_of(afr.replicas.keys, outcomes.definite(DEFINITE)))
         for child, pre_image in (await pre_images_at(afr, afr.replicas.own_call(), parent, name)).items():
             if child not in gfids or pre_image == LACKED:
                 continue
@@ -112,7 +115,32 @@ async def _behind(afr: DefaultMirror, parent: Gfid, name: bytes, copies: Mapping
 
 
 def _missed_writes(afr: DefaultMirror, copies: Mapping[int, Copy]) -> set[int]:
-    return {child for child in afr.replicas.up for copy in copies.values() if copy.record.pending[child][Kind.DATA]}
+    """Return the replicas that are blamed for a file's data, and may have been used alone since.
+
+    A partial copy, as after a failed write or during a heal, is never served, so no second history builds on it.
+    """
+    usable = afr.replicas.up - {child for child, copy in copies.items() if any(copy.record.incomplete)}
+    return {child for child in usable for copy in copies.values() if copy.record.pending[child][Kind.DATA]}
+
+
+async def heal_database_of_new_log(afr: DefaultMirror, loc: Loc, new: Iatt, missed_by: Collection[int]) -> bool:
+    """If an online replica has failed to create a log, heal the database. Return whether the log may be used.
+
+    Some replica must have both. Otherwise each would lack a part of one history, which would look like two. It is too
+    late for a heal if the log was created with contents.
+    """
+    if not loc.name.endswith(DATABASE_LOGS) or afr.replicas.up.isdisjoint(missed_by) or not may_diverge(afr):
+        return True
+    name, holders = database_of(loc.name), afr.replicas.up.difference(missed_by)
+    try:
+        copies = await _files_at(afr, loc.parent, name)
+        if copies and not new.size and holders <= _missed_writes(afr, copies):
+            await afr.protocol.repairs.heal_now(copies[min(copies)].iatt.gfid)
+            copies = await _files_at(afr, loc.parent, name)
+    except OSError as error:  # the replica that failed is unusable, so the caller continues without it
+        log_ignored(log, error)
+        return True
+    return not holders <= _missed_writes(afr, copies)
 
 
 async def refuse_diverged_database(afr: DefaultMirror, loc: Loc, outcomes: Lookups) -> None:
