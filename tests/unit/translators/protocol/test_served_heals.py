@@ -158,7 +158,7 @@ def test_restored_entries_are_reported_even_if_another_client_heals(backend: str
                 await add_restored_entries(vol.graph, old, report)
             back = {f"{item.path}/{each.path.decode()}" for item in report.healed for each in item.came_back}
             assert back == {f"/d/{number}" for number in range(1, 10)} | {f"/gone/{n}" for n in range(10)} | {"//gone"}
-            assert await other.listdir("/d") == [str(number) for number in range(10)]
+            assert sorted(await other.listdir("/d")) == [str(number) for number in range(10)]
 
     run(main, 1, backend)
 
