@@ -61,6 +61,7 @@ class ObjectResolver:
 
     node: PosixLifecycle
     open_slots: set[Slot]
+    _highest_descriptor: int = field(init=False, default=0)
     _has_warned: bool = field(init=False, default=False)
 
     def found(self, loc: Loc) -> Found:
@@ -84,6 +85,7 @@ class ObjectResolver:
         """Register `slot` as this node's state for `fd`."""
         node = self.node
         fd.slots[node] = slot
+        self._highest_descriptor = max(self._highest_descriptor, slot.fd)
         self.open_slots.add(slot)
         if isinstance(slot, OpenFile):
             node.brick.opened(slot.gfid)
@@ -101,8 +103,11 @@ class ObjectResolver:
             raise fail(errno.EINVAL, "this fd is already open")
 
     def check_reserve(self, call: Call) -> None:
-        """Raise EMFILE if another open file would take a descriptor from the reserve. Call this before any change."""
-        if is_available(Use.INTERNAL if call.internal else Use.FILE):
+        """Raise EMFILE if another open file would take a descriptor from the reserve. Call this before any change.
+
+        The check costs two system calls, so it begins once a file has had a descriptor in the upper half of the range.
+        """
+        if 2 * self._highest_descriptor < soft_limit() or is_available(Use.INTERNAL if call.internal else Use.FILE):
             return
         fact = f"{self.node.name}: the process is near its limit of {soft_limit():,} open files"
         if not self._has_warned:
