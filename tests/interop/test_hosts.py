@@ -18,7 +18,7 @@ from tests.support.scenarios.serving import ServerProcess
 from tests.support.storage.descriptors import low_limit, until_refused
 from tests.support.storage.disk_faults import wait_for_state
 from tests.support.storage.file_systems import file_system
-from tests.support.waiting import HANG_SECONDS, until
+from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
@@ -194,7 +194,6 @@ async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(sta
     async with opened([near, *map(client, servers)], strict) as vol:
         await vol.write_bytes("f", b"old")
         await heal_until_healthy(vol)
-        await until(Path("disk/a/.glusterfs/volgraph.sock").exists)
         with frozen("disk"):
             await vol.write_bytes("f", b"new")
             await vol.write_bytes("g", b"more")
@@ -217,7 +216,6 @@ async def test_reload_leaves_frozen_disk_offline_until_it_thaws(stack):
     old, new = spec(4), spec(3)
     async with volgraph.open(old, wait=HANG_SECONDS, reloadable=True) as vol:
         await heal_until_healthy(vol)
-        await until(Path("disk/a/.glusterfs/volgraph.sock").exists)
         with frozen("disk"):
             await vol.write_bytes("f", b"old")
             await wait_for_state(vol.graph.node("a"), State.DOWN)

@@ -346,7 +346,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
 
     @property
     def was_interrupted(self) -> bool:
-        return self._opened is not None and not self.fault and not self._opened.owner.ended_cleanly
+        return self._opened is not None and not self.fault and self._opened.owner.was_interrupted
 
     # --- where fops run ----------------------------------------------------------------------------------------------
 

@@ -75,6 +75,8 @@ class BrickOwner:
     """Whether other processes may use the brick through this one once its volume is up."""
     is_reservation: bool = False
     """Whether this only holds the lock for the next owner in this process."""
+    was_interrupted: bool = False
+    """Whether there was an earlier owner, and it did not shut down cleanly."""
     is_hung: bool = False
     """Whether this owner has stopped, and keeps the lock only until a system call returns."""
     verifier: bytes = field(init=False, factory=lambda: os.urandom(VERIFIER_BYTES))
@@ -129,6 +131,7 @@ class BrickOwner:
             has_lost_cache = unclean and _may_have_lost_cache(disk, fd, last)
             suspect = last.get("suspect") == "1" or has_lost_cache
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
+            owner.was_interrupted = unclean
             with suppress(KeyError, ValueError):  # the record is torn, or from an earlier release
                 owner.synced_ns = time.time_ns() if not unclean else int(last["synced"])
                 if not has_lost_cache:
