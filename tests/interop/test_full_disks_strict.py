@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 import volgraph
+from tests.support.cases import soak
 from tests.support.cluster.strict_healing import StrictVolume
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
@@ -44,7 +45,13 @@ async def s(disks, request):
         yield StrictVolume(vol, afr, links, bricks)
 
 
-def fill_disks():
+@pytest.fixture(params=[0, *map(soak, range(1, 16))])
+def free_blocks(request):
+    """The space that is left decides which write to the sidecar fails first."""
+    return request.param
+
+
+def fill_disks(free_blocks):
     for name in "abc":
         with open(f"{name}/filler", "ab", buffering=0) as filler:
             for size in 1 << 20, 4096, 4096:
@@ -52,16 +59,19 @@ def fill_disks():
                     while True:
                         os.posix_fallocate(filler.fileno(), filler.seek(0, os.SEEK_END), size)
                 os.fsync(filler.fileno())
+            if free_blocks:
+                filler.truncate(filler.seek(0, os.SEEK_END) - 4096 * free_blocks)
+                os.fsync(filler.fileno())
 
 
 @pytest.mark.parametrize(("before", "during"), [("", ""), ("", "c"), ("c", "a")], ids=["healthy", "outage", "rolling"])
-async def test_unlink_frees_space_on_full_disks(s, before, during):
+async def test_unlink_frees_space_on_full_disks(s, before, during, free_blocks):
     await s.cut(before)
     for number in range(15):
         await s.vol.mkdir(f"/d/directory{number}")
         await s.vol.write_bytes(f"/d/file{number}", b"x")
     await s.cut(during)
-    fill_disks()
+    fill_disks(free_blocks)
     await s.vol.unlink("/d/big")
     await s.afr.protocol.sweeper.catch_up()
     assert shutil.disk_usage("b").free > BIG // 2
@@ -69,12 +79,12 @@ async def test_unlink_frees_space_on_full_disks(s, before, during):
     assert (await s.vol.heal()).clean
 
 
-async def test_file_whose_recovery_needs_space_can_be_removed(s):
+async def test_file_whose_recovery_needs_space_can_be_removed(s, free_blocks):
     await s.cut("c")
     async with await s.vol.open("/d/big", "ab") as file:
         await file.write(b"x" * BIG)
     await s.cut("a")
-    fill_disks()
+    fill_disks(free_blocks)
     with pytest.raises(OSError, match="No space"):
         await s.vol.chmod("/d/big", 0o600)
     await s.vol.rmtree("/d")

@@ -621,7 +621,7 @@ class Brick:
                         if old_parent != new_parent:
                             self.unsynced_handles.named(old_parent, source.gfid)
                     at = where(self.fd, handle_name(source.gfid))
-                    self.metadata.after_rename(source, at, old, new)
+                    self.ballast.lend(partial(self.metadata.after_rename, source, at, old, new))
         if failed is not None:
             raise failed
 
