@@ -409,6 +409,13 @@ async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd
     return is_healthy(afr, [target.gfid])
 
 
+class FlagCheck(Change[Xattrs]):
+    """Reads the counters after a flag was changed without a transaction, and blames the replicas that missed that."""
+
+    def _only_reads(self) -> bool:
+        return False
+
+
 async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
     """Send the change to all replicas without a transaction.
 
@@ -427,7 +434,7 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
     # It only reads, so it builds on no earlier change.
     transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
     transaction.drop(dict(enumerate(outcomes)))
-    change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
+    change: Change[Xattrs] = FlagCheck(transaction, call, _fop(target), (target, ADD, _reading(values)))
     return (await run_single_change(change)).reply
 
 
