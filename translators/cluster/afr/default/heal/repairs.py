@@ -137,6 +137,8 @@ class CallerRepairs:
         # The brick keeps its record after a failure, so the next sync fails and starts another attempt.
         with suppress(HealDeferred, SplitBrain), best_effort(log), self.faults.as_errors(gfid):
             await healing.inspect()
+            if not any(copy.record.sync_failed for copy in healing.copies.values()):
+                return
             async with healing.holding(Kind.DATA, waits=True):
                 await healing.inspect()
                 for child, copy in healing.copies.items():
