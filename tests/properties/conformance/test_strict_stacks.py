@@ -29,6 +29,7 @@ NOT_WHILE_ROLLING = {
     "unlinked_open_file_supports_every_fd_fop": "a replica that has destroyed the file cannot open it again",
     "rename_replaces_existing_file_or_empty_directory": "no heal copies the replaced, open file",
     "readdir_resumed_at_any_offset_returns_same_remainder": "after a rewind, another replica has other offsets",
+    "setattr_rejects_out_of_range_ids_and_timestamps": "another replica has dated the new file by its own clock",
 }
 
 
