@@ -1,7 +1,7 @@
 """The process's reserve of file descriptors.
 
-The kernel always assigns the lowest free number. The highest numbers below the limit therefore stay free if nothing
-that is held for long may take them, and nobody has to count the descriptors in use.
+The kernel always assigns the lowest free number. The highest numbers below the limit stay free if nothing
+that is held for long may take them, so the descriptors in use need not be counted.
 """
 
 from __future__ import annotations
