@@ -48,6 +48,9 @@ As an exception, a sidecar that loses power may lose the record of an applicatio
 STILL_LINKED_KEY = "volgraph-still-linked"
 """Present in the reply to an unlink or rename if the file that lost a name has another, and so was not parked."""
 
+NAMED_ONLY_KEY = "volgraph-named-only"
+"""In an open, opendir, inodelk or entrylk: a parked object gives ESTALE. Bricks before 0.4.0 ignore the key."""
+
 
 def removal_xdata(gfid: Gfid, is_parked: bool) -> dict[str, bytes | int]:
     """Return what a reply reports about an object that has lost a name."""
