@@ -448,6 +448,10 @@ def cluster_above(node: Translator) -> Translator | None:
     return next((cluster for cluster in above if cluster is not None), None)
 
 
+def is_below_a_mirror(node: Translator) -> bool:
+    return any(Capability.XATTROP in each.needs or is_below_a_mirror(each) for each in node.parents)
+
+
 def implementation_of(node: Translator, protocol: type[P]) -> P | None:
     """Return the object that implements a protocol of `volgraph.graph.admin` for this very node, or None."""
     hook, owner = find_hook(node, "implementation")

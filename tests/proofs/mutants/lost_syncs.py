@@ -9,6 +9,7 @@ from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
 from tests.support.cluster.lost_syncs import LARGE, append_and_idle, open_file
 from volgraph.translators.cluster.afr.mirror.unsynced import UnsyncedWrites
 from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.protocol.client.unsynced import UnsyncedFiles
 from volgraph.translators.storage.failed_syncs import FailedSyncs
 
 
@@ -21,8 +22,8 @@ async def writeback_fails_on_one_replica(strict: bool) -> None:
         require(hosts.on_disk() == {LARGE}, "acked-writes-kept", "the disk of a healed replica lacks fsynced data")
 
 
-async def client_outlives_power_loss(strict: bool) -> None:
-    async with open_file(strict) as (hosts, vol, file):
+async def client_outlives_power_loss(**kind) -> None:
+    async with open_file(**kind) as (hosts, vol, file):
         await append_and_idle(file)
         await hosts.crash("abc")
         is_truthful = await fails(file.fsync()) or await vol.read_bytes("/f") == b"old.new."
@@ -55,5 +56,11 @@ LOST_SYNCS = (
         "a recovery from an unverified copy does not end the era",
         partial(mock.patch.object, rules, "term_floor", return_value=0),
         by_scenario(partial(client_outlives_power_loss, strict=True)),
+    ),
+    Mutant(
+        "D05",
+        "a client without a mirror ignores the new write verifier of its server",
+        partial(mock.patch.object, UnsyncedFiles, "learn"),
+        by_scenario(partial(client_outlives_power_loss, via="server")),
     ),
 )

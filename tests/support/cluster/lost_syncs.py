@@ -13,6 +13,7 @@ LARGE = bytes(range(1, 256)) * 4200
 """More than one block of a heal, which therefore compares a remote sink."""
 IDLE_SECONDS = 5
 """Long enough for an eager lock to end, and for a client to reconnect."""
+WHERE = {"remote_port": 24007, "reconnect_interval": 0.5}
 
 
 class Hosts:
@@ -30,13 +31,27 @@ class Hosts:
             await self.stack.enter_async_context(volgraph.Graph(server, simulated(1, host, self.network)))
 
     async def client(self, name="app", **options):
-        where = {"remote_port": 24007, "reconnect_interval": 0.5}
-        children = [Client(host, remote_host=host, remote_subvolume=host, **where) for host in "abc"]
-        mirror = Afr("mirror", children, strict_writes=self.strict, **{"self_heal_daemon": False, **options})
-        self.clients.append(name)
-        vol = await self.stack.enter_async_context(volgraph.open(mirror, seams=simulated(1, name, self.network)))
+        return await self._open(name, self._mirror(name, **options))
+
+    def _mirror(self, client, **options):
+        self.clients.append(client)
+        children = [Client(host, remote_host=host, remote_subvolume=host, **WHERE) for host in "abc"]
+        return Afr("mirror", children, strict_writes=self.strict, **{"self_heal_daemon": False, **options})
+
+    async def _open(self, name, top):
+        vol = await self.stack.enter_async_context(volgraph.open(top, seams=simulated(1, name, self.network)))
         await anyio.sleep(1)
         return vol
+
+    async def gateway(self, host):
+        """Serve a mirror of the three servers from another host."""
+        server = Server("server", [self._mirror(host)], listen_port=24007, auth={"mirror": "*"})
+        await self.stack.enter_async_context(volgraph.Graph(server, simulated(1, host, self.network)))
+
+    async def plain_client(self, hosts, volume):
+        """Open a client that has no mirror of its own."""
+        self.clients.append("app")
+        return await self._open("app", Client("far", remote_host=hosts, remote_subvolume=volume, **WHERE))
 
     def on(self, hosts):
         return [brick for host in hosts for brick in self.bricks[host]]
@@ -81,12 +96,21 @@ class Hosts:
 
 
 @asynccontextmanager
-async def open_file(strict=False, nested=False, **options):
-    """Yield the hosts, a client, and its open file /f, which durably holds `old.`."""
+async def open_file(strict=False, nested=False, via=None, **options):
+    """Yield the hosts, a client, and its open file /f, which durably holds `old.`.
+
+    With `via`, the client has no mirror. It uses "server" a, or the "gateways" east and west.
+    """
     async with AsyncExitStack() as stack:
         hosts = Hosts(stack, strict, nested)
         await hosts.serve()
-        vol = await hosts.client(**options)
+        if via == "gateways":
+            for host in ("east", "west"):
+                await hosts.gateway(host)
+                await anyio.sleep(1)
+            vol = await hosts.plain_client("east,west", "mirror")
+        else:
+            vol = await (hosts.plain_client("a", "a") if via else hosts.client(**options))
         file = await stack.enter_async_context(vol.open("/f", "w+"))
         await file.pwrite(b"old.", 0)
         await file.fsync()

@@ -20,7 +20,9 @@ from volgraph.graph import (
     Buffer,
     Call,
     Capability,
+    Changed,
     ChangesWanted,
+    ChildChanged,
     ChildDown,
     ChildUp,
     Contention,
@@ -70,8 +72,9 @@ from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
-from volgraph.graph.translator import cluster_above, exporting_server
+from volgraph.graph.translator import cluster_above, exporting_server, is_below_a_mirror
 from volgraph.graph.xdata import MISSED_KEY, PATH_HINT_KEY
+from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, ModeUser
 
@@ -95,6 +98,7 @@ from .handshake import (
     reason_of,
 )
 from .locks import ForwardedLocks, LongWaits, anonymous, wire_owner
+from .unsynced import UnsyncedFiles
 from .xdata import SharedLookups, is_unreadable, without_unlisted
 
 if TYPE_CHECKING:
@@ -133,7 +137,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper, BrickEndpoint):
+class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper, BrickEndpoint, LossReporter):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
@@ -148,7 +152,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
 
     When the connection ends, all calls in flight fail with ENOTCONN, and the node is down until it has reconnected. The
     server releases the client's locks, so a file through which an fcntl lock was held fails with EBADFD until it is
-    closed (see `strict-locks`).
+    closed (see `strict-locks`). If a brick of the volume has also lost power, the next fsync of each file with unsynced
+    writes fails once with EIO.
 
     `ping-timeout` is also the client's lease (10 s if it is 0). If the client is silent for longer, because it is
     suspended or its event loop is blocked, a server disconnects it as soon as another client wants one of its locks.
@@ -254,6 +259,9 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
     """While a session that was lost in a stall is being replaced: when callers stop waiting for that."""
     _accepts_contents: bool = attrs.field(init=False, default=False)
     """Whether the server accepted `mknod` with inline contents when it was last connected."""
+    _losses: LossState = attrs.field(init=False, default=LossState())
+    _unsynced: UnsyncedFiles = attrs.field(init=False)
+    _tracks_writes: bool = attrs.field(init=False, default=False)
 
     remote: ClassVar[bool] = True
     children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
@@ -275,6 +283,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
 
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)
+        self._unsynced = UnsyncedFiles(self._fds.gfids)
         self._candidates = [Candidate(endpoint) for endpoint in parse_endpoints(self.remote_host)]
         self._long_waits = LongWaits(self, self.server, self.endpoint.port is None)
         self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
@@ -405,7 +414,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             with anyio.fail_after(limit):
                 await attach(calls, self.remote_subvolume, self._attach_options(), self._set_remote_state)
                 self._attached, self._was_admitted = calls, True
-                self._accepts_contents = calls.limits.contents
+                self._learn_limits(calls.limits)
                 self._subscribe_to_changes()
                 await self._fds.reopen(calls)
         except BaseException:
@@ -543,9 +552,21 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
     def _update_limits(self, reader: Reader) -> None:
         calls = self._tried  # the callback can arrive before the task that attaches has resumed
         if calls is not None and calls.limits.known:
-            calls.limits = handshake.read_child_up(reader)
-            self._accepts_contents = calls.limits.contents
+            old, calls.limits = calls.limits, handshake.read_child_up(reader)
+            self._learn_limits(calls.limits)
+            if self._ready is not None and calls.limits.losses.alerts != old.losses.alerts:
+                self._losses = self._losses._replace(alerts=self._losses.alerts + 1)
+                self.rise(ChildChanged(self))
             self.graph.node_changed()  # a server above this node updates its own clients
+
+    def _learn_limits(self, limits: handshake.Limits) -> None:
+        self._accepts_contents = limits.contents
+        self._losses = self._losses._replace(verifiers=limits.losses.verifiers)
+        self._unsynced.learn(limits.losses.verifiers)
+
+    @property
+    def loss_state(self) -> LossState:
+        return self._losses
 
     @property
     def server(self) -> str:
@@ -593,7 +614,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         elif self._remote_state is State.DOWN:
             self._go_down(Failure.VOLUME_DOWN, f"{self.remote_subvolume} is down on the server")
         elif self._ready is None:
-            self._ready = self._attached
+            self._ready, self._tracks_writes = self._attached, not is_below_a_mirror(self)
+            self._unsynced.came_up()
             for each in self._candidates:
                 each.failure = None
             self.rise(ChildUp(self))
@@ -749,6 +771,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         pending = self._ready.fop(procedure, call, wire_owner(call), args, self._fds.number)
         if procedure.locks:
             self._follow_lock(procedure, call, args, pending)
+        elif self._tracks_writes:
+            self._unsynced.follow(procedure.fop, call, args, pending)
         return pending
 
     def send_now(self) -> None:
@@ -917,6 +941,9 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         if to_glusterfs and needs_second_fd(fd.slots.get(self)):
             return started(append(self, call, fd, data, offset, flags), self.tasks)
         return self._wind(BY_FOP["writev"], call, fd, data, offset, flags)
+
+    def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
+        return self._unsynced.follow_sync(fd.gfid, self._wind(BY_FOP["fsync"], call, fd, datasync))
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         return self._listing(BY_FOP["readdir"], call, fd, size, offset)

@@ -63,6 +63,9 @@ class OpenFds:
     def __len__(self) -> int:
         return len(self._fds)
 
+    def gfids(self) -> set[Gfid]:
+        return {slot.gfid for slot in self._fds.values()}
+
     def number(self, fd: Fd) -> int:
         """Return the server's number for an fd. Raise EBADFD if the fd was lost with an earlier connection."""
         slot: OpenFd | None = fd.slots.get(self._owner)

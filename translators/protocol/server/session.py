@@ -12,7 +12,6 @@ import anyio.lowlevel
 
 from volgraph.graph import (
     Buffer,
-    Capability,
     Contention,
     Flock,
     Gfid,
@@ -24,14 +23,16 @@ from volgraph.graph import (
     children_first,
     fail,
 )
-from volgraph.graph.features import Features, features_of
+from volgraph.graph.features import features_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
 from volgraph.graph.placement import outline_of
 from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.translator import is_below_a_mirror
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.base.exchange import behind
+from volgraph.translators.common.data_loss import loss_state_of
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, endpoint_of, kind_of, obstacle_in
 
 from ..wire import codecs, handshake, rpc
@@ -126,7 +127,7 @@ class Session:
         self._options: Mapping[str, bytes] = {}
         """The options with which the client attached."""
         self._may_skip_flush = False
-        self._advertised: tuple[bool, ...] = ()
+        self._advertised: tuple[object, ...] = ()
         """The `_varying` features as the client knows them."""
         self._asked_to_attach = False
         self._plain_brick: BrickEndpoint | None = None
@@ -293,7 +294,7 @@ class Session:
         if handshake.is_client_of_first_release(options):
             old = "runs the first release of volgraph, which may read a stale or incomplete replica; hint: update it"
             log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
-        if _is_below_a_mirror(volume):
+        if is_below_a_mirror(volume):
             self.client = f"{OUT_OF_BAND}/{self.client}"
         front = self._server.front_of(volume)
         self._grant_lease(front, options)
@@ -330,7 +331,7 @@ class Session:
         volume = behind(serving.volume)
         features = features_of(volume)
         self._may_skip_flush |= features.noop_flush
-        self._advertised = _varying(features)
+        self._advertised = _varying(volume)
         return handshake.Limits(
             self._records.limit,
             FDS_MAX,
@@ -347,6 +348,7 @@ class Session:
             heals_all=True,
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
+            losses=loss_state_of(volume),
         )
 
     @property
@@ -390,7 +392,7 @@ class Session:
         if state_changed and now is State.DOWN and self.serving.has_strict_locks:
             self.end("the volume has dropped its locks")  # requests in transit could arrive after it is up again
         elif now is State.UP and self._accepts_updates:
-            if state_changed or _varying(features_of(volume)) != self._advertised:
+            if state_changed or _varying(volume) != self._advertised:
                 self._call_back(handshake.CHILD_UP, handshake.child_up(self._advertise(self.serving)))
         elif state_changed:
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
@@ -518,13 +520,10 @@ class Session:
             self.serving.end()
 
 
-def _varying(features: Features) -> tuple[bool, ...]:
-    """Return the advertised features that depend on the state of a volume's replicas."""
-    return features.inline_contents, features.checked_create
-
-
-def _is_below_a_mirror(volume: Translator) -> bool:
-    return any(Capability.XATTROP in node.needs or _is_below_a_mirror(node) for node in volume.parents)
+def _varying(volume: Translator) -> tuple[object, ...]:
+    """Return what is advertised and depends on the state of a volume's replicas."""
+    features = features_of(volume)
+    return features.inline_contents, features.checked_create, loss_state_of(volume)
 
 
 def _state_of(volume: Translator) -> State:

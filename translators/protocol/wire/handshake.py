@@ -16,6 +16,7 @@ import attrs
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.placement import Outline, fits_anywhere
+from volgraph.translators.common.data_loss import LossState
 from volgraph.translators.storage.strict_mode import BrickKind
 
 from . import codecs
@@ -81,6 +82,8 @@ UPDATES_KEY = "volgraph-accepts-updates"
 STRICT_WRITES_KEY = "volgraph-strict-writes"
 """Sent by clients whose mirrors check a brick's mode marker: 1 below a mirror with `strict-writes`, otherwise 0."""
 BRICK_KEY = "volgraph-brick"
+VERIFIERS_KEY = "volgraph-verifiers"
+ALERTS_KEY = "volgraph-alerts"
 LEASE_KEY = "volgraph-lock-lease"
 """The number of seconds for which the client may ignore a `PROBE` and keep the locks that other clients want."""
 INNER_LEASE_KEY = "volgraph-lease"
@@ -239,6 +242,7 @@ class Limits:
     """The volume's placement declarations. They are sent only if the client's nodes could violate them."""
     brick: BrickKind = field(default=BrickKind.OTHER, kw_only=True)
     """Whether the volume is a brick that supports `strict-writes`, and whether it is marked."""
+    losses: LossState = field(default=LossState(), kw_only=True)
 
     @property
     def known(self) -> bool:
@@ -260,6 +264,8 @@ class Limits:
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
             HEALS_ALL_KEY: int(self.heals_all),
             BRICK_KEY: self.brick.value,
+            VERIFIERS_KEY: self.losses.verifiers,
+            ALERTS_KEY: self.losses.alerts,
             **_outline_options(self.outline),
         }
 
@@ -274,7 +280,10 @@ class Limits:
         first_release = is_ours and record_bytes == NO_LIMIT
         brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
         outline = _outline_from_options(answered)
-        return attrs.evolve(limits, first_release=first_release, heals=heals, outline=outline, brick=brick)
+        losses = LossState(answered.get(VERIFIERS_KEY, b""), _number(codecs.old_text(answered, ALERTS_KEY) or "0"))
+        return attrs.evolve(
+            limits, first_release=first_release, heals=heals, outline=outline, brick=brick, losses=losses
+        )
 
 
 def child_up(limits: Limits) -> bytes:

@@ -46,6 +46,7 @@ from volgraph.graph.xdata import (
     VERIFIER_BYTES,
     VERIFIER_KEY,
 )
+from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.storage.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
 
 from .. import permissions
@@ -66,7 +67,7 @@ class OpenFile:
 
 
 @attrs.define(eq=False)
-class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
+class MemoryNode(Leaf, Diagnosable, BrickEndpoint, LossReporter):
     """The base class of `Memory`, which adds the fops."""
 
     size_limit: Converted[int] = option(
@@ -95,6 +96,10 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
     @property
     def brick_kind(self) -> BrickKind:
         return BrickKind.STRICT if MODE_KEY in self.store.root.xattrs else BrickKind.PLAIN
+
+    @property
+    def loss_state(self) -> LossState:
+        return LossState(hashlib.sha256(f"{self.name!a} {self.store.power_losses}".encode()).digest()[:VERIFIER_BYTES])
 
     def diagnose(self) -> Sequence[Problem]:
         if self._crashed:
@@ -300,7 +305,7 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
         if key == STRICT_KEY:
             return self.store.copy_state(inode, name).pack()
         if key == VERIFIER_KEY:
-            return hashlib.sha256(f"{self.name!a} {self.store.power_losses}".encode()).digest()[:VERIFIER_BYTES]
+            return self.loss_state.verifiers
         if key == DRIFT_KEY:
             return self._stamps.drift(inode.gfid, inode)
         if key == COUNT_KEY:

@@ -27,6 +27,7 @@ from volgraph.graph.admin import Diagnosable
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import WalkCounter
+from volgraph.translators.common.data_loss import LossReporter, LossState
 
 from .changelog import Field, Keys
 from .fencing import Fencing
@@ -55,7 +56,7 @@ P = TypeVar("P")
 
 
 @attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
-class Assembly(ReplicaSet):
+class Assembly(ReplicaSet, LossReporter):
     """The lifecycle, event handling and commands of `Afr`."""
 
     files: OpenFiles = attrs.field(init=False, repr=False)
@@ -199,7 +200,12 @@ class Assembly(ReplicaSet):
             for child in sorted(members.rolled_back & members.quarantined):
                 self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
         self.degraded_locks.update()
+        self.suspects.alerts += self.suspects.decisive and (better or not was_suspect)
         self._notify_parents(better or self.suspects.decisive != was_suspect)
+
+    @property
+    def loss_state(self) -> LossState:
+        return LossState(alerts=self.suspects.alerts)
 
     def _publish_outdated(self) -> None:
         self.degraded_locks.update()

@@ -503,6 +503,8 @@ class SuspectReplicas:
         """The suspect replicas to which the current full heal is copying everything."""
         self.rebuilt: set[int] = set()
         """The suspect replicas that a full heal has completely repaired since they last came up."""
+        self.alerts = 0
+        """The number of times that this afr has become suspect to an afr above."""
 
     def learn(self, child: int, suspect: bool) -> bool:
         """Record whether a child reports itself as suspect. Return whether that changed."""
@@ -535,6 +537,7 @@ class SuspectReplicas:
         """Set `Superblock.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
         for child in sorted(children):
             await self._replicas.root(child).store(suspect=True, sync=True)
+        self.alerts += 1
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""

@@ -18,12 +18,7 @@ from collections.abc import Callable, Collection
 
 from volgraph.graph import Gfid
 from volgraph.graph._attrs import define
-from volgraph.graph.xdata import VERIFIER_BYTES
-
-FILES_MAX = 1 << 14
-"""Beyond this number of files, the oldest closed ones are no longer tracked."""
-VERIFIERS_MAX = 256
-"""The number of verifiers that are read from one reply."""
+from volgraph.translators.common.data_loss import FILES_MAX, unpack_verifiers
 
 SUPERSEDED_KEY = "trusted.glusterfs.volgraph-superseded.1"
 """An xattr of a file whose trusted copy a heal has overwritten from a suspect one: the verifiers of that source.
@@ -77,7 +72,7 @@ class UnsyncedWrites:
 
     def probed(self, child: int, connection: int, verifiers: object, is_suspect: bool) -> None:
         """Learn from a lookup of a replica's root whether it has lost power. A mirror has a verifier for each brick."""
-        old, new = self._verifiers.get(child), _unpack(verifiers)
+        old, new = self._verifiers.get(child), frozenset(unpack_verifiers(verifiers))
         suspect_on = self._suspect_on.pop(child, None)
         if is_suspect:
             self._suspect_on[child] = connection
@@ -100,7 +95,7 @@ class UnsyncedWrites:
 
     def were_known(self, verifiers: object, era: int) -> bool:
         """Return whether the power losses that gave rise to these packed verifiers had been seen by that era."""
-        return all(self._first_seen.get(each, era + 1) <= era for each in _unpack(verifiers))
+        return all(self._first_seen.get(each, era + 1) <= era for each in unpack_verifiers(verifiers))
 
     # --- writes ------------------------------------------------------------------------------------------------------
 
@@ -158,8 +153,3 @@ class UnsyncedWrites:
             gfid, file = self.files.popitem(last=False)
             if self._is_open(gfid):
                 self.files[gfid] = file
-
-
-def _unpack(value: object) -> frozenset[bytes]:
-    packed = value[: VERIFIERS_MAX * VERIFIER_BYTES] if isinstance(value, bytes) else b""
-    return frozenset(packed[start : start + VERIFIER_BYTES] for start in range(0, len(packed), VERIFIER_BYTES))

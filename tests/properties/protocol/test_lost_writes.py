@@ -1,0 +1,107 @@
+"""What a client learns about the data that a served volume has lost."""
+
+import errno
+import os
+
+import anyio
+import pytest
+
+from tests.support.cluster.lost_syncs import LARGE, append_and_idle, errno_of, open_file
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.translators.protocol.client import unsynced
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+SERVED = {
+    "brick": {"via": "server"},
+    "local-mirror": {"via": "server", "nested": True},
+    "gateways": {"via": "gateways"},
+    "strict-gateways": {"via": "gateways", "strict": True},
+}
+served = pytest.mark.parametrize("kind", SERVED.values(), ids=SERVED)
+
+
+async def two_fsyncs(vol, path="/f"):
+    return [await errno_of(vol.fsync(path)), await errno_of(vol.fsync(path))]
+
+
+async def fail_over(hosts):
+    await hosts.disconnect("app", ["east"])
+    await hosts.reconnect()
+
+
+@served
+@pytest.mark.parametrize("fails_over", [False, True])
+async def test_fsync_fails_once_after_power_loss(kind, fails_over):
+    async with open_file(**kind) as (hosts, vol, file):
+        await append_and_idle(file)
+        if fails_over:
+            await fail_over(hosts)
+        await hosts.crash("abc")
+        await file.pwrite(b"more", 8)
+        assert await two_fsyncs(vol) == [errno.EIO, 0]
+
+
+@served
+async def test_fsync_succeeds_after_killed_servers(kind):
+    async with open_file(**kind) as (hosts, vol, file):
+        await append_and_idle(file)
+        await fail_over(hosts)
+        await hosts.crash("abc", keep="all")
+        await file.fsync()
+        assert await vol.read_bytes("/f") == b"old.new."
+
+
+async def test_served_mirror_decides_while_the_connection_lasts():
+    async with open_file(via="gateways") as (hosts, vol, file):
+        await append_and_idle(file)
+        await hosts.crash("a")
+        assert await two_fsyncs(vol) == [0, 0]
+
+
+async def test_only_files_with_unsynced_changes_fail():
+    async with open_file(via="server") as (hosts, vol, _):
+        for name in ("new", "truncated"):
+            await vol.write_bytes(name, b"data")
+        await vol.fsync("truncated")
+        await vol.truncate("truncated", 1)
+        found = await vol.graph.top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))
+        await vol.graph.top.writev(Call(), Fd(found.iatt.gfid), b"new.", 4, os.O_DSYNC)
+        await vol.fsync("/")
+        await hosts.crash("a")
+        assert [await errno_of(vol.fsync(name)) for name in ("f", "new", "truncated")] == [0, errno.EIO, errno.EIO]
+
+
+async def test_interrupted_fsync_does_not_count_as_the_report():
+    async with open_file(via="server") as (hosts, vol, file):
+        await append_and_idle(file)
+        hosts.network.partition("app", "a")
+        assert await errno_of(file.fsync()) == errno.ENOTCONN
+        await hosts.crash("a")
+        await hosts.reconnect()
+        assert await two_fsyncs(vol) == [errno.EIO, 0]
+
+
+async def test_only_closed_files_are_evicted(monkeypatch):
+    monkeypatch.setattr(unsynced, "FILES_MAX", 2)
+    async with open_file(via="server") as (hosts, vol, file):
+        await append_and_idle(file)
+        for name in "0123456":
+            await vol.write_bytes(name, b"data")
+        await vol.fsync("/")
+        await hosts.crash("a")
+        assert [await errno_of(vol.fsync(name)) for name in "f06"] == [errno.EIO, 0, errno.EIO]
+
+
+async def test_mirror_learns_without_reconnecting_that_served_mirror_has_lost_data():
+    async with open_file(nested=True, read_subvolume="a") as (hosts, vol, file):
+        await file.pwrite(LARGE, 4)
+        await anyio.sleep(5)
+        direct = await hosts.plain_client("a", "a")
+        with hosts.failing_writeback("a"):
+            assert await errno_of(direct.fsync("/f")) == errno.EIO
+        assert hosts.on_disk("a") != {b"old." + LARGE}
+        await direct.heal()
+        await anyio.sleep(1)
+        assert vol.graph.top.suspects.children == {0}
+        assert await vol.read_bytes("/f") == b"old." + LARGE
