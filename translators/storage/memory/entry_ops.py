@@ -63,7 +63,7 @@ from .node import MemoryNode
 
 
 def opendir(self: MemoryNode, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
-    inode = self._inode_at(loc)
+    inode = self._named_at(call, loc)
     if not inode.is_dir:
         raise fail(errno.ENOTDIR, loc.gfid)
     if call.uid:

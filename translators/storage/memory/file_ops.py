@@ -42,7 +42,7 @@ WRITING = os.O_WRONLY | os.O_RDWR
 
 
 def open(self: MemoryNode, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
-    open_file(self, call, fd, self._inode_at(loc), flags)
+    open_file(self, call, fd, self._named_at(call, loc), flags)
     return ReadyReply(Acknowledged())
 
 

@@ -26,7 +26,7 @@ def inodelk(
     self: MemoryNode, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock
 ) -> Awaitable[Acknowledged]:
     may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
-    gfid = _to_unlock(self, loc.gfid) if may_be_absent else self._inode_at(loc).gfid
+    gfid = _to_unlock(self, loc.gfid) if may_be_absent else self._named_at(call, loc).gfid
     return self.locks.inodelk(call, domain, gfid, command, flock)
 
 
@@ -46,7 +46,7 @@ def entrylk(
     command: EntryLockCommand,
     type: LockType,
 ) -> Awaitable[Acknowledged]:
-    gfid = _to_unlock(self, loc.gfid) if command == EntryLockCommand.UNLOCK else self._inode_at(loc).gfid
+    gfid = _to_unlock(self, loc.gfid) if command == EntryLockCommand.UNLOCK else self._named_at(call, loc).gfid
     return self.locks.entrylk(call, domain, gfid, name, command, type)
 
 

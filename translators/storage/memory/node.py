@@ -47,6 +47,7 @@ from volgraph.graph.xdata import (
     VERIFIER_KEY,
 )
 from volgraph.translators.common.data_loss import LossReporter, LossState
+from volgraph.translators.common.parking import NAMED_ONLY_KEY
 from volgraph.translators.storage.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
 
 from .. import permissions
@@ -171,6 +172,13 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint, LossReporter):
         if loc.gfid == NULL_GFID and loc.name:
             return self._parent(loc).child(loc.name)
         return self._by_gfid(loc.gfid)
+
+    def _named_at(self, call: Call, loc: Loc) -> Inode:
+        """Like `_inode_at`, but with `NAMED_ONLY_KEY` a parked object gives ESTALE."""
+        inode = self._inode_at(loc)
+        if inode.parked_as and call.asked(NAMED_ONLY_KEY):
+            raise fail(errno.ESTALE, loc.gfid)
+        return inode
 
     def _copy_at(self, call: Call, loc: Loc) -> Inode:
         """Like `_inode_at`, but a strict request also finds a destroyed file that is still open."""
