@@ -16,6 +16,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.waiting import wait_until
+from volgraph.graph import State
 from volgraph.translators import Afr, Client, Memory
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: mounting needs root")
@@ -195,3 +196,18 @@ def test_fsync_after_a_power_cut_fails_once_unless_a_server_kept_the_write(stack
                 file.pwrite(b"new.", 4)
             file.fsync()
         assert (vol.read_bytes("/synced"), vol.read_bytes("/f")) == (b"old.", b"old.new.")
+
+
+def test_client_of_one_server_is_told_of_a_power_cut(stack, tmp_path):
+    host = Host(stack, tmp_path / "a", "ext4")
+    client = host.client()
+    with volgraph.open_sync(client) as vol, vol.open("/f", "w+b") as file:
+        host.sync()
+        file.pwrite(b"new.", 0)
+        host.cut_power()
+        wait_until(lambda: client.state is State.DOWN, "the disconnect")
+        host.start()
+        wait_until(lambda: client.state is State.UP, "the server")
+        with pytest.raises(OSError, match=rf"\[Errno {errno.EIO}\]"):
+            file.fsync()
+        file.fsync()
