@@ -149,6 +149,24 @@ async def jump_holds_expiry_back_until_keep_is_lowered(hosts):
     assert "expiry-held-back" not in await hosts.notices(YEAR)
 
 
+async def short_runs_with_a_steady_skew_age_the_history(hosts, error):
+    for drift, data in enumerate([b"first", b"second", b"third"]):
+        await hosts.send(data, error + 20 * drift, pause=2 * HOUR)
+    await hosts.send(error=error + 60, keep="3h")
+
+    assert await hosts.versions() == [b"second", b"third"]
+
+
+async def skewed_clocks_that_jump_together_cost_one_day(hosts):
+    await hosts.send(b"old", -YEAR)
+    await hosts.send(b"new", -YEAR)
+    for jump in [YEAR, 0] * 3:
+        hosts.target_clock.skew_seconds = jump
+        await hosts.send(error=jump - YEAR, keep="25h")
+
+    assert await hosts.versions() == [b"old", b"new"]
+
+
 async def long_shutdown_counts_only_if_the_target_confirms_it(hosts):
     await hosts.send(b"old")
     await hosts.send(b"new", pause=30 * DAY)

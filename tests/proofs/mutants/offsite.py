@@ -108,4 +108,10 @@ OFFSITE = (
         replacing(BucketTarget, "_await_copy", accept_first_reply),
         by_scenario(pending_copy),
     ),
+    Mutant(
+        "O12",
+        "a steady skew is deducted from every pause, so short runs never expire anything",
+        replacing(clocks, "_is_steady", lambda skew_change, gap: False),
+        by_clocks(scenarios.short_runs_with_a_steady_skew_age_the_history, "bucket", YEAR),
+    ),
 )

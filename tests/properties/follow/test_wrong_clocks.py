@@ -24,6 +24,11 @@ def test_alternating_clocks_do_not_age_the_history(kind, error):
     run(scenarios.short_runs_do_not_add_up_a_jump, kind, [0, error])
 
 
+@pytest.mark.parametrize(("kind", "error"), [("bucket", 3 * HOUR), ("bucket", -YEAR), ("server", YEAR)])
+def test_lowering_keep_frees_space_with_a_steady_skew(kind, error):
+    run(scenarios.short_runs_with_a_steady_skew_age_the_history, kind, error)
+
+
 @pytest.mark.parametrize(
     ("scenario", "kind"),
     [
@@ -33,6 +38,7 @@ def test_alternating_clocks_do_not_age_the_history(kind, error):
         *product([scenarios.target_clock_reveals_error_that_leaves_labels_in_order], ["bucket", "server"]),
         (scenarios.running_process_records_that_its_clock_was_set_back, "disk"),
         (scenarios.clocks_that_reset_together_neither_hasten_nor_stop_expiry, "bucket"),
+        (scenarios.skewed_clocks_that_jump_together_cost_one_day, "bucket"),
         (scenarios.stray_survives_a_jump, "bucket"),
         (scenarios.change_after_a_fast_clock_is_sent, "disk"),
     ],

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 TOLERANCE_NS = 5 * 10**9
 """Clocks that differ by no more than this agree."""
+DRIFT_MAX = 0.01
+"""Clocks that drift apart by more than this share of the elapsed time have jumped."""
 UNCONFIRMED_NS_MAX = 86400 * 10**9
 """The most that a gap counts if no second clock confirms it."""
 SPACING_NS = 10**6
@@ -54,12 +56,18 @@ def credited(last: Reading, wall: int, skew: int | None, measured: int, highest_
     """
     gap, limit = wall - last.wall, measured + UNCONFIRMED_NS_MAX
     if skew is not None and last.skew is not None:
+        unconfirmed = min(gap, limit) if _is_steady(skew - last.skew, gap) else measured
         limit = max(limit, wall - highest_label)  # both clocks may have been behind the index, as after a power cut
         if skew or last.skew:  # either clock may be the wrong one, at either end
-            gap = max(measured, gap + min(skew, 0) - max(last.skew, 0))
+            gap = max(unconfirmed, gap + min(skew, 0) - max(last.skew, 0))
     elif skew:
         return measured
     return max(measured - UNCONFIRMED_NS_MAX, min(gap, limit))
+
+
+def _is_steady(skew_change: int, gap: int) -> bool:
+    """Return whether two clocks agree on the length of a gap, though perhaps not on the date."""
+    return abs(skew_change) <= 2 * TOLERANCE_NS + DRIFT_MAX * abs(gap)
 
 
 def candidates(states: Sequence[State], as_of: int, now: int) -> Sequence[State | None]:
