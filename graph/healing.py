@@ -63,12 +63,14 @@ class Conflict:
 
     `name` is an entry of the directory that the item refers to. It is empty if the conflict concerns the object itself.
     `metadata` is true if the versions differ only in owner, mode or other attributes.
+    If a version consists of several entries, as a database and its log do, `files` has their names for each replica.
     """
 
     reason: str
     versions: tuple[Version, ...] = ()
     name: bytes = b""
     metadata: bool = False
+    files: Mapping[str, tuple[bytes, ...]] = field(factory=dict)
 
     @classmethod
     def between(cls, reason: str, copies: Mapping[str, Iatt], name: bytes = b"", metadata: bool = False) -> Conflict:

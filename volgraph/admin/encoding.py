@@ -38,7 +38,8 @@ def _item_as_json(item: HealItem, with_codes: bool) -> Any:
     ]
     names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
     metadata = [number for number, each in enumerate(item.conflicts) if each.metadata]
-    codes = {"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata}
+    files = [{replica: [*map(os.fsdecode, part)] for replica, part in each.files.items()} for each in item.conflicts]
+    codes = {"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata, "files": files}
     fields: list[Any] = [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names]
     return [*fields, codes] if with_codes else fields
 
@@ -59,7 +60,7 @@ def _item_from_json(value: Any) -> HealItem:
         tuple(NameChange(str(replica), os.fsencode(name)) for replica, name in part) for part in rest[:2] or ((), ())
     )
     codes = rest[2] if rest[2:] else {}
-    metadata = codes.get("metadata", ())
+    metadata, files = codes.get("metadata", ()), codes.get("files", [{}] * len(conflicts))
     return HealItem(
         Gfid(bytes.fromhex(gfid)),
         tuple(map(str, blamed)),
@@ -68,7 +69,11 @@ def _item_from_json(value: Any) -> HealItem:
         None if path is None else NamedPath(os.fsencode(path)),
         tuple(
             Conflict(
-                str(why), tuple(_version_from_json(*each) for each in versions), os.fsencode(name), number in metadata
+                str(why),
+                tuple(_version_from_json(*each) for each in versions),
+                os.fsencode(name),
+                number in metadata,
+                {str(replica): tuple(map(os.fsencode, names)) for replica, names in files[number].items()},
             )
             for number, (why, name, versions) in enumerate(conflicts)
         ),

@@ -214,7 +214,7 @@ def _narrowed(report: HealReport, path: StrPath, below: Collection[Gfid]) -> Hea
         if above != wanted[:-1]:
             return above[: len(wanted)] == wanted
         # An entry conflict is listed under its directory. Keep only the one that the path names.
-        item.conflicts = tuple(conflict for conflict in item.conflicts if conflict.name == wanted[-1])
+        item.conflicts = tuple(each for each in item.conflicts if wanted[-1] in {each.name}.union(*each.files.values()))
         return bool(item.conflicts)
 
     healed, pending, split_brain, failed = (

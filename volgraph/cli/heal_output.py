@@ -240,7 +240,9 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
         if not path.startswith("/"):  # the object has no path on any replica, so no command can name it
             continue
         yield from _version_lines(about, path, spec)
-        if about and not example and not conflict.metadata:
+        if conflict.files:
+            yield from _file_set_hints(group[0], spec)
+        elif about and not example and not conflict.metadata:
             example = _read_command(group[0], next(iter(about)))
         if len(group) > 1 and (all_names or not conflict.metadata):
             yield from _group_paths(group, spec, limit)
@@ -263,6 +265,14 @@ def _read_command(at: ConflictAt, replica: str) -> tuple[str, ...]:
     """Return the command that copies one replica's version out of the volume."""
     recursive = ["-r"] if any(each.kind == "directory" for each in at.conflict.versions) else []
     return ("volgraph", "cp", *recursive, "--copy", replica, f"{SPEC}:{at.path}", "HERE")
+
+
+def _file_set_hints(at: ConflictAt, spec: SpecWords) -> Iterator[str]:
+    """Yield the command that copies all files of each version. In one directory, two versions would mix."""
+    for replica, names in at.conflict.files.items():
+        paths = [f"{SPEC}:{os.path.join(os.path.dirname(at.path), os.fsdecode(name))}" for name in names]
+        command = ("volgraph", "cp", "--copy", replica, *paths, "EMPTY_DIRECTORY/")
+        yield f"    {hint(Remedy(f'to read the version of {replica} first', command), spec)}"
 
 
 def _group_paths(group: Sequence[ConflictAt], spec: SpecWords, limit: float) -> Iterator[str]:
@@ -322,6 +332,9 @@ def _item(item: HealItem) -> dict[str, Any]:
 
 def _conflict(conflict: Conflict) -> dict[str, Any]:
     versions = [attrs.asdict(version) for version in conflict.versions]
+    for version in versions:
+        if names := conflict.files.get(version["copy"]):
+            version["files"] = list(map(os.fsdecode, names))
     return {"reason": conflict.reason, "name": os.fsdecode(conflict.name), "versions": versions}
 
 

@@ -417,7 +417,7 @@ def test_heal_reports_file_replaced_differently_on_each_replica() -> None:
     """pyarrow replaces a part of a dataset this way, under a new name each time."""
     reason = "1: b0 and b1 each replaced it with new entries; all were kept"
     assert heal_reasons("only 0; unlink q/1; write q/x; only 1; unlink q/1; write q/y") == [f"/q: {reason}"]
-    merged = ["/q: /q: merged changes that were made separately on b0, b1"]
+    merged = ["/q: merged changes that were made separately on b0, b1"]
     assert heal_reasons("only 0; unlink q/1; write q/x; only 1; unlink q/2; write q/y") == merged
     assert heal_reasons("only 0; unlink q/1; write q/x; only 1; unlink q/1") == merged
 

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shlex
 import sqlite3
 import tempfile
 from contextlib import closing
@@ -18,6 +19,8 @@ from tests.support.scenarios.disk_mirrors import (
     unmounted,
     write_replicated,
 )
+from volgraph.admin.encoding import report_as_json, report_from_json
+from volgraph.command import main
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
 from volgraph.translators import Afr, Posix
 
@@ -52,9 +55,29 @@ def commit(vol, row: str | None, killed: bool = False, mode: str = "wal") -> Non
 def rows(vol, name: str = "app.db") -> set[str]:
     with tempfile.TemporaryDirectory() as directory:
         download(vol, name, Path(directory))
-        with closing(sqlite3.connect(Path(directory, name))) as db:
-            assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
-            return {who for (who,) in db.execute("select who from t")}
+        return local_rows(Path(directory, name))
+
+
+def local_rows(path: Path) -> set[str]:
+    with closing(sqlite3.connect(path)) as db:
+        assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+        return {who for (who,) in db.execute("select who from t")}
+
+
+def printed_versions(a: Path, b: Path, tmp_path: Path, capsys) -> list[set[str]]:
+    """Run each `cp` command that `heal --info` prints, and return the rows that it yields."""
+    bricks = [f"volume {each.name}\ntype storage/posix\noption directory {each}\nend-volume\n" for each in (a, b)]
+    (spec := tmp_path / "m.vol").write_text(
+        "".join(bricks) + "volume mirror\ntype cluster/afr\nsubvolumes a b\nend-volume"
+    )
+    assert main(["heal", "--info", f"{spec}:/app.db"])
+    found = []
+    for line in capsys.readouterr().out.splitlines():
+        if words := shlex.split(line.partition("volgraph cp ")[2]):
+            directory = tempfile.mkdtemp(dir=tmp_path)
+            assert main(["cp", *words[:-1], directory]) == 0
+            found.append(local_rows(Path(directory, "app.db")))
+    return found
 
 
 def diverge(a: Path, b: Path, killed: str, mode: str = "wal") -> None:
@@ -100,6 +123,19 @@ def test_newest_with_discard_keeps_one_whole_version(a, b, killed) -> None:
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(resolve="newest", discard=True).clean
     assert common_files(a, b) == newest
+
+
+@pytest.mark.parametrize(("killed", "mode"), [("a", "wal"), ("both a b", "wal"), ("a", "delete")])
+def test_printed_commands_copy_whole_versions(a, b, killed, mode, tmp_path, capsys) -> None:
+    diverge(a, b, killed, mode)
+    assert printed_versions(a, b, tmp_path, capsys) == [{"both", "a"}, {"both", "b"}]
+
+
+def test_files_of_a_conflict_reach_another_process(a, b) -> None:
+    diverge(a, b, "a")
+    with open_disk_mirror(a, b) as vol:
+        (item,) = report_from_json(report_as_json(vol.pending())).split_brain
+    assert item.conflicts[0].files == {"a": (b"app.db", b"app.db-wal"), "b": (b"app.db",)}
 
 
 def test_favorite_child_policy_resolves_whole_database(a, b) -> None:

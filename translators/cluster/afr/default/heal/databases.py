@@ -116,8 +116,11 @@ async def report_merge(healing: HealContext, directory: Gfid, sinks: Collection[
         return
     findings.reported_merges.add(directory)
     if directory not in healing.run.results.remarks:  # otherwise a more specific one describes the merge
-        path = await path_of_directory(healing.afr, directory) or b"its directory"
-        healing.remark(path, f"merged changes that were made separately on {healing.names(healing.members)}")
+        text = f"merged changes that were made separately on {healing.names(healing.members)}"
+        if directory == healing.gfid:  # the report already has its path
+            healing.run.results.remarks[directory] = [text]
+        else:
+            healing.remark(await path_of_directory(healing.afr, directory) or b"its directory", text)
 
 
 # --- the conflict, in a directory that the heal has locked ------------------------------------------------------------

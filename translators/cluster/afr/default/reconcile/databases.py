@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping
 from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.healing import Conflict
+from volgraph.graph.healing import Conflict, Version
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
@@ -52,10 +52,14 @@ class DivergedDatabase:
         return {name: self.files[name][child].iatt for name in names if child in self.files[name]}
 
     def conflict(self, afr: DefaultMirror, name: bytes = b"", detail: str = "") -> Conflict:
-        """Describe the conflict, under `name` if that is one of its files."""
-        versions = {afr.children[child].name: copy.iatt for child, copy in sorted(self.files[self.name].items())}
+        """Describe the conflict, under `name` if that is one of its files. A version is as new as its newest file."""
+        versions, files = [], {}
+        for child, copy in sorted(self.files[self.name].items()):
+            replica, version = afr.children[child].name, self.version_on(child)
+            versions.append(Version(replica, copy.iatt.size, max(iatt.mtime_ns for iatt in version.values())))
+            files[replica] = tuple(version)
         reason = f"{DIVERGED}; {detail}" if detail else DIVERGED
-        return Conflict.between(reason, versions, name if name in self.files else self.disputed)
+        return Conflict(reason, tuple(versions), name if name in self.files else self.disputed, files=files)
 
 
 def may_diverge(afr: DefaultMirror) -> bool:
