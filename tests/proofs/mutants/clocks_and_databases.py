@@ -1,17 +1,21 @@
 """Planted bugs in the use of clocks, and in the handling of a database whose replicas have diverged."""
 
+import tempfile
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import anyio
 
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
+from tests.support.scenarios.disk_mirrors import open_disk_mirror, unmounted, write_replicated
 from tests.support.simulation.clock_scenarios import seconds_measured_across_suspend, times_are_in_order
 from tests.support.simulation.database_scenarios import VERSIONS, contents, diverged_database
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.runtime import seams
 from volgraph.translators.cluster.afr.default.heal import entry, inode
 from volgraph.translators.cluster.afr.default.read import lookup
+from volgraph.translators.cluster.afr.default.reconcile import databases
 from volgraph.translators.cluster.afr.mirror.replica_set import ReadChoice, ReplicaSet
 
 
@@ -40,6 +44,19 @@ async def database_is_healed_before_its_directory():
         await vol.heal()
         await vol.heal(resolve="source=s0", discard=True)
         require(await contents(vol) == VERSIONS[0], "no-lost-versions", "a log is beside another replica's database")
+
+
+def database_is_edited_on_a_brick():
+    with tempfile.TemporaryDirectory() as directory:
+        (a := Path(directory, "a")).mkdir()
+        (b := Path(directory, "b")).mkdir()
+        write_replicated(a, b, db=b"old")
+        with unmounted(b):
+            write_replicated(a, b, **{"db-wal": b"log"})
+        (b / "db").write_bytes(b"checkpoint")
+        with open_disk_mirror(a, b) as vol:
+            vol.heal()
+        return "no-lost-versions: a log is beside another replica's database" if (b / "db-wal").exists() else ""
 
 
 CLOCKS_AND_DATABASES = (
@@ -78,5 +95,11 @@ CLOCKS_AND_DATABASES = (
         "an entry heal copies a log to a replica that has changed the database",
         partial(mock.patch.object, entry, "diverged_databases", return_value=[]),
         by_scenario(database_is_healed_before_its_directory),
+    ),
+    Mutant(
+        "DB4",
+        "a database that was changed directly on a brick counts as unchanged",
+        partial(mock.patch.object, databases, "_add_edits"),
+        database_is_edited_on_a_brick,
     ),
 )

@@ -5,8 +5,10 @@ import os
 import shlex
 import sqlite3
 import tempfile
+import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -89,6 +91,30 @@ def diverge(a: Path, b: Path, killed: str, mode: str = "wal") -> None:
             commit(vol, row, row in killed.split(), mode)
 
 
+def directly(disk: Path) -> SimpleNamespace:
+    """Return a brick's directory for `commit`. Its writes are dated a minute ahead, in place of a wait."""
+
+    def write_bytes(path: str, data: bytes) -> None:
+        (disk / path[1:]).write_bytes(data)
+        os.utime(disk / path[1:], (time.time() + 60,) * 2)
+
+    return SimpleNamespace(
+        listdir=lambda _: os.listdir(disk),
+        read_bytes=lambda path: (disk / path[1:]).read_bytes(),
+        write_bytes=write_bytes,
+        unlink=lambda path: (disk / path[1:]).unlink(),
+    )
+
+
+def use_b_directly(a: Path, b: Path, killed: str, mode: str = "wal") -> None:
+    """Like `diverge`, but the commit on b bypasses the volume."""
+    with open_disk_mirror(a, b) as vol:
+        commit(vol, "both", "both" in killed.split(), mode)
+    with unmounted(b), open_disk_mirror(a, b) as vol:
+        commit(vol, "a", "a" in killed.split(), mode)
+    commit(directly(b), "b", "b" in killed.split(), mode)
+
+
 def conflict_names(report) -> list[str]:
     return [os.fsdecode(conflict.name) for item in report.split_brain for conflict in item.conflicts]
 
@@ -129,6 +155,53 @@ def test_newest_with_discard_keeps_one_whole_version(a, b, killed) -> None:
 def test_printed_commands_copy_whole_versions(a, b, killed, mode, tmp_path, capsys) -> None:
     diverge(a, b, killed, mode)
     assert printed_versions(a, b, tmp_path, capsys) == [{"both", "a"}, {"both", "b"}]
+
+
+@pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
+@pytest.mark.parametrize(
+    ("killed", "mode"), [("a", "wal"), ("b", "wal"), ("a b", "wal"), ("both b", "wal"), ("b", "delete")]
+)
+def test_database_that_was_used_directly_on_a_brick_is_one_conflict(a, b, killed, mode, winner, loser) -> None:
+    use_b_directly(a, b, killed, mode)
+    with open_disk_mirror(a, b) as vol:
+        assert len(conflict_names(vol.heal())) == 1
+        assert vol.heal("/app.db", resolve=f"source={winner}").clean
+        (saved,) = [name for name in vol.listdir("/") if ".conflict-" in name and name.endswith(".db")]
+        assert (rows(vol), rows(vol, saved)) == ({"both", winner}, {"both", loser})
+    assert healed_files(a, b, full=True)
+
+
+def test_printed_command_includes_a_log_without_gfid(a, b, tmp_path, capsys) -> None:
+    use_b_directly(a, b, "a")
+    commit(directly(b), "later", killed=True)
+    assert printed_versions(a, b, tmp_path, capsys) == [{"both", "a"}, {"both", "b", "later"}]
+
+
+def test_log_does_not_come_back_beside_a_database_that_was_checkpointed_directly(a, b) -> None:
+    with open_disk_mirror(a, b) as vol:
+        commit(vol, "both", killed=True)
+    commit(directly(b), "b")
+    with open_disk_mirror(a, b) as vol:
+        assert conflict_names(vol.heal(full=True)) == ["app.db"]
+        assert vol.heal(resolve="source=b").clean
+        assert rows(vol) == {"both", "b"}
+
+
+def test_database_that_was_added_directly_with_its_log_is_no_conflict(a, b) -> None:
+    write_replicated(a, b)
+    commit(directly(b), "b", killed=True)
+    added = files(b)
+    assert healed_files(a, b, full=True) == added
+
+
+def test_outdated_stamps_alone_make_no_conflict(a, b) -> None:
+    write_replicated(a, b, x=b"old", y=b"old")
+    for path in (a / "x", a / "y", b / "x", b / "y"):
+        os.utime(path, (10**9, 10**9))
+    with unmounted(b):
+        write_replicated(a, b, **{"x": b"newer", "x-wal": b"log", "y-wal": b"log"})
+    current = files(a)
+    assert healed_files(a, b) == current
 
 
 def test_files_of_a_conflict_reach_another_process(a, b) -> None:

@@ -135,10 +135,10 @@ async def is_stamped(
     facts = iatt, pre_image, child in afr.replicas.resyncing, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
         return False  # no reply would count
-    return stamp_rules_out_edit(await _drift(afr, child, iatt.gfid), *facts)
+    return stamp_rules_out_edit(await drift_of(afr, child, iatt.gfid), *facts)
 
 
-async def _drift(afr: DefaultMirror, child: int, gfid: Gfid) -> object:
+async def drift_of(afr: DefaultMirror, child: int, gfid: Gfid) -> object:
     """Return a replica's reply to `DRIFT_KEY`, or None if it lacks the file or its stamp."""
     try:
         reply = await afr.children[child].stat(afr.replicas.own_call().with_xdata({DRIFT_KEY: 1}), Loc(gfid))
@@ -160,11 +160,11 @@ async def _has_restored_accusers(afr: DefaultMirror, child: int, copies: Mapping
     if afr.suspects.children or child in afr.replicas.resyncing:
         return False  # such blame needs no journal entry
     for accuser in blaming:
-        if await _drift(afr, accuser, copy.iatt.gfid) == UNCHANGED:
+        if await drift_of(afr, accuser, copy.iatt.gfid) == UNCHANGED:
             return False
         if await journal_support(afr.children[accuser], afr.replicas.own_call()) is not Support.FULL:
             return False
-    return await _drift(afr, child, copy.iatt.gfid) == UNCHANGED
+    return await drift_of(afr, child, copy.iatt.gfid) == UNCHANGED
 
 
 async def _is_unedited(

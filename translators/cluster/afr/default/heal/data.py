@@ -69,6 +69,7 @@ from .compare import (
 )
 from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred
+from .databases import check_edited_file
 from .renames import protect_archived_file, require_same_name
 from .sources import (
     choose,
@@ -207,6 +208,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
             postponed = {max(differing)}
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unchecked)
     edited += behind_and_edited + await _edited_among(healing, source, failed - sources)
+    await check_edited_file(healing, edited, found)
     await _save_edits(healing, source, edited, found)
     sinks -= equal
     sources |= equal

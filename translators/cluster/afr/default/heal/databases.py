@@ -20,7 +20,7 @@ from volgraph.translators.common.cluster import DATABASE_LOGS
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
 from ..journal import merged_journal
-from ..reconcile.databases import DIVERGED, DivergedDatabase, diverged_database, may_diverge
+from ..reconcile.databases import DIVERGED, DivergedDatabase, diverged_database, files_without_gfid, may_diverge
 from .conflict_copies import CANNOT_BE_KEPT, give_own_gfid, has_more_blocks, save_database_as_conflict
 from .context import HealBlocked, HealContext
 from .renames import was_used_alone
@@ -43,12 +43,15 @@ async def _merged_places(healing: HealContext, sinks: Collection[int]) -> list[t
     """Return a file's locations if a complete copy would be overwritten on a replica that has changes of its own."""
     created = healing.run.findings.empty_files.get(healing.gfid, ())
     complete = [sink for sink in sinks if sink not in created and not any(healing.copies[sink].record.incomplete)]
+    return await _places(healing, healing.copies) if await _was_any_used_alone(healing, complete) else []
+
+
+async def _places(healing: HealContext, children: Collection[int]) -> list[tuple[Gfid, bytes]]:
     places = dict[tuple[Gfid, bytes], None]()
-    if await _was_any_used_alone(healing, complete):
-        for child in sorted(healing.copies):
-            with ignoring(log, *DEFINITE):  # it has no name there
-                place = await healing.place_on(child)
-                places[place.parent, place.name] = None
+    for child in sorted(children):
+        with ignoring(log, *DEFINITE):  # it has no name there
+            place = await healing.place_on(child)
+            places[place.parent, place.name] = None
     return list(places)
 
 
@@ -81,15 +84,41 @@ async def needs_own_heal(healing: HealContext, sinks: Collection[int]) -> bool:
 async def check_file_merge(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Before the data heal of a file, raise HealBlocked if it belongs to a diverged database on any replica."""
     places = await _merged_places(healing, lacking(healing.found) & healing.copies.keys())
-    if (directory := await _directory_in_conflict(healing, places)) is not None:
-        if directory not in healing.run.findings.to_compare:
-            healing.request_comparison(directory)
-            found(directory)
-            healing.progress = True
-        raise HealBlocked(f"{DIVERGED}; that conflict must be resolved first")
+    await _block_if_diverged(healing, places, found)
     if places and not (direction := healing.direction(Kind.DATA)).split:
         for parent, _ in places:
             await report_merge(healing, parent, direction.sinks)
+
+
+async def check_edited_file(healing: HealContext, edited: Collection[int], found: Callable[[Gfid], None]) -> None:
+    """Before out-of-band edits are saved and overwritten, raise HealBlocked if the file is a diverged database.
+
+    An edited log is saved alone. Its database may already have been healed, so the two are no version to offer.
+    """
+    if may_diverge(healing.afr):
+        places = [place for place in await _places(healing, edited) if not place[1].endswith(DATABASE_LOGS)]
+        for parent, name in places:
+            if await files_without_gfid(healing.afr, parent, name) and _request_heal(healing, parent, found):
+                raise HealBlocked("a log was created beside it out of band; its directory must be healed first")
+        await _block_if_diverged(healing, places, found)
+
+
+async def _block_if_diverged(
+    healing: HealContext, places: Collection[tuple[Gfid, bytes]], found: Callable[[Gfid], None]
+) -> None:
+    if (directory := await _directory_in_conflict(healing, places)) is not None:
+        _request_heal(healing, directory, found)
+        raise HealBlocked(f"{DIVERGED}; that conflict must be resolved first")
+
+
+def _request_heal(healing: HealContext, directory: Gfid, found: Callable[[Gfid], None]) -> bool:
+    """Have this run compare and heal a directory. Return False if that was requested before."""
+    if directory in healing.run.findings.to_compare:
+        return False
+    healing.request_comparison(directory)
+    found(directory)
+    healing.progress = True
+    return True
 
 
 async def _journaled_logs(healing: HealContext) -> list[tuple[Gfid, bytes]]:
@@ -144,6 +173,8 @@ async def choose_version(healing: HealContext, database: DivergedDatabase) -> in
     """Return the replica whose files the policy keeps. Raises Undecided."""
     if not healing.policy.decides or healing.run.request.name not in (b"", *database.files):
         raise Undecided
+    if database.without_gfid:
+        raise Undecided("the whole directory must be healed first")
     copies = [(child, copy) for each in database.files.values() for child, copy in each.items()]
     whole = set(healing.members) - {child for child, copy in copies if any(copy.record.incomplete)}
     named = [child for child in whole if healing.name(child) == healing.policy.source]  # it may have removed them

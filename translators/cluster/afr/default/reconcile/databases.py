@@ -2,7 +2,8 @@
 
 SQLite applies a `-wal` or `-journal` file to the database beside it, without checking that they belong together. A heal
 of each file by itself could combine two histories, so the files are one conflict if a log has contents and no replica
-has the latest state of them all. That cannot happen if any two quorums overlap.
+has the latest state of them all. That cannot happen if any two quorums overlap. A change made directly on a brick
+leaves no counters, so the stamps show those.
 """
 
 from __future__ import annotations
@@ -16,20 +17,22 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import Conflict, Version
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.graph.xdata import CHANGED, UNCHANGED
+from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE, Lookups, copies_of
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, accusers, file_arbiters
 from volgraph.translators.cluster.afr.mirror.scan import MISSED, index_of
 from volgraph.translators.common.cluster import DATABASE_INDEX, DATABASE_LOGS, database_of
-from volgraph.translators.common.missed_changes import LACKED
+from volgraph.translators.common.missed_changes import LACKED, NOTHING, PreImage
 
 from ..inspection import look
-from ..journal import pre_images_at
+from ..journal import drift_of, holds_pre_image, matches_journal, merged_journal, pre_images_at
 from ..state import DefaultMirror
 
 log = get_logger("afr")
 
 DIVERGED = "the database and its log were changed separately"
+NO_USABLE_FILE = (*DEFINITE, errno.ENODATA, errno.ENAMETOOLONG)
 
 
 @frozen
@@ -41,6 +44,8 @@ class DivergedDatabase:
     """The copies by name and replica: the database, its index, and then its logs."""
     disputed: bytes
     """The first name that differs. Its lookup fails, so the operator can address the conflict by it."""
+    without_gfid: Mapping[bytes, Collection[int]]
+    """By name, the replicas with a file that `files` omits, because no heal has adopted it yet."""
 
     @property
     def gfids(self) -> set[Gfid]:
@@ -57,7 +62,7 @@ class DivergedDatabase:
         for child, copy in sorted(self.files[self.name].items()):
             replica, version = afr.children[child].name, self.version_on(child)
             versions.append(Version(replica, copy.iatt.size, max(iatt.mtime_ns for iatt in version.values())))
-            files[replica] = tuple(version)
+            files[replica] = (*version, *(each for each, holders in self.without_gfid.items() if child in holders))
         reason = f"{DIVERGED}; {detail}" if detail else DIVERGED
         return Conflict(reason, tuple(versions), name if name in self.files else self.disputed, files=files)
 
@@ -85,19 +90,36 @@ async def diverged_database(afr: DefaultMirror, parent: Gfid, member: bytes) -> 
     if not main or file_arbiters(main):
         return None
     behind = {each: await _behind(afr, parent, each, copies) for each, copies in {name: main, **logs}.items()}
+    if not afr.suspects.children and not afr.replicas.resyncing:  # otherwise stamps may be lost
+        await _add_edits(afr, parent, name, {name: main, **logs}, behind)
     if not afr.replicas.up <= set[int]().union(*behind.values()):
         return None
     index = name + DATABASE_INDEX
     files = {name: main, index: await _files_at(afr, parent, index), **logs}
     disputed = next(each for each in behind if behind[each])
-    return DivergedDatabase(name, {each: copies for each, copies in files.items() if copies}, disputed)
+    existing = {each: copies for each, copies in files.items() if copies}
+    return DivergedDatabase(name, existing, disputed, await files_without_gfid(afr, parent, name))
+
+
+async def files_without_gfid(afr: DefaultMirror, parent: Gfid, database: bytes) -> dict[bytes, list[int]]:
+    """Return, by name, the replicas on which a database or its log was created out of band and has no gfid yet."""
+    found = dict[bytes, list[int]]()
+    for name in (database + suffix for suffix in (b"", *DATABASE_LOGS)):
+        if len(name) > NAME_BYTES_MAX:
+            continue
+        outcomes = await look(afr, afr.replicas.own_call(), Loc(parent=parent, name=name))
+        outcomes.definite(NO_USABLE_FILE)  # raises if an answer is unknown
+        for child, outcome in outcomes.items():
+            if outcome.errno == errno.ENODATA:
+                found.setdefault(name, []).append(child)
+    return found
 
 
 async def _files_at(afr: DefaultMirror, parent: Gfid, name: bytes) -> dict[int, Copy]:
     if len(name) > NAME_BYTES_MAX:
         return {}
     outcomes = await look(afr, afr.replicas.own_call(), Loc(parent=parent, name=name))
-    copies = copies_of(afr.replicas.keys, outcomes.definite((*DEFINITE, errno.ENODATA, errno.ENAMETOOLONG)))
+    copies = copies_of(afr.replicas.keys, outcomes.definite(NO_USABLE_FILE))
     return {child: copy for child, copy in copies.items() if copy.iatt.is_file}
 
 
@@ -116,6 +138,53 @@ async def _behind(afr: DefaultMirror, parent: Gfid, name: bytes, copies: Mapping
             if missed_removal or set(gfids.values()) - {NULL_GFID, gfids[child], pre_image.gfid}:
                 behind.add(child)
     return behind
+
+
+async def _add_edits(
+    afr: DefaultMirror,
+    parent: Gfid,
+    database: bytes,
+    files: Mapping[bytes, Mapping[int, Copy]],
+    behind: Mapping[bytes, set[int]],
+) -> None:
+    """Add the replicas that lack an out-of-band change of a file to `behind`.
+
+    If an edited database has other logs than its peers, all replicas count as behind. A heal would otherwise bring back
+    a log that was removed, or copy one without the edit.
+    """
+    editors = dict[bytes, set[int]]()
+    for name, copies in files.items():
+        editors[name] = {child for child in sorted(copies) if await _is_edited(afr, parent, name, child, copies)}
+        for child in editors[name]:
+            behind[name].update(afr.replicas.up - {child})
+    logs = [name for name in files if name != database and files[name]]
+    logs_differ = any(behind[name] or files[name].keys() != afr.replicas.up for name in logs)
+    if editors[database] and len(files[database]) > 1 and logs_differ:
+        behind[database].update(afr.replicas.up)
+
+
+async def _is_edited(afr: DefaultMirror, parent: Gfid, name: bytes, child: int, copies: Mapping[int, Copy]) -> bool:
+    """Return whether a replica's file was created or written out of band.
+
+    A stamp can be missing or outdated for other reasons, so the file must also differ from what its peers expect.
+    """
+    iatt, record, call = copies[child].iatt, copies[child].record, afr.replicas.own_call()
+    if any(record.incomplete) or record.dirty[Kind.DATA] or not iatt.size:
+        return False
+    if (drift := await drift_of(afr, child, iatt.gfid)) == UNCHANGED:
+        return False
+    same = {each: copy for each, copy in copies.items() if copy.iatt.gfid == iatt.gfid}
+    if len(same) == 1:
+        expected = (await pre_images_at(afr, call, parent, name)).get(child, LACKED)
+        return (drift == CHANGED or expected.gfid != iatt.gfid) and not await holds_pre_image(
+            afr, child, iatt, expected
+        )
+    if accusers(same, child):
+        pre_image = (await merged_journal(afr, call, iatt.gfid)).get(CONTENTS, {}).get(child)
+        return (drift == CHANGED or pre_image == NOTHING) and not await matches_journal(afr, child, same, pre_image)
+    if drift != CHANGED or any(copy.record.dirty[Kind.DATA] or accusers(same, each) for each, copy in same.items()):
+        return False
+    return not all([await afr.clocks.is_still(child, iatt, PreImage.of(copy.iatt)) for copy in same.values()])
 
 
 def _missed_writes(afr: DefaultMirror, copies: Mapping[int, Copy]) -> set[int]:
@@ -154,7 +223,8 @@ async def refuse_diverged_database(afr: DefaultMirror, loc: Loc, outcomes: Looku
     found, absent, _ = outcomes.partition()
     files = {child: copy for child, copy in copies_of(afr.replicas.keys, found).items() if copy.iatt.is_file}
     differ = absent or _missed_writes(afr, files) or len({copy.iatt.gfid for copy in files.values()}) > 1
-    if not files or not differ:
+    settled_sizes = {copy.iatt.size for copy in files.values() if not copy.record.marked and copy.iatt.size}
+    if not files or not (differ or len(settled_sizes) > 1):
         return
     try:
         database = await diverged_database(afr, loc.parent, loc.name)
