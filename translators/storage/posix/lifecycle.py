@@ -10,6 +10,7 @@ import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
+from functools import partial
 from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
@@ -34,7 +35,7 @@ from volgraph.graph import (
 from volgraph.graph.admin import Diagnosable, Listening, LocalDisk, Remote, Replicating, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
-from volgraph.graph.running import RunningChanges
+from volgraph.graph.running import RunningChanges, settle_with
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
@@ -50,6 +51,7 @@ from .disk.brick import Brick
 from .disk.diagnose import FAILED, HUNG, LOWER_LAYER, brick_at, problem_of
 from .disk.health import (
     RESTORED,
+    Deferred,
     LastCheck,
     Watch,
     Worker,
@@ -129,7 +131,8 @@ class PosixSettings(Leaf):
     io_timeout: Converted[float] = option(
         duration(0.01),
         default=30.0,
-        help="with io-mode worker, the timeout of a system call, after which the brick goes down",
+        help="with io-mode worker, the timeout of a system call, after which the brick goes down; where auto has"
+        " chosen worker for a local disk, a sync that takes longer only triggers a health check",
     )
     health_check_interval: Converted[float] = option(
         duration(0),
@@ -216,7 +219,7 @@ class BrickDown:
 class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
-    The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
+    The components of `Posix` use `brick`, `disk` and `locks`, and block only in `on_thread` and `in_background`.
     """
 
     suspect: bool = attrs.field(init=False, default=False, repr=False)
@@ -362,6 +365,15 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         """Whether fops run on the worker thread."""
         return self._on_worker
 
+    @property
+    def syncs_on_worker(self) -> bool:
+        """Whether syncs run on the worker thread too, so that every fop is complete when it returns there."""
+        return self._may_hang
+
+    @property
+    def _background(self) -> Worker:
+        return self._worker.background or self._worker
+
     def run_on_worker(self, work: Callable[..., R], *args: object) -> ReadyReply[R] | ReplyFuture[R]:
         """Run a call on the worker thread. Raises ENOTCONN if the brick is down, or EAGAIN if the queue is full."""
         self.check_up()
@@ -372,30 +384,73 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         if self.fault:
             raise self.down_error()
 
-    def on_thread(self, slot: Slot, work: Callable[..., R], *args: object, others: Sequence[Slot] = ()) -> Awaitable[R]:
-        """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
+    def on_thread(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:
+        """Like `in_background`, for a call of bounded size, which the worker thread makes itself."""
+        return ReadyReply(work(slot.fd, *args)) if self._on_worker else self.in_background([slot], work, *args)
 
-        The descriptors of `others` are duplicated too, and passed after the first. In worker mode the caller is already
-        on the worker thread, so `work` is called directly. That is also done if the process has no descriptor to spare.
+    def in_background(
+        self, slots: Sequence[Slot], work: Callable[..., R], *args: object, ended: Callable[[], None] = lambda: None
+    ) -> Awaitable[R]:
+        """Run `work(*descriptors, *args)`, which may take long on a healthy disk, concurrently with other fops.
+
+        It gets duplicates of the descriptors of `slots`. With `syncs_on_worker`, or if the process has no descriptor to
+        spare, it is called directly. `ended` is called on any thread, even if `work` has failed or was abandoned.
         """
-        descriptors = [each.fd for each in (slot, *others)]
-        if self._on_worker or not is_available(Use.INTERNAL):
-            return ReadyReply(work(*descriptors, *args))
-        disk, worker = self.disk, self._worker
-        worker.check_capacity()
-        own, epoch = [], worker.epoch
         with ExitStack() as stack:
+            stack.callback(ended)
+            descriptors = [slot.fd for slot in slots]
+            if self.syncs_on_worker or (slots and not is_available(Use.INTERNAL)):
+                return ReadyReply(work(*descriptors, *args))
+            disk, worker = self.disk, self._background
+            worker.check_capacity()
+            own, epoch = [], worker.epoch
             for descriptor in descriptors:
                 own.append(disk.dup(descriptor))
                 stack.callback(disk.close, own[-1])
-            duplicates = stack.pop_all()
+            cleanup = stack.pop_all()
 
         def run() -> R:
-            with duplicates:
+            with cleanup:
                 worker.check(epoch)
                 return work(*own, *args)
 
-        return worker.run_anyway(run)
+        def start() -> Awaitable[R]:
+            if not (self._on_worker and self.fault):
+                return worker.run_anyway(run)
+            if worker.closed:
+                cleanup.close()
+            else:
+                self._worker.run_anyway(cleanup.close)  # the last close of a file may write
+            raise self.down_error()
+
+        return self.on_loop(start)
+
+    def run_in_background(self, work: Callable[[], R]) -> Awaitable[R]:
+        """Like `in_background`, for a caller on the event loop."""
+        self.check_up()
+        return self._background.run(work)
+
+    def on_loop(self, start: Callable[[], Awaitable[R]]) -> Awaitable[R]:
+        """Continue a fop on the event loop. The fop must return the result, or pass it to `then`."""
+        return Deferred(start) if self._on_worker else start()
+
+    def then(self, first: Awaitable[Any], step: Callable[[Any], Awaitable[R]]) -> Awaitable[R]:
+        """Call `step` with the result of `first`, where fops run, unless the brick has dropped its locks meanwhile."""
+        if isinstance(first, Deferred):
+            resume = partial(self.run_on_worker, lambda result: result_of(step(result)))
+            return Deferred(lambda: self.then(first.start(), resume))
+        if isinstance(first, ReadyReply):
+            return step(first.value)
+        assert isinstance(first, ReplyFuture)
+        reply, locks = ReplyFuture[R](), self.locks
+
+        def proceed() -> Awaitable[R]:
+            if self.fault or self.locks is not locks:
+                raise self.down_error()
+            return step(first.result())
+
+        first.when_settled(partial(settle_with, reply, proceed))
+        return reply
 
     # --- start -------------------------------------------------------------------------------------------------------
 
@@ -447,6 +502,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         self._worker.on_error = self._check_after
         checks = Worker(blocking.alone(1), clock)
         self._watch = Watch(self, clock, self._worker, checks, self.health_check_interval, self.health_check_timeout)
+        if self._on_worker and not self.syncs_on_worker:
+            # A sync takes as long as its data needs. Only a health check can distinguish that from a hung disk.
+            syncs = Worker(blocking.alone(), clock, self.io_timeout, self._watch.check_soon, self._check_after)
+            self._worker.background = syncs
+            self.tasks.start_daemon(syncs.watch())
         try:
             await self._run(self._open)
         except OSError as error:
@@ -801,7 +861,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         """Sync the file system on a thread, without a timeout."""
         brick = self._opened
         assert brick is not None
-        await self._worker.run_anyway(brick.failed_syncs.syncfs)
+        await self._background.run_anyway(brick.failed_syncs.syncfs)
 
     async def _run_anyway(self, call: Callable[..., None], *args: object) -> None:
         """Like `_run`, but run `call` even if the brick goes down."""
@@ -886,14 +946,24 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 finally:
                     self._close_brick(written)
             else:
-                closed = self._worker.run_anyway(self._close_brick, was_up)
                 with anyio.move_on_after(self.io_timeout if is_responsive else 0) as limit:
-                    await closed
+                    await self._close_on_worker(was_up)
                 if brick is not None:
                     brick.owner.is_hung = limit.cancelled_caught
         finally:
             self._worker.close()
             self._watch.checks.close()
+
+    async def _close_on_worker(self, clean: bool) -> None:
+        """Close the brick after its syncs. If the wait is cancelled, close it without recording a clean shutdown."""
+        has_synced = False
+        try:
+            if self._worker.background is not None:
+                await self._worker.background.idle()
+            has_synced = True
+        finally:
+            closed = self._worker.run_anyway(self._close_brick, clean and has_synced)
+        await closed
 
     async def _write_back(self) -> bool:
         """Sync the file system and wait for the other calls on threads. Return False on an error or a timeout.
@@ -983,6 +1053,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
                 brick.closed(slot.gfid)
         except OSError as error:
             log_ignored(log, error)
+
+
+def result_of(reply: Any) -> Any:
+    """Return what the worker thread passes to the event loop for a fop's reply, which is ready or deferred."""
+    return reply if type(reply) is Deferred else reply.value
 
 
 def _add_brick_path(error: OSError, directory: str) -> None:

@@ -9,14 +9,15 @@ from __future__ import annotations
 import errno
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import anyio
 
 from volgraph.graph import ReadyReply, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.running import settle_with
 from volgraph.graph.runtime.seams import Blocking, Clock
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Problem, refusal
@@ -34,10 +35,24 @@ GRACE_SECONDS = 0.02
 
 
 @define(eq=False)
+class Deferred(Generic[R]):
+    """The rest of a call that must not occupy the worker thread. `Worker` replies with the outcome of `start`.
+
+    The event loop calls `start` even if the call was abandoned, so that it can release what it holds.
+    """
+
+    start: Callable[[], Awaitable[R]]
+
+    def __await__(self) -> Generator[Any, Any, R]:
+        raise AssertionError("a deferred reply has left the brick")
+
+
+@define(eq=False)
 class Worker:
     """Runs calls on dedicated threads.
 
-    `on_timeout` is called when a call takes longer than `timeout` seconds. That detection requires a single thread.
+    `on_timeout` is called when a call takes longer than `timeout` seconds, and again at that interval unless it calls
+    `give_up`. With several threads, it may be called up to `timeout` seconds late.
     """
 
     blocking: Blocking
@@ -46,6 +61,8 @@ class Worker:
     on_timeout: Callable[[], None] = lambda: None
     on_error: Callable[[BaseException], None] = lambda error: None
     """Called on the event loop with the error of each call that fails."""
+    background: Worker | None = None
+    """Runs the deferred parts of this worker's calls. `give_up`, `busy`, `idle` and `close` include it."""
     epoch: int = field(init=False, default=0)
     """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
     closed: bool = field(init=False, default=False)
@@ -66,7 +83,8 @@ class Worker:
         result = self.blocking.run(call, *args)
         if not isinstance(result, ReplyFuture):  # a seam without threads has already run the call
             assert isinstance(result, ReadyReply)
-            return result
+            value: Any = result.value
+            return value.start() if type(value) is Deferred else result  # type: ignore[return-value]
         reply: ReplyFuture[R] = ReplyFuture()
         if not self._outstanding:
             self._first_since = self.clock.monotonic()
@@ -91,15 +109,17 @@ class Worker:
         self.epoch += 1
         for reply in list(self._outstanding):
             reply.reject(fail(errno.ENOTCONN, reason))
+        if self.background is not None:
+            self.background.give_up(reason)
 
     @property
     def busy(self) -> bool:
-        return bool(self._outstanding)
+        return bool(self._outstanding) or (self.background is not None and self.background.busy)
 
     async def idle(self) -> None:
         """Wait until every call has returned, including abandoned ones."""
-        while self._outstanding:
-            await self._idle
+        while self.busy:
+            await (self._idle if self._outstanding or self.background is None else self.background.idle())
 
     async def watch(self) -> None:
         """Watch for hung calls until cancelled."""
@@ -112,13 +132,17 @@ class Worker:
             if first in self._outstanding:
                 await self.clock.sleep(GRACE_SECONDS)
                 if first in self._outstanding:
+                    epoch, self._first_since = self.epoch, self.clock.monotonic()
                     self.on_timeout()
-                    await self.idle()
+                    if self.epoch != epoch:
+                        await self.idle()
 
     def close(self) -> None:
         """Shut the worker down. Its threads exit when their current calls return."""
         self.closed = True
         self.blocking.close()
+        if self.background is not None:
+            self.background.close()
 
     def _run_in_epoch(self, epoch: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
         self.check(epoch)
@@ -128,7 +152,10 @@ class Worker:
         self._outstanding.pop(reply, None)
         self._first_since = self.clock.monotonic()
         try:
-            reply.resolve(result.result())
+            if type(value := result.result()) is Deferred:
+                settle_with(reply, value.start)
+            else:
+                reply.resolve(value)
         except BaseException as error:
             self.on_error(error)
             reply.reject(error)

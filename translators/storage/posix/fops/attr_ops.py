@@ -149,7 +149,7 @@ class SpaceFops:
 
         answer: Awaitable[R] | None = None
         try:
-            answer = node.on_thread(slot, change, *args, others=others)
+            answer = node.in_background([slot, *others], change, *args)
             return answer
         finally:
             if isinstance(answer, ReplyFuture):

@@ -9,11 +9,9 @@ import errno
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack, nullcontext
 from functools import partial
-from typing import Any
 
-from volgraph.graph import Acknowledged, Gfid, ReadyReply, ReplyFuture
+from volgraph.graph import Acknowledged, Gfid, ReadyReply
 from volgraph.graph._attrs import define, field
-from volgraph.graph.running import settle_with
 from volgraph.translators.common.parking import PARKING_GFID
 
 from ..disk.brick import Brick
@@ -35,29 +33,14 @@ def sync_handles(brick: Brick, handles: HandlesToSync) -> None:
 
 @define(eq=False)
 class Durability:
-    """Syncs objects of any type by gfid. In worker mode all replies are immediate."""
+    """Syncs objects of any type by gfid."""
 
     node: PosixLifecycle
     objects: ObjectResolver
     shared_syncfs: Callable[[], Awaitable[object]]
-    _running: int = field(init=False, default=0)
+    _running: set[OpenFile] = field(init=False, factory=set)
     _synced_brick: Brick | None = field(init=False, default=None)
     """The brick on which a syncfs has covered what a killed process left unsynced."""
-
-    def then(self, first: Awaitable[Any], step: Callable[[Any], Awaitable[Any]]) -> Awaitable[Any]:
-        """Call `step` with the result of `first`, unless the brick has dropped its locks meanwhile."""
-        if isinstance(first, ReadyReply):
-            return step(first.value)
-        assert isinstance(first, ReplyFuture)
-        reply, locks = ReplyFuture[Any](), self.node.locks
-
-        def proceed() -> Awaitable[Any]:
-            if self.node.fault or self.node.locks is not locks:
-                raise self.node.down_error()
-            return step(first.result())
-
-        first.when_settled(partial(settle_with, reply, proceed))
-        return reply
 
     def sync_removals(self) -> Awaitable[Acknowledged]:
         """Implement fsyncdir of the parking directory."""
@@ -70,7 +53,7 @@ class Durability:
                     del unsynced[gfid]
             return ReadyReply(Acknowledged())
 
-        return self.then(self._sync([*parking.removals, PARKING_GFID], ()), forget)
+        return self.node.then(self._sync([*parking.removals, PARKING_GFID], ()), forget)
 
     def sync_object(self, gfid: Gfid) -> Awaitable[object]:
         """Sync an object, and the directories whose unsynced entries lead to it."""
@@ -97,19 +80,15 @@ class Durability:
             return ReadyReply(None)
 
         is_tracked = (brick.owner.ended_cleanly or brick is self._synced_brick) and not any(h.all for h in handles)
-        is_few = self._running + len(gfids) + sum(len(each.named) for each in handles) <= SEPARATE_MAX
+        is_few = len(self._running) + len(gfids) + sum(len(each.named) for each in handles) <= SEPARATE_MAX
         with ExitStack() as stack:
             slots = self._open(gfids, stack) if is_tracked and is_few else None
             if slots is None:
-                return self.then(self._sync_everything(), synced)
-            reply = node.on_thread(slots[0], sync, others=slots[1:]) if slots else ReadyReply(None)
-        if isinstance(reply, ReplyFuture):
-            self._count(len(slots))
-            reply.when_settled(partial(self._count, -len(slots)))
-        return self.then(reply, synced)
-
-    def _count(self, started: int) -> None:
-        self._running += started
+                return self.node.then(self._sync_everything(), synced)
+            self._running.update(slots)
+            ended = partial(self._running.difference_update, slots)
+            reply = node.in_background(slots, sync, ended=ended) if slots else ReadyReply(None)
+        return node.then(reply, synced)
 
     def _open(self, gfids: Collection[Gfid], stack: ExitStack) -> list[OpenFile] | None:
         """Open those of the objects that still exist. Return None if one cannot be opened, such as a symlink."""
@@ -130,7 +109,7 @@ class Durability:
         return slots
 
     def _sync_everything(self) -> Awaitable[object]:
-        if not self.node.uses_worker:
+        if not self.node.syncs_on_worker:
             return self.shared_syncfs()
         brick = self.node.brick
         brick.failed_syncs.syncfs()

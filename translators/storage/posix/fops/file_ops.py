@@ -122,11 +122,15 @@ class SyncBatcher:
         self.possible = sys.platform == "linux" and release >= SYNCFS_ERRORS_SINCE
 
     def wanted(self, call: Call) -> bool:
-        """Return whether the call asks for batching. A brick in worker mode ignores that."""
-        return call.asked(BATCH_FSYNC_KEY) is not None and not self.node.uses_worker
+        """Return whether the call asks for batching. A brick that syncs on its worker thread ignores that."""
+        return call.asked(BATCH_FSYNC_KEY) is not None and not self.node.syncs_on_worker
 
-    def sync_separately(self, sync: Callable[[], Awaitable[R]]) -> ReplyFuture[R]:
+    def sync_separately(self, sync: Callable[[], Awaitable[R]]) -> Awaitable[R]:
         """Run an ordinary sync once it is its turn."""
+        return self.node.on_loop(partial(self._enqueue, sync))
+
+    def _enqueue(self, sync: Callable[[], Awaitable[R]]) -> ReplyFuture[R]:
+        self.node.check_up()
         earlier = self._separate.popleft() if len(self._separate) >= SEPARATE_SYNCS_MAX else None
 
         async def run() -> R:
@@ -138,28 +142,36 @@ class SyncBatcher:
         self._separate.append(self.node.tasks.start(run()))
         return self._separate[-1]
 
-    async def sync_names(self, gfid: Gfid) -> Acknowledged:
+    def sync_names(self, gfid: Gfid) -> Awaitable[Acknowledged]:
         """Implement fsyncdir: sync a directory's entries and the handles of their objects."""
         handles = self.node.brick.unsynced_handles.of(gfid)
-        await self.sync()
-        if handles is not None:
-            handles.synced = True
-            self.node.brick.unsynced_handles.synced(handles)
-        return Acknowledged()
 
-    async def sync_file(self, attributes: Callable[[], Iatt]) -> Changed:
+        def synced(_: object) -> ReadyReply[Acknowledged]:
+            if handles is not None:
+                handles.synced = True
+                self.node.brick.unsynced_handles.synced(handles)
+            return ReadyReply(Acknowledged())
+
+        return self.node.then(self.sync(), synced)
+
+    def sync_file(self, attributes: Callable[[], Iatt]) -> Awaitable[Changed]:
         """Implement fsync for a caller that wants the pre and post attributes."""
         pre = attributes()
-        await self.sync()
-        return Changed(pre, attributes())
+        return self.node.then(self.sync(), lambda _: ReadyReply(Changed(pre, attributes())))
 
-    def sync(self) -> ReplyFuture[Changed]:
+    def sync(self) -> Awaitable[Changed]:
         """Return the reply of a sync that starts after this call."""
+        return self.node.on_loop(self._join)
+
+    def _join(self) -> ReplyFuture[Changed]:
+        self.node.check_up()
         if self._coming is None or self._coming.settled:
             self._coming = self.node.tasks.start(self._run())
         return self._coming
 
     async def _run(self) -> Changed:
+        if self.node.uses_worker:
+            await self.node.run_on_worker(lambda: None)  # the requests in its queue join this batch
         self._coming = None
         failed, self._failed = self._failed, None
         brick = self.node.brick
@@ -169,7 +181,7 @@ class SyncBatcher:
             brick.metadata.sync()
 
         try:
-            await self.node.run_on_worker(sync)
+            await self.node.run_in_background(sync)
         except OSError as error:
             self._failed = error
             raise
@@ -293,7 +305,7 @@ class ContentFops:
         if answers:
             written.xdata = answers
         if (slot.flags | flags) & O_SYNC:
-            return node.on_thread(slot, _write_through, node.brick, slot.gfid, written)
+            return node.in_background([slot], _write_through, node.brick, slot.gfid, written)
         return ReadyReply(written)
 
     def _pre_write_xdata(self, call: Call, asked: Xdata, slot: OpenFile, offset: int) -> Xdata | None:
@@ -342,7 +354,7 @@ class ContentFops:
             failed.confirm(call, gfid)
             return ReadyReply(reply)
 
-        return self.durability.then(self._sync_alone(call, fd, datasync), confirm)
+        return node.then(self._sync_alone(call, fd, datasync), confirm)
 
     def _fsync(self, call: Call, fd: Fd, datasync: int) -> Awaitable[Changed]:
         if self.gathered.wanted(call):
@@ -364,8 +376,8 @@ class ContentFops:
         File systems journal xattr changes in order, so only a sidecar needs an explicit sync.
         """
         node, metadata = self.node, self.node.brick.metadata
-        if metadata.apart and not node.uses_worker:
-            return node.run_on_worker(_sync_metadata, metadata)
+        if metadata.apart:
+            return node.in_background((), _sync_metadata, metadata)
         return ReadyReply(_sync_metadata(metadata))
 
     def _attributes_of(self, fd: Fd) -> Callable[[], Iatt]:
@@ -391,26 +403,27 @@ class ContentFops:
         return self._names_synced(call, slot)
 
     def _names_synced(self, call: Call, slot: Slot) -> Awaitable[Acknowledged]:
-        sync = self._sync_with_handles if call.asked(SYNC_DIR_ONLY_KEY) is None else self.node.on_thread
-        return sync(slot, _sync_names, self.node.disk, self.node.brick.metadata)
+        work = _sync_names, self.node.disk, self.node.brick.metadata
+        if call.asked(SYNC_DIR_ONLY_KEY) is None:
+            return self._sync_with_handles(slot, *work)
+        return self.node.in_background([slot], *work)
 
     def _sync_with_handles(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:
         """Sync a file or directory. For a directory, also sync the handles of its new entries."""
         brick = self.node.brick
         handles = brick.unsynced_handles.of(slot.gfid)
         if handles is None:
-            return self.node.on_thread(slot, work, *args)
+            return self.node.in_background([slot], work, *args)
 
         def sync(descriptor: int) -> R:
             sync_handles(brick, handles)
             return work(descriptor, *args)
 
-        answer = self.node.on_thread(slot, sync)
-        if isinstance(answer, ReplyFuture):
-            answer.when_settled(lambda: brick.unsynced_handles.synced(handles))
-        else:
+        def synced(reply: R) -> ReadyReply[R]:
             brick.unsynced_handles.synced(handles)
-        return answer
+            return ReadyReply(reply)
+
+        return self.node.then(self.node.in_background([slot], sync), synced)
 
     # --- seek and checksums ------------------------------------------------------------------------------------------
 

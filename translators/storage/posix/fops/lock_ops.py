@@ -29,7 +29,7 @@ from volgraph.graph.running import CHANGING_FOPS, settle_with
 from volgraph.translators.storage.base import strict_request
 
 from ..fds import Slot
-from ..lifecycle import Dispatch, PosixLifecycle
+from ..lifecycle import Dispatch, PosixLifecycle, result_of
 from .context import ObjectResolver
 
 
@@ -102,7 +102,7 @@ class WorkerDispatch:
     """The ident of the worker thread, once it has run a fop. An override that runs there may call further fops."""
 
     def dispatch(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
-        if get_ident() == self._thread:
+        if get_ident() == self._thread and self.node.syncs_on_worker:
             return self.inner(fop, *args, **kwargs)
         return self._submit(fop.__name__, self._complete, fop, args, kwargs)
 
@@ -115,9 +115,7 @@ class WorkerDispatch:
         return reply
 
     def _complete(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run a fop on the worker thread, where its reply is always ready immediately."""
-        reply: Any = self._call(self.inner, (fop, *args), kwargs)
-        return reply.value
+        return result_of(self._call(self.inner, (fop, *args), kwargs))
 
     def run_override(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
         """Call a subclass's method on the worker thread, and await what it returns on the event loop."""

@@ -11,7 +11,6 @@ import errno
 import os
 import struct
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -29,7 +28,6 @@ from volgraph.graph import (
     NewAttributes,
     ReadyReply,
     Renamed,
-    ReplyFuture,
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import DAMAGED
@@ -269,17 +267,7 @@ class ClientTimes:
         answer = fop(call, *args, **kwargs)
         if isinstance(answer, ReadyReply):
             return ReadyReply(self._finish(times, name, call, args, objects, answer.value))
-        assert isinstance(answer, ReplyFuture)
-        coming: ReplyFuture[Any] = ReplyFuture()
-        answer.when_settled(partial(self._finish_late, coming, answer, times, name, call, args, objects))
-        return coming
-
-    def _finish_late(self, coming: ReplyFuture[Any], answer: ReplyFuture[R], *args: Any) -> None:
-        times, name, call, fop_args, objects = args
-        try:
-            coming.resolve(self._finish(times, name, call, fop_args, objects, answer.result()))
-        except BaseException as error:
-            coming.reject(error)
+        return self.node.then(answer, lambda reply: ReadyReply(self._finish(times, name, call, args, objects, reply)))
 
     def _finish(
         self, times: TimestampStore, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid], reply: R

@@ -192,7 +192,7 @@ class XattrFops:
         self, call: Call, gfid: Gfid, request: Request, apply: Callable[[], Awaitable[Xattrs]]
     ) -> Awaitable[Xattrs]:
         """Apply an xattrop between the requested syncs. The caller's locks outlast all of it."""
-        then = self.durability.then
+        then = self.node.then
 
         def sync(flag: Request) -> Awaitable[object]:
             return self.durability.sync_object(gfid) if flag in request else ReadyReply(None)
@@ -221,7 +221,7 @@ class XattrFops:
         if not set_aside.is_edited(self.objects.unopened(Fd(gfid))):
             return ReadyReply(None)
         with self.objects.anonymous(call, Fd(gfid), os.O_RDONLY) as slot:
-            return self.node.on_thread(slot, set_aside.copy, gfid)
+            return self.node.in_background([slot], set_aside.copy, gfid)
 
     def _fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
         slot = fd.slots.get(self.node)
