@@ -29,13 +29,14 @@ from __future__ import annotations
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
 from .following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
+from .runtime.futures import ReadyReply
 from .status import Problem, Remedy
 from .translator import State, Translator, implementation_of
 from .types import Gfid, Iatt, Loc
@@ -613,6 +614,14 @@ class LocalDisk(ABC):
     def reserved(self) -> AbstractContextManager[object]:
         """Return a context in which the disk stays locked after the node stops, for another node of this process."""
         return nullcontext()
+
+    def run_on_disk(self, work: Callable[[], None]) -> Awaitable[None]:
+        """Run `work`, which accesses the directory, where the node makes its own system calls, even if not awaited.
+
+        A node that uses a thread fails with ENOTCONN if it is down, or goes down meanwhile.
+        """
+        work()
+        return ReadyReply(None)
 
     def check_location(self) -> None:
         """Go down now if the directory was removed, replaced or unmounted. This never blocks."""

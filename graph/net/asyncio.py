@@ -73,22 +73,27 @@ class Sockets:
             raise OSError(code, os.strerror(code)) from error
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
+        if is_path(host):
+            return await self.accept_on(listening(host), accept)
         loop = running_loop()
         if loop is None:
             from . import trio
 
             return await trio.listen(host, port, accept)
-
-        def made() -> LoopConnection:
-            return LoopConnection(loop, None, accept)
-
-        if is_path(host):
-            listen = loop.create_unix_server
-            if sys.version_info >= (3, 13):  # the caller removes the file, as on every other loop
-                listen = partial(listen, cleanup_socket=False)
-            return LoopListener(await listen(made, sock=listening(host)), 0)
-        server = await loop.create_server(made, host, port)
+        server = await loop.create_server(partial(LoopConnection, loop, None, accept), host, port)
         return LoopListener(server, server.sockets[0].getsockname()[1])
+
+    async def accept_on(self, bound: socket.socket, accept: Callable[[Connection], Receiver]) -> Listener:
+        """Take over a unix socket that is already listening."""
+        loop = running_loop()
+        if loop is None:
+            from . import trio
+
+            return trio.accept_on(bound, accept)
+        listen = loop.create_unix_server
+        if sys.version_info >= (3, 13):  # the caller removes the file, as on every other loop
+            listen = partial(listen, cleanup_socket=False)
+        return LoopListener(await listen(partial(LoopConnection, loop, None, accept), sock=bound), 0)
 
     async def resolve(self, host: str) -> Sequence[str]:
         try:

@@ -111,6 +111,14 @@ def is_path(host: str) -> bool:
     return host.startswith("/")
 
 
+def listen_at(unbound: socket.socket, path: str) -> None:
+    """Like `listening`, for an existing socket. This writes to the file system, and may run on any thread."""
+    unbound.setblocking(False)
+    os.fchmod(unbound.fileno(), 0o600)  # before `bind`, so that it is never open to others
+    unbound.bind(path)
+    unbound.listen(BACKLOG)
+
+
 def listening(path: str) -> socket.socket:
     """Return a listening socket at `path` that only this user can reach. Raise EADDRINUSE if the path exists.
 
@@ -119,10 +127,7 @@ def listening(path: str) -> socket.socket:
     """
     made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        made.setblocking(False)
-        os.fchmod(made.fileno(), 0o600)  # before `bind`, so that it is never open to others
-        made.bind(path)
-        made.listen(BACKLOG)
+        listen_at(made, path)
     except BaseException:
         made.close()
         raise

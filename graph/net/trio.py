@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import socket as stdlib_socket
 from collections.abc import Callable, Sequence
 
 import trio
@@ -22,7 +23,7 @@ from .base import (
     Receiver,
     peer_of,
 )
-from .sockopts import drop_on_fork, is_path, keep_alive, listening, reset_if_self_connected, unregister_socket
+from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
 
 log = get_logger("network")
 
@@ -39,9 +40,11 @@ async def connect(host: str, port: int, receiver: Receiver) -> Connection:
     return connection
 
 
+def accept_on(bound: stdlib_socket.socket, accept: Callable[[Connection], Receiver]) -> Listener:
+    return TrioListener(trio.socket.from_stdlib_socket(bound), accept, 0)
+
+
 async def listen(host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
-    if is_path(host):
-        return TrioListener(trio.socket.from_stdlib_socket(listening(host)), accept, 0)
     listener, *others = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     for other in others:  # if a host name has several addresses, use the first
         other.socket.close()

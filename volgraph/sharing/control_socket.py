@@ -1,12 +1,15 @@
 """The control sockets on which the owner of a volume listens, one beside each brick.
 
-A process without clients pays only for the sockets: the server code is imported when the first client connects.
+A process without clients pays only for the sockets: the server code is imported when the first client connects. Each
+brick creates and removes its socket file where it makes its other system calls, because its disk may hang.
 """
 
 from __future__ import annotations
 
+import errno
 import os
-from contextlib import suppress
+import socket
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,7 +19,9 @@ from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Connection, Listener, Receiver
+from volgraph.graph.net.sockopts import listen_at
 from volgraph.graph.runtime.syscalls import runtime_dir
 
 from .address import SOCKET_NAME, fallback_socket_path, socket_of
@@ -41,14 +46,22 @@ class ControlSocket:
     inode: int
     sessions: list[ControlSession]
     """The sessions that connected through this socket."""
+    brick: LocalDisk | None = None
+    """The brick, if its disk holds the file or may do so."""
     is_on_failed_disk: bool = False
     """If so, the file is left for the next owner to remove, because an unlink may hang."""
 
     def close(self) -> None:
         self.listener.close()
         with best_effort(log):
-            if not self.is_on_failed_disk and _inode(self.path) == self.inode:  # another disk may be mounted there now
-                os.unlink(self.path)
+            if self.brick is None:
+                self._unlink()
+            elif not self.is_on_failed_disk:
+                self.brick.run_on_disk(self._unlink)
+
+    def _unlink(self) -> None:
+        if _inode(self.path) == self.inode:  # another disk may be mounted there now
+            os.unlink(self.path)
 
 
 class ControlSockets:
@@ -76,11 +89,16 @@ class ControlSockets:
                 await self._finish_interrupted()
             while True:
                 async with self._graph.stable():
+                    states = self._brick_states()
                     self._close_unused()
                     await self._open_missing()
-                await self._graph.next_change()
+                if states == self._brick_states():
+                    await self._graph.next_change()
         finally:
             self._close()
+
+    def _brick_states(self) -> list[tuple[State, bool]]:
+        return [(node.state, brick.holds_disk) for node, brick in find_all(self._graph.nodes, LocalDisk).items()]
 
     async def _finish_interrupted(self) -> None:
         """Heal the changes that were in progress when the previous owner was killed.
@@ -111,8 +129,8 @@ class ControlSockets:
         bricks = {}
         for node, brick in find_all(self._graph.nodes, LocalDisk).items():
             bricks[brick.directory] = brick
-            if brick.directory in self._control_sockets and not brick.may_hang:
-                self._control_sockets[brick.directory].is_on_failed_disk = node.state is State.DOWN and brick.holds_disk
+            if (control := self._control_sockets.get(brick.directory)) and not brick.may_hang:
+                control.brick, control.is_on_failed_disk = brick, node.state is State.DOWN and brick.holds_disk
         left = [each for each in self._control_sockets if each not in bricks or not bricks[each].holds_disk]
         if len(left) < len(self._control_sockets) or not bricks:
             for directory in left:
@@ -125,8 +143,10 @@ class ControlSockets:
     async def _open_socket(self, brick: LocalDisk) -> ControlSocket:
         if not brick.may_hang:
             try:
-                return await self._beside(brick.directory)
+                return await self._beside(brick)
             except OSError as error:
+                if error.errno == errno.ENOTCONN:  # it gets its socket when it is up again
+                    raise
                 log.info("%s: cannot create a socket on its disk: %s", brick.directory, error)
         return await self._elsewhere(brick.directory)
 
@@ -140,19 +160,36 @@ class ControlSockets:
             listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, sessions))
         return ControlSocket(path, listener, _inode(path), sessions)
 
-    async def _beside(self, directory: str) -> ControlSocket:
+    async def _beside(self, brick: LocalDisk) -> ControlSocket:
         """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
-        path = os.path.join(directory, STATE_DIRECTORY, SOCKET_NAME)
-        with suppress(FileNotFoundError):
-            os.unlink(path)
-        parent = os.stat(os.path.dirname(path))
+        path, inode = os.path.join(brick.directory, STATE_DIRECTORY, SOCKET_NAME), 0
         sessions: list[ControlSession] = []
-        with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
-            listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, sessions))
-        if os.geteuid() == 0 and parent.st_uid:  # let the brick's user connect too
-            with best_effort(log):
-                os.chown(path, parent.st_uid, parent.st_gid)
-        return ControlSocket(path, listener, _inode(path), sessions)
+        network, accept = self._graph.seams.network, partial(self._on_connect, sessions)
+
+        def remove_old() -> None:
+            with suppress(FileNotFoundError):
+                os.unlink(path)
+
+        def bind(unbound: socket.socket) -> None:
+            nonlocal inode
+            remove_old()
+            with socket_of(brick.directory) as short:
+                listen_at(unbound, short)
+            inode = _hand_to_owner(path)
+
+        if isinstance(network, Sockets):
+            with ExitStack() as undo:
+                made = undo.enter_context(socket.socket(socket.AF_UNIX))
+                await brick.run_on_disk(partial(bind, made))
+                with anyio.CancelScope(shield=True):  # a cancellation would leak the listener
+                    listener = await network.accept_on(made, accept)
+                undo.pop_all()
+        else:
+            await brick.run_on_disk(remove_old)
+            with socket_of(brick.directory) as short, anyio.CancelScope(shield=True):
+                listener = await network.listen(short, 0, accept)
+            inode = _hand_to_owner(path)
+        return ControlSocket(path, listener, inode, sessions, brick)
 
     def _on_connect(self, sessions: list[ControlSession], connection: Connection) -> Receiver:
         if self._server is None:
@@ -182,6 +219,14 @@ def prepare_sharing(graph: Graph) -> None:
 
 def start_listener(graph: Graph, after: float = 0) -> None:
     graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
+
+
+def _hand_to_owner(path: str) -> int:
+    """Let the brick's user connect to a socket that root has created. Return its inode number."""
+    with best_effort(log):
+        if os.geteuid() == 0 and (parent := os.stat(os.path.dirname(path))).st_uid:
+            os.chown(path, parent.st_uid, parent.st_gid)
+    return _inode(path)
 
 
 def _inode(path: str) -> int:

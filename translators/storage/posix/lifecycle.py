@@ -379,6 +379,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         self.check_up()
         return self._worker.run(work, *args)
 
+    def run_on_disk(self, work: Callable[[], None]) -> Awaitable[None]:
+        return self.run_on_worker(work) if self._on_worker else super().run_on_disk(work)
+
     def check_up(self) -> None:
         """Raise ENOTCONN if the brick is down."""
         if self.fault:

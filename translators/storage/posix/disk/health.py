@@ -88,6 +88,7 @@ class Worker:
         reply: ReplyFuture[R] = ReplyFuture()
         if not self._outstanding:
             self._first_since = self.clock.monotonic()
+        if self._idle.settled:  # it still has its waiters if the reply to the last call has led to this one
             self._idle = ReplyFuture()
         self._outstanding[reply] = None
         self._begun.resolve(None)
