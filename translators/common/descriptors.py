@@ -24,8 +24,10 @@ class Use(IntEnum):
     The last quarter is for descriptors that last only one call, as for the changelog and the health check.
     """
 
+    CACHE = 8
+    """A cache. The margin lets every replica of a mirror shed its cache before one refuses an open."""
     FILE = 4
-    """An application's open file or directory, or a cache."""
+    """An application's open file or directory."""
     INTERNAL = 2
     """A healer's open file or directory, or a call that waits for a thread."""
     CONNECTION = 1

@@ -1,13 +1,16 @@
 """A client and a server in one graph, with a real or a simulated network between them."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import ChildDown, ChildUp, Event, Translator
+import volgraph
+from tests.support.waiting import HANG_SECONDS, until
+from volgraph.graph import ChildDown, ChildUp, Event, Graph, Translator
 from volgraph.graph.features import Features
-from volgraph.translators import Client, Server
+from volgraph.translators import Afr, Client, Server
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -59,3 +62,19 @@ def wired(brick: Translator, number: str = "", **options: Any) -> Wired:
     options = {"reconnect_interval": 0.02, **options}
     client = Client(f"client{number}", remote_host="127.0.0.1", remote_port=1, remote_subvolume=brick.name, **options)
     return Wired(f"wired{number}", [server, client])
+
+
+@asynccontextmanager
+async def mirror_over(bricks, served, **options):
+    """Open a mirror without a background healer, once all replicas are online. Each server has a graph of its own."""
+    async with AsyncExitStack() as stack:
+        replicas = [] if served else bricks
+        for brick in bricks if served else ():
+            server = Server("server", [brick], bind_address="127.0.0.1", listen_port=0, auth={brick.name: "127.0.0.1"})
+            await stack.enter_async_context(Graph(server))
+            address = {"remote_host": "127.0.0.1", "remote_port": server.port, "remote_subvolume": brick.name}
+            replicas.append(Client(brick.name, reconnect_interval=0.02, **address))
+        mirror = Afr("mirror", replicas, self_heal_daemon=False, **options)
+        async with volgraph.open(mirror, wait=HANG_SECONDS) as vol:
+            await until(lambda: len(mirror.replicas.up) == len(bricks))
+            yield vol

@@ -15,6 +15,7 @@ from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
+from volgraph.translators.cluster.afr.mirror.locks.open_fds import short_of_descriptors
 from volgraph.translators.common.descriptors import SHORTAGE
 
 from ..mirror.query import query
@@ -109,6 +110,9 @@ class Transaction:
         with finishing(changed):
             with changing(changed):
                 outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
+                if fop == "create" and (short := short_of_descriptors(outcomes)):
+                    create = afr.files.create_unopened
+                    outcomes |= await ask_each(afr, short, lambda replica: create(afr.children[replica], *args))
                 agreed = _majority_result(fop, outcomes, len(afr.children))
                 for replica in sorted(members - agreed.keys()):
                     error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")

@@ -279,7 +279,7 @@ def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[Mapping[Gfid,
     descriptors cannot prevent the restore.
     """
     modes: dict[Gfid, int] = {}
-    with ExitStack() as undo:
+    with brick.lending, ExitStack() as undo:
         for gfid in gfids:
             found = brick.find(gfid)
             mode = mode_bits.S_IMODE(found.st.st_mode)
@@ -291,6 +291,12 @@ def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[Mapping[Gfid,
                 brick.disk.chmod(link_to(fd), wider)
                 modes[gfid] = mode
         yield modes
+
+
+def original_stat(brick: Brick, descriptor: int) -> os.stat_result:
+    """Like fstat, for a call on a background thread, which must not see a mode that another fop has widened."""
+    with brick.lending:
+        return brick.disk.fstat(descriptor)
 
 
 def _pin(brick: Brick, found: Found, undo: ExitStack) -> int:

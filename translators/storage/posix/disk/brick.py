@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
+import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -213,6 +214,8 @@ class Brick:
     unlinked: set[Gfid] = field(factory=set, init=False)
     """The files that are unlinked but still open."""
     unsynced_handles: UnsyncedHandles = field(factory=UnsyncedHandles, init=False)
+    lending: threading.RLock = field(factory=threading.RLock, init=False)
+    """Held while a mode is widened (see `with_owner_access`)."""
     on_displaced: Callable[[], None] = field(default=lambda: None, init=False)
     """Called when a fop finds that the brick directory was removed or moved, or that its disk may have failed."""
     _uncleaned: dict[Gfid, Found] = field(factory=dict, init=False)

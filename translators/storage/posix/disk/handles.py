@@ -234,7 +234,10 @@ class Directories:
     def add(self, gfid: Gfid, fd: int) -> None:
         self.drop(gfid)
         self._open[gfid] = fd
-        capacity = _cache_capacity() if may_hold(fd, Use.FILE) else DIRECTORIES_MIN
+        self.shed(_cache_capacity() if may_hold(fd, Use.CACHE) else DIRECTORIES_MIN)
+
+    def shed(self, capacity: int = DIRECTORIES_MIN) -> None:
+        """Close all but the most recently used directories."""
         while len(self._open) > capacity:
             self.drop(next(iter(self._open)))
 

@@ -72,7 +72,7 @@ class SpaceFops:
         check_offset(size)
         node = self.node
         with self._writable(call, fd) as slot, node.brick.stamps.writing(call, slot.gfid, slot.fd, empties=not size):
-            changed = _changed(slot.fd, node.disk, slot, call.attributes, node.disk.ftruncate, size)
+            changed = _changed(slot.fd, node.brick, slot, call.attributes, node.disk.ftruncate, size)
             if not size and node.brick.failed_syncs.files:
                 node.brick.failed_syncs.discard(slot.gfid)
             return ReadyReply(changed)
@@ -124,8 +124,8 @@ class SpaceFops:
             if slot.flags & O_SYNC:
                 change, args = _change_and_sync, (self.node.brick, slot.gfid, change, *args)
             elif length <= INLINE_MAX:
-                return self._inline(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
-            return self._on_thread(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
+                return self._inline(call, slot, _changed, self.node.brick, slot, call.attributes, change, *args)
+            return self._on_thread(call, slot, _changed, self.node.brick, slot, call.attributes, change, *args)
 
     def _inline(self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object) -> ReadyReply[R]:
         """Run `change(descriptor, ...)` and stamp the file."""
@@ -187,14 +187,14 @@ class SpaceFops:
 
 
 def _changed(
-    descriptor: int, disk: Disk, slot: OpenFile, attributes: bool, change: Callable[..., object], *args: object
+    descriptor: int, brick: Brick, slot: OpenFile, attributes: bool, change: Callable[..., object], *args: object
 ) -> Changed:
-    pre = disk.fstat(descriptor) if attributes else None
+    pre = access_checks.original_stat(brick, descriptor) if attributes else None
     change(descriptor, *args)
     if pre is None:
         return Changed()
     gfid, hidden = slot.gfid, slot.hidden
-    return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, disk.fstat(descriptor), hidden))
+    return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, access_checks.original_stat(brick, descriptor), hidden))
 
 
 def _change_and_sync(descriptor: int, brick: Brick, gfid: Gfid, change: Callable[..., object], *args: object) -> None:
@@ -221,7 +221,7 @@ def _copied(
     descriptor: int, source: int, brick: Brick, slot: OpenFile, attributes: bool, start: int, goal: int, length: int
 ) -> Copied:
     disk = brick.disk
-    pre = disk.fstat(descriptor) if attributes else None
+    pre = access_checks.original_stat(brick, descriptor) if attributes else None
     try:
         count = disk.copy_file_range(source, descriptor, length, start, goal)
     except OSError as error:
@@ -231,7 +231,7 @@ def _copied(
     if pre is None:
         return Copied(count)
     gfid, hidden = slot.gfid, slot.hidden
-    post = Iatt(gfid, disk.fstat(descriptor), hidden)
+    post = Iatt(gfid, access_checks.original_stat(brick, descriptor), hidden)
     return Copied(count, post, Iatt(gfid, pre, hidden), post)
 
 

@@ -102,12 +102,17 @@ class ObjectResolver:
         if self.node in fd.slots:
             raise fail(errno.EINVAL, "this fd is already open")
 
-    def check_reserve(self, call: Call) -> None:
+    def check_reserve(self, call: Call, fd: Fd) -> None:
         """Raise EMFILE if another open file would take a descriptor from the reserve. Call this before any change.
 
         The check costs two system calls, so it begins once a file has had a descriptor in the upper half of the range.
+        An fd that another brick of this process has opened may use the reserve, so that replicas decide alike.
         """
-        if 2 * self._highest_descriptor < soft_limit() or is_available(Use.INTERNAL if call.internal else Use.FILE):
+        if 2 * self._highest_descriptor < soft_limit() or is_available(Use.CACHE):
+            return
+        self.node.brick.directories.shed()
+        is_admitted = call.internal or any(isinstance(slot, Slot) for slot in list(fd.slots.values()))
+        if is_available(Use.INTERNAL if is_admitted else Use.FILE):
             return
         fact = f"{self.node.name}: the process is near its limit of {soft_limit():,} open files"
         if not self._has_warned:

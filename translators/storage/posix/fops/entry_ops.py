@@ -198,7 +198,7 @@ class EntryFops:
     @retry_with_owner_access
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> ReadyReply[Made]:
         self.objects.check_unopened(fd)
-        self.objects.check_reserve(call)
+        self.objects.check_reserve(call, fd)
         kept = flags & OPEN_FLAGS & ~os.O_TRUNC
         parent_fd = self._parent(loc)
         if call.uid:

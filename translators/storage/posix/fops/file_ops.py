@@ -47,7 +47,7 @@ from volgraph.translators.storage.base import OFFSET_MAX, check_internal, check_
 from volgraph.translators.storage.failed_syncs import rewrite_step
 
 from ..disk import access_checks
-from ..disk.access_checks import retry_with_owner_access
+from ..disk.access_checks import original_stat, retry_with_owner_access
 from ..disk.brick import Brick
 from ..disk.metadata import InodeMetadata
 from ..disk.paths import READ_DIRECTORY
@@ -221,7 +221,7 @@ class ContentFops:
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
         objects = self.objects
         objects.check_unopened(fd)
-        objects.check_reserve(call)
+        objects.check_reserve(call, fd)
         found = objects.found(loc)
         if call.uid:
             access_checks.check_open(self.node.brick, call, found, flags)
@@ -263,7 +263,7 @@ class ContentFops:
         end = offset + count >= st.st_size
         if count < size:
             if count < 0 or not end:  # part of the range is not cached
-                return node.on_thread(slot, _read_cold, disk, slot.gfid, slot.hidden, size, offset)
+                return node.on_thread(slot, _read_cold, node.brick, slot.gfid, slot.hidden, size, offset)
             del buffer[count:]
         return ReadyReply(Data(buffer, Iatt(slot.gfid, st, slot.hidden) if call.attributes else None, end))
 
@@ -450,9 +450,9 @@ class ContentFops:
             return self.node.on_thread(slot, _checksums, self.node.disk, offset, length)
 
 
-def _read_cold(descriptor: int, disk: Disk, gfid: Gfid, hidden: int, size: int, offset: int) -> Data:
-    data = disk.pread(descriptor, size, offset)
-    st = disk.fstat(descriptor)
+def _read_cold(descriptor: int, brick: Brick, gfid: Gfid, hidden: int, size: int, offset: int) -> Data:
+    data = brick.disk.pread(descriptor, size, offset)
+    st = original_stat(brick, descriptor)
     return Data(data, Iatt(gfid, st, hidden), offset + len(data) >= st.st_size)
 
 
@@ -463,15 +463,14 @@ def _write_through(descriptor: int, brick: Brick, gfid: Gfid, written: Written) 
 
 
 def _sync(descriptor: int, brick: Brick, call: Call, gfid: Gfid, hidden: int, datasync: int) -> Changed:
-    disk = brick.disk
-    pre = disk.fstat(descriptor)
+    pre = original_stat(brick, descriptor)
     if rewrite_step(call) == Rewrite.BEGIN:
         brick.failed_syncs.before_rewrite()
     brick.failed_syncs.fsync(descriptor, gfid, datasync)
     brick.metadata.sync()
     if not call.attributes:
         return Changed()
-    return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, disk.fstat(descriptor), hidden))
+    return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, original_stat(brick, descriptor), hidden))
 
 
 def _sync_metadata(metadata: InodeMetadata) -> Changed:

@@ -49,7 +49,7 @@ class ListingFops:
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
         self.objects.check_unopened(fd)
         if loc.gfid not in _VIRTUAL:  # a replica that cannot list its heal index counts as offline
-            self.objects.check_reserve(call)
+            self.objects.check_reserve(call, fd)
         self.objects.keep(fd, self._open_directory(call, loc))
         return ReadyReply(Acknowledged())
 

@@ -46,6 +46,7 @@ from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Keys, Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
+from volgraph.translators.cluster.afr.mirror.locks.open_fds import short_of_descriptors
 from volgraph.translators.cluster.afr.mirror.replicas import NO_EPOCH
 from volgraph.translators.common.missed_changes import (
     LACKED,
@@ -208,6 +209,11 @@ class NameChange(Change[R]):
         return (yield from super().apply_to_stale(outcomes, stale_replicas))
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
+        if self.fop is Translator.create and (short := short_of_descriptors(outcomes)):
+            create, call = self.transaction.afr.files.create_unopened, self.transaction.owned(self.call, self.asks)
+            outcomes |= yield self.transaction.phase(
+                "op", short, lambda to, nodes: to.call(nodes, create, call, *self.args)
+            )
         if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
             yield from self._undo_if_declined(outcomes)
         yield from super()._judge(outcomes)

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Collection
+import stat
+from collections.abc import Awaitable, Collection, Mapping
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from volgraph.graph import (
@@ -33,6 +34,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.translators.common.descriptors import SHORTAGE
 
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
@@ -95,6 +97,12 @@ def not_open(replicas: Replicas, outcomes: Collection[Outcome[Any]]) -> Missing:
     }
 
 
+def short_of_descriptors(outcomes: Mapping[int, Outcome[Any]]) -> list[int]:
+    """Return the replicas that would miss a `create` only for lack of a descriptor (see `create_unopened`)."""
+    short = [child for child, each in outcomes.items() if each.errno in SHORTAGE]
+    return short if short and any(each.errno in (0, errno.EEXIST) for each in outcomes.values()) else []
+
+
 ANONYMOUS = OpenFd(os.O_RDWR)
 """The state of an fd that was not opened through this afr. It may read and write."""
 
@@ -120,6 +128,8 @@ class OpenFiles:
         """
         self._opened_late: dict[Fd, set[int]] = {}
         """For each fd, the fenced replicas that were asked to open it and may still do so at any time."""
+        self._unopened: dict[Fd, set[int]] = {}
+        """For each fd that is being opened, the replicas on which `create_unopened` has replaced the `create`."""
         self.locks: LocksOfFiles
         """Set by `ApplicationLocks`."""
 
@@ -142,6 +152,8 @@ class OpenFiles:
             raise
         finally:
             self._answers.pop(fd, None)
+        if self._unopened:
+            missing = missing.union(self._unopened.pop(fd, ()))
         if afr.fencing.fences:
             self.expect_late(fd, afr.fencing.fenced_since(fences))
         fd.slots[afr] = OpenFd(flags, missing=missing, epoch=epoch, were_offline=missing)
@@ -154,6 +166,23 @@ class OpenFiles:
         answers = wind(self._afr.replicas.children_up(), fop, *args, **kwargs)
         self._answers[fd] = answers
         return await self._afr.fencing.gather(answers, frozenset(self._afr.replicas.up))
+
+    async def create_unopened(
+        self, node: Translator, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
+    ) -> Made:
+        """Apply a `create` to a replica that cannot hold another open file, so that it misses no change.
+
+        The fd is missing there, as after an `open` that only this replica has refused.
+        """
+        try:
+            made = await node.mknod(call, loc, stat.S_IFREG | stat.S_IMODE(mode), 0, umask)
+        except FileExistsError:
+            if flags & os.O_EXCL:
+                raise
+            found = await node.lookup(call.with_xdata(None), Loc(parent=loc.parent, name=loc.name))
+            made = Made(found.iatt, found.postparent, found.postparent)
+        self._unopened.setdefault(fd, set()).add(self._afr.replicas.index[node])
+        return made
 
     def expect_late(self, fd: Fd, children: Collection[int]) -> None:
         """Record fenced replicas that may still open the fd."""
@@ -175,6 +204,8 @@ class OpenFiles:
             self._afr.release(fd)
 
     def released(self, fd: Fd) -> None:
+        if self._unopened:
+            self._unopened.pop(fd, None)
         if fd in self._pinned:
             self._afr.replicas.inodes.unpin(self._pinned.pop(fd))
         for child in sorted(self._opened_late.pop(fd, ())):
