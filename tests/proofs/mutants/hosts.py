@@ -26,6 +26,7 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.storage.posix import lifecycle
 from volgraph.translators.storage.posix.disk import access_checks
+from volgraph.translators.storage.posix.disk.run_marker import RunMarker
 from volgraph.translators.storage.posix.fops.context import ObjectResolver
 
 
@@ -87,7 +88,7 @@ async def change_beside_too_many_open_files() -> None:
             require(not has_failed, "posix-semantics", "chmod needs a free descriptor")
 
 
-async def revert_to_recent_snapshot() -> None:
+async def revert_to_recent_snapshot(in_place: bool = False) -> None:
     with directories() as (a, b, snapshot):
         async with opened(0, a, b) as vol:
             await vol.write_bytes("removed", b"x")
@@ -96,8 +97,11 @@ async def revert_to_recent_snapshot() -> None:
             await vol.unlink("removed")
             await anyio.sleep(10)
             await vol.graph.node("b").eject()
-        shutil.rmtree(b)
-        snapshot.rename(b)
+        if in_place:
+            subprocess.run(["cp", "-aT", snapshot, b], check=True)
+        else:
+            shutil.rmtree(b)
+            snapshot.rename(b)
         async with opened(1, a, b) as vol:
             await vol.heal(full=True)
         require(not (a / "removed").exists(), "no-resurrection", "the snapshot has brought a removed file back")
@@ -136,8 +140,14 @@ HOSTS = (
     Mutant(
         "B4",
         "a snapshot of a running brick passes for the directory of a killed process",
-        partial(mock.patch.object, Disk, "file_id", return_value="same"),
+        partial(mock.patch.object, Disk, "file_id", return_value=""),
         by_scenario(revert_to_recent_snapshot),
+    ),
+    Mutant(
+        "B4a",
+        "a rollback that keeps the inodes passes for a killed process",
+        partial(mock.patch.object, RunMarker, "shows_rollback", return_value=False),
+        by_scenario(partial(revert_to_recent_snapshot, in_place=True)),
     ),
     Mutant(
         "B5",

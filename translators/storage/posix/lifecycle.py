@@ -41,6 +41,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
+from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.common.descriptors import SHORTAGE, Use, is_available
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind
@@ -57,6 +58,7 @@ from .disk.health import (
     Worker,
     examine,
     examine_read_only,
+    lacks_check,
     probe_writable,
     require_in_place,
 )
@@ -216,7 +218,7 @@ class BrickDown:
 
 
 @attrs.define(eq=False, repr=False)
-class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
+class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossReporter):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
     The components of `Posix` use `brick`, `disk` and `locks`, and block only in `on_thread` and `in_background`.
@@ -567,7 +569,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         brick.on_displaced = self._note_displaced if self._on_worker else self._watch.check_soon
         brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.ballast)
         brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
-        self._opened = brick
+        self._opened, self._last_check.on_written = brick, brick.owner.record_check
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and self.state is State.UNKNOWN:
@@ -576,6 +578,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     @property
     def brick_kind(self) -> BrickKind:
         return BrickKind.STRICT if self._opened is not None and self._opened.is_strict else BrickKind.PLAIN
+
+    @property
+    def loss_state(self) -> LossState:
+        brick = self._opened
+        return LossState() if brick is None else LossState(brick.owner.verifier)
 
     def _in_cluster(self) -> bool:
         """Return whether an ancestor has other children too, and can continue without this node."""
@@ -886,7 +893,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             self.check_failed(error)
             return
         self._forget_ejection()
-        self._is_accepted, self._last_check = True, LastCheck()
+        self._is_accepted, self._last_check = True, LastCheck(on_written=self._last_check.on_written)
         try:
             await self._wait_until_up()
         finally:
@@ -995,6 +1002,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
         brick.stamps.close()
         if not clean:
             brick.owner.abandon()
+        elif not brick.read_only:
+            with best_effort(log):
+                if lacks_check(self._real_disk, self._last_check.text, dir_fd=brick.fd):  # rolled back while in use
+                    brick.owner.distrust()
         brick.close()
 
     # --- files -------------------------------------------------------------------------------------------------------

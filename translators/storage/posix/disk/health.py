@@ -197,6 +197,21 @@ class LastCheck:
     """The text that this process last wrote to the health check file, or empty if unknown."""
 
     text: bytes = b""
+    on_written: Callable[[bytes], None] = lambda text: None
+
+
+def lacks_check(disk: Disk, text: bytes, path: bytes = FILE_NAME, dir_fd: int | None = None) -> bool:
+    """Return whether a health check file is older than the check that wrote `text`, if there was one."""
+    if not text:
+        return False
+    try:
+        file = disk.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=dir_fd)
+    except FileNotFoundError:
+        return True
+    try:
+        return disk.pread(file, len(text), 0) < text
+    finally:
+        disk.close(file)
 
 
 def examine(
@@ -223,6 +238,7 @@ def examine(
                 raise refusal(errno.EIO, f"{directory}: the health check read back different data than it wrote")
             if last is not None:
                 last.text = text
+                last.on_written(text)
         except OSError as error:
             if error.errno not in _FULL:
                 raise

@@ -25,6 +25,7 @@ from volgraph.graph.xdata import VERIFIER_BYTES
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .diagnose import HUNG
+from .run_marker import RunMarker
 
 log = get_logger("posix")
 
@@ -32,7 +33,8 @@ FILE_NAME = b"volgraph.owner"
 STARTED_FOR_CLIENTS = " keep --until-idle "
 """Identifies the command line of a process that was started automatically to take over the disks."""
 _FILE_ID_KEY = "file-1"
-"""The line with the `Disk.file_id` of the owner file itself. Another format of that ID needs another key."""
+"""The line with the `Disk.file_id` of the owner file itself. The number in such a key is the version of its format."""
+_RUN_KEY, _VERIFIER_KEY, _SYNCED_KEY = "run-1", "verifier-1", "synced-1"
 _RECORD_MAX = 4096
 _COMMAND_MAX = 200
 
@@ -83,6 +85,8 @@ class BrickOwner:
     """The write verifier. It passes from owner to owner, unless unsynced data may have been lost."""
     synced_ns: int = field(init=False, default=0)
     """The time before which all changes were synced, or 0 if unknown."""
+    marker: RunMarker | None = field(init=False, default=None)
+    """The marker of this run or, until `begin`, of the killed run that it continues."""
     sync: Callable[[], None] = field(init=False)
     """Syncs the file system. Set by `Brick`, which records a failure."""
 
@@ -129,13 +133,15 @@ class BrickOwner:
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
             has_lost_cache = unclean and _may_have_lost_cache(disk, fd, last)
+            marker = None if has_lost_cache else RunMarker.parse(disk, last.get(_RUN_KEY, ""))
+            has_lost_cache |= marker is not None and marker.shows_rollback(disk, directory)
             suspect = last.get("suspect") == "1" or has_lost_cache
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
-            owner.was_interrupted = unclean
+            owner.was_interrupted, owner.marker = unclean, marker
             with suppress(KeyError, ValueError):  # the record is torn, or from an earlier release
-                owner.synced_ns = time.time_ns() if not unclean else int(last["synced"])
+                owner.synced_ns = time.time_ns() if not unclean else int(last[_SYNCED_KEY])
                 if not has_lost_cache:
-                    owner.verifier = bytes.fromhex(last["verifier"])
+                    owner.verifier = bytes.fromhex(last[_VERIFIER_KEY])
         except BaseException:
             disk.close(fd)
             raise
@@ -160,7 +166,12 @@ class BrickOwner:
         """
         if not self.ended_cleanly:
             self.sync()
-        self._write(clean=False)
+        self._change_run(RunMarker.create(self.disk), clean=False)
+
+    def record_check(self, text: bytes) -> None:
+        """Note the text that a health check has written. Called on its thread."""
+        if (marker := self.marker) is not None:
+            marker.record_check(text)
 
     def trust(self) -> None:
         """Clear the suspect flag, after everything that may have been lost has been healed."""
@@ -179,7 +190,7 @@ class BrickOwner:
             return
         try:
             self.sync()
-            self._write(clean=True)
+            self._change_run(None, clean=True)
         finally:
             self.abandon()
 
@@ -189,13 +200,20 @@ class BrickOwner:
         if fd >= 0:
             self.disk.close(fd)
 
+    def _change_run(self, marker: RunMarker | None, clean: bool) -> None:
+        """Write the record with another marker. The last one is removed afterwards, so that a kill is no rollback."""
+        last, self.marker = self.marker, marker
+        self._write(clean)
+        if last is not None:
+            last.remove()
+
     def _write(self, clean: bool) -> None:
         command = " ".join([*map(_program, sys.argv[:1]), *redacted(sys.argv[1:])])[:_COMMAND_MAX].replace("\n", " ")
         marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
         where = f"host {os.uname().nodename}\ndoor {self.shares:d}\n"
         since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
-        since += f"verifier {self.verifier.hex()}\nsynced {self.synced_ns}\n"
-        since += f"{_FILE_ID_KEY} {self.disk.file_id(self.fd)}\n"
+        since += f"{_VERIFIER_KEY} {self.verifier.hex()}\n{_SYNCED_KEY} {self.synced_ns}\n"
+        since += f"{_FILE_ID_KEY} {self.disk.file_id(self.fd)}\n{_RUN_KEY} {self.marker or '-'}\n"
         text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
         data = text.encode(errors="surrogateescape")
         self.disk.pwrite(self.fd, data, 0)

@@ -13,6 +13,7 @@ from tests.support.storage.bricks import MODES, PosixBench, running
 from tests.support.storage.crashes import mark_unclean
 from tests.support.waiting import until
 from volgraph.graph import Gfid, Loc, XattropKind
+from volgraph.translators.storage.posix.disk import run_marker
 
 pytestmark = pytest.mark.anyio
 
@@ -95,10 +96,54 @@ async def test_only_copy_of_unclean_brick_is_suspect(tmp_path: Path, move, is_cl
 async def test_killed_owner_of_release_without_file_id_is_not_suspect(tmp_path: Path) -> None:
     record = tmp_path / ".glusterfs/volgraph.owner"
     async with running(tmp_path):
-        text, count = re.subn(r"(?m)^file-1 .*\n", "", record.read_text())
+        text, count = re.subn(r"(?m)^(file|run)-1 .*\n", "", record.read_text())
     record.write_text(text)
     async with running(tmp_path) as bench:
-        assert (count, bench.brick.suspect) == (1, False)
+        assert (count, bench.brick.suspect) == (2, False)
+
+
+@pytest.mark.parametrize("end", ["stop", "kill", "kill twice"])
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+async def test_rollback_that_keeps_the_inodes_makes_brick_suspect(tmp_path: Path, end, is_rolled_back) -> None:
+    files = [tmp_path / ".glusterfs" / name for name in ("volgraph.owner", "health_check")]
+    async with running(tmp_path) as bench:
+        await bench.brick.check_health()
+        snapshot = {file: file.read_bytes() for file in files}
+        if end == "kill":
+            await bench.brick.check_health()
+        if end != "stop":
+            bench.brick.brick.owner.abandon()
+    if end == "kill twice":
+        async with running(tmp_path) as bench:
+            bench.brick.brick.owner.abandon()
+    for file in files if is_rolled_back else ():
+        file.write_bytes(snapshot[file])
+    async with running(tmp_path) as bench:
+        assert bench.brick.suspect == is_rolled_back
+
+
+async def test_rollback_just_before_a_clean_stop_makes_brick_suspect(tmp_path: Path) -> None:
+    file = tmp_path / ".glusterfs/health_check"
+    async with running(tmp_path) as bench:
+        await bench.brick.check_health()
+        snapshot = file.read_bytes()
+        await bench.brick.check_health()
+        file.write_bytes(snapshot)
+    async with running(tmp_path) as bench:
+        assert bench.brick.suspect
+
+
+@pytest.mark.parametrize("runtime", ["new", "unusable"])
+async def test_killed_brick_is_not_suspect_in_another_container(tmp_path: Path, monkeypatch, runtime) -> None:
+    for name in ("brick", "new"):
+        (tmp_path / name).mkdir()
+    async with running(tmp_path / "brick") as bench:
+        bench.brick.brick.owner.abandon()
+        bench.brick.brick.owner.marker.remove()
+    monkeypatch.setattr(run_marker, "runtime_dir", lambda: tmp_path / runtime)
+    async with running(tmp_path / "brick") as bench:
+        assert not bench.brick.suspect
+    assert not list(tmp_path.glob("new/runs/*"))
 
 
 async def test_file_replaced_out_of_band_does_not_inherit_gfid(tmp_path: Path) -> None:

@@ -466,11 +466,9 @@ class MountIdDisk(Disk):
 async def test_remount_after_unclean_shutdown_makes_brick_suspect(
     tmp_path: Path, old_mount, new_mount, killed, suspect
 ) -> None:
-    record = tmp_path / ".glusterfs" / "volgraph.owner"
-    async with running(tmp_path, "auto", seams_with(MountIdDisk(old_mount))):
-        held = record.read_bytes()
-    if killed:
-        record.write_bytes(held)
+    async with running(tmp_path, "auto", seams_with(MountIdDisk(old_mount))) as bench:
+        if killed:
+            bench.brick.brick.owner.abandon()
     async with running(tmp_path, "auto", seams_with(MountIdDisk(new_mount))) as bench:
         assert bench.brick.suspect == suspect
 
@@ -544,8 +542,7 @@ async def test_suspect_flag_persists_until_healer_clears_it(tmp_path: Path, mode
         await bench.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), clear_flag)
         assert bench.brick.health == "up"
         assert (await bench.brick.lookup(Call(), Loc(ROOT_GFID))).xdata is None
-        held = record.read_bytes()
-    record.write_bytes(held)
+        bench.brick.brick.owner.abandon()
     async with running(tmp_path, mode, seams_with(RebootedDisk())) as bench:
         assert bench.brick.health == "up", "the flag must stay cleared after a later kill"
 
