@@ -393,22 +393,19 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         """Like `in_background`, for a call of bounded size, which the worker thread makes itself."""
         return ReadyReply(work(slot.fd, *args)) if self._on_worker else self.in_background([slot], work, *args)
 
-    def in_background(
-        self, slots: Sequence[Slot], work: Callable[..., R], *args: object, ended: Callable[[], None] = lambda: None
-    ) -> Awaitable[R]:
+    def in_background(self, slots: Sequence[Slot], work: Callable[..., R], *args: object) -> Awaitable[R]:
         """Run `work(*descriptors, *args)`, which may take long on a healthy disk, concurrently with other fops.
 
         It gets duplicates of the descriptors of `slots`. With `syncs_on_worker`, or if the process has no descriptor to
-        spare, it is called directly. `ended` is called on any thread, even if `work` has failed or was abandoned.
+        spare, it is called directly.
         """
+        descriptors = [slot.fd for slot in slots]
+        if self.syncs_on_worker or (slots and not is_available(Use.INTERNAL)):
+            return ReadyReply(work(*descriptors, *args))
+        disk, worker = self.disk, self._background
+        worker.check_capacity()
+        own, epoch = [], worker.epoch
         with ExitStack() as stack:
-            stack.callback(ended)
-            descriptors = [slot.fd for slot in slots]
-            if self.syncs_on_worker or (slots and not is_available(Use.INTERNAL)):
-                return ReadyReply(work(*descriptors, *args))
-            disk, worker = self.disk, self._background
-            worker.check_capacity()
-            own, epoch = [], worker.epoch
             for descriptor in descriptors:
                 own.append(disk.dup(descriptor))
                 stack.callback(disk.close, own[-1])

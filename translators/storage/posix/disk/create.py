@@ -82,7 +82,8 @@ class Creation:
         if self.gfid in brick.parking.destroyed:
             brick.parking.sync()
         if self.file is not None and brick.metadata.apart and self._needs_counters():
-            raise fail(errno.ENOSYS, "a power loss could keep the file and lose its pending counters")
+            code = errno.ENOSYS if self.call.internal else errno.EOPNOTSUPP  # a healer stops trying after ENOSYS
+            raise fail(code, "a power loss could keep the file and lose its pending counters")
         try:
             if not (self._keeps_group or self.inherits_acl):
                 if self.kind != S_IFDIR:

@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack, nullcontext
 from functools import partial
 
-from volgraph.graph import Acknowledged, Gfid, ReadyReply
+from volgraph.graph import Acknowledged, Gfid, ReadyReply, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.translators.common.parking import PARKING_GFID
 
 from ..disk.brick import Brick
 from ..disk.handles import HandlesToSync
+from ..disk.health import Deferred
 from ..disk.paths import READ_DIRECTORY, READ_FILE
 from ..fds import OpenFile
 from ..lifecycle import PosixLifecycle
@@ -85,10 +86,21 @@ class Durability:
             slots = self._open(gfids, stack) if is_tracked and is_few else None
             if slots is None:
                 return self.node.then(self._sync_everything(), synced)
-            self._running.update(slots)
-            ended = partial(self._running.difference_update, slots)
-            reply = node.in_background(slots, sync, ended=ended) if slots else ReadyReply(None)
-        return node.then(reply, synced)
+            reply = node.in_background(slots, sync) if slots else ReadyReply(None)
+        self._running.update(slots)
+        return node.then(self._counted(slots, lambda: reply), synced)
+
+    def _counted(self, slots: list[OpenFile], start: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+        """Keep `slots` in `_running` until the event loop has the result of their sync."""
+        with ExitStack() as stack:
+            stack.callback(self._running.difference_update, slots)
+            reply = start()
+            if isinstance(reply, Deferred):
+                stack.pop_all()
+                return Deferred(partial(self._counted, slots, reply.start))
+            if isinstance(reply, ReplyFuture):
+                reply.when_settled(stack.pop_all().close)
+            return reply
 
     def _open(self, gfids: Collection[Gfid], stack: ExitStack) -> list[OpenFile] | None:
         """Open those of the objects that still exist. Return None if one cannot be opened, such as a symlink."""
