@@ -20,6 +20,8 @@ from tests.support.storage.disk_faults import wait_for_state
 from tests.support.storage.file_systems import file_system
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
+from volgraph.sharing.control_socket import ControlSockets
+from volgraph.sharing.rpc import ask
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
 
@@ -202,6 +204,23 @@ async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(sta
             assert (await vol.health()).verdict == "degraded"
         await heal_until_healthy(vol)
     assert contents("disk/a") == contents("b") == {"f": b"new", "g": b"more"}
+
+
+@needs_root
+async def test_disk_that_freezes_during_startup_recovery_gets_its_control_socket_later(stack, monkeypatch):
+    stack.enter_context(file_system("disk", "ext4"))
+    near, recovered = Posix("a", directory=made("disk/a"), io_timeout=3), anyio.Event()
+    monkeypatch.setattr("volgraph.sharing.control_socket.HEAL_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr(ControlSockets, "_finish_interrupted", lambda _: recovered.wait())
+    async with opened([near, client(serve(stack, "b"))], strict=False) as vol:
+        await heal_until_healthy(vol)
+        with frozen("disk"):
+            recovered.set()
+            await wait_for_state(near, State.DOWN)
+            await vol.write_bytes("f", b"data")
+        await heal_until_healthy(vol)
+        assert await ask(vol.graph.seams, [near.directory], "volume")
+    assert contents("disk/a") == contents("b") == {"f": b"data"}
 
 
 @needs_root

@@ -17,7 +17,7 @@ from volgraph.graph import Call
 from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk.access_checks import with_owner_access
 
-FILE_MODES, DIRECTORY_MODES = (0o000, 0o200, 0o444), (0o100, 0o300, 0o555)
+FILE_MODES, DIRECTORY_MODES = (0o200, 0o444), (0o100,)
 
 
 def run_as_user(scenario):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import shutil
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -19,11 +21,12 @@ import volgraph
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
 from tests.support.storage.descriptors import low_limit, soft_limit, until_refused
 from tests.support.storage.unprivileged import run_unprivileged
-from volgraph.graph import ROOT_LOC, Call, Graph, ReadyReply
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, ReadyReply, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Client, Posix
+from volgraph.translators.cluster.afr.mirror.locks import open_fds
 from volgraph.translators.storage.posix import lifecycle
 from volgraph.translators.storage.posix.disk import access_checks
 from volgraph.translators.storage.posix.disk.run_marker import RunMarker
@@ -118,6 +121,28 @@ def call_disk_beside_server() -> str:
     return "bounded-time: the event loop waits for a disk that may hang" if anyio.run(is_inline) else ""
 
 
+def sync_beside_server() -> str:
+    async def shares_thread() -> bool:
+        with directories() as (a, _, _):
+            near, far = Posix("a", directory=a), Client("b", remote_host="b", remote_subvolume="brick")
+            async with Graph(Afr("mirror", [near, far]), attrs.evolve(simulated(0), blocking=Pool())):
+                threads = set()
+                with mock.patch.object(Disk, "fsync", side_effect=lambda *_: threads.add(threading.get_ident())):
+                    await near.fsync(Call(), Fd(ROOT_GFID))
+                return threads == {await near.run_on_worker(threading.get_ident)}
+
+    return "bounded-time: reads wait for a slow sync" if anyio.run(shares_thread) else ""
+
+
+async def create_beside_exhausted_replica() -> None:
+    with directories() as (a, b, _):
+        async with opened(0, a, b) as vol:
+            with mock.patch.object(ObjectResolver, "check_reserve", side_effect=[None, fail(errno.EMFILE)]):
+                file = await vol.open("f", "w")
+            await file.close()
+            require((b / "f").exists(), "sound-blame", "a healthy replica lacks the new file")
+
+
 HOSTS = (
     Mutant(
         "B1",
@@ -154,5 +179,17 @@ HOSTS = (
         "a brick that is mirrored to a server makes its system calls on the event loop",
         partial(mock.patch.object, Posix, "_is_mirrored_to_server", return_value=False),
         call_disk_beside_server,
+    ),
+    Mutant(
+        "B6",
+        "a replica that is short of descriptors misses a create",
+        partial(mock.patch.object, open_fds, "SHORTAGE", ()),
+        by_scenario(create_beside_exhausted_replica),
+    ),
+    Mutant(
+        "B7",
+        "a brick that is mirrored to a server syncs on the thread of its fops",
+        partial(mock.patch.object, Posix, "syncs_on_worker", True),
+        sync_beside_server,
     ),
 )

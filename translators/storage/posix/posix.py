@@ -108,8 +108,11 @@ class Posix(PosixLifecycle, DirectCopying):
     With `io-mode inline`, a disk that hangs blocks the event loop, and thus the whole volume. With `io-mode worker`, a
     call that exceeds `io-timeout` takes only the brick down, until that call has returned: waiting callers get an
     error, and queued calls never run. Each fop then costs a switch of threads, and waits for the brick's earlier ones,
-    including syncs. The default is worker on network file systems and below a mirror that has a server. In a mirror of
-    local disks, choose it for a disk that may stall, such as one on USB or iSCSI, or one that is frozen for snapshots.
+    including syncs. In a mirror of local disks, choose it for a disk that may stall, such as one on USB or iSCSI, or
+    one that is frozen for snapshots.
+
+    The default is worker on network file systems and below a mirror that has a server. In the second case, syncs run on
+    other threads, and may take as long as the disk keeps passing its health checks.
 
     A shortage of descriptors or memory never takes a brick down. Each open file uses one descriptor. The last eighth of
     the process's limit, at most 4,096, is reserved for heals, connections and the changelog, so opens fail with EMFILE
