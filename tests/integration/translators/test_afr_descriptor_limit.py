@@ -7,11 +7,13 @@ from contextlib import ExitStack
 
 import pytest
 
+import volgraph
 from tests.support.protocol.wired import mirror_over
 from tests.support.storage.bricks import fails
 from tests.support.storage.descriptors import low_limit, until_refused
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
-from volgraph.translators import Posix
+from volgraph.testing.runtime.network import simulated
+from volgraph.translators import Afr, Posix
 from volgraph.translators.storage.posix.disk.handles import DIRECTORIES_MIN
 from volgraph.translators.storage.posix.fops.context import ObjectResolver
 
@@ -36,7 +38,8 @@ async def assert_in_sync(vol, root, expected):
 
 @pytest.mark.parametrize("padding", range(3))
 async def test_local_replicas_shed_caches_and_refuse_the_same_create(tmp_path, bricks, strict, padding):
-    async with mirror_over(bricks, False, strict_writes=strict) as vol:
+    mirror = Afr("mirror", bricks, strict_writes=strict, self_heal_daemon=False)
+    async with volgraph.open(mirror, seams=simulated(0)) as vol:  # no thread takes or frees a descriptor
         for number in range(2 * DIRECTORIES_MIN):
             await vol.makedirs(f"d{number}/below")
         with low_limit(), ExitStack() as stack:

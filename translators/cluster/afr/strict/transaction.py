@@ -15,12 +15,13 @@ from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
-from volgraph.translators.cluster.afr.mirror.locks.open_fds import short_of_descriptors
 from volgraph.translators.common.descriptors import SHORTAGE
 
+from ..mirror.assembly import Assembly
+from ..mirror.locks.open_fds import short_of_descriptors
 from ..mirror.query import query
 from ..mirror.quorum import combined_error
-from ..mirror.replica_set import OPEN_MAX, RENEWALS_MAX, ReplicaSet
+from ..mirror.replica_set import OPEN_MAX, RENEWALS_MAX
 from . import rules
 from .holds import (
     DOMAIN,
@@ -58,7 +59,7 @@ class Restart(Exception):
 class Transaction:
     """One attempt at an operation."""
 
-    afr: ReplicaSet
+    afr: Assembly
     failed_before: Collection[int]
     """The replicas that have failed in earlier attempts."""
     holds: dict[Gfid, Hold] = field(factory=dict)
@@ -200,7 +201,7 @@ class Queue:
 class Holds:
     """The holds of one mirror. An idle hold is released after `post-op-delay-secs`, or when another client wants it."""
 
-    def __init__(self, afr: ReplicaSet) -> None:
+    def __init__(self, afr: Assembly) -> None:
         self._afr, self.domain = afr, DOMAIN
         self._queues: dict[Gfid, Queue] = {}
         self._is_eager = bool(afr.eager_lock and afr.post_op_delay)
