@@ -5,7 +5,12 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.support.simulation.clock_scenarios import seconds_measured_across_suspend, skewed_servers, times_are_in_order
+from tests.support.simulation.clock_scenarios import (
+    mtime_shift_by_scrub,
+    seconds_measured_across_suspend,
+    skewed_servers,
+    times_are_in_order,
+)
 from volgraph.graph import stalls
 from volgraph.testing.runtime.loop import run
 from volgraph.translators.protocol.client import client
@@ -21,6 +26,11 @@ def simulate(scenario):
 @pytest.mark.parametrize("stack", STACKS)
 def test_writes_and_touches_keep_their_order_despite_skew(stack):
     assert simulate(partial(times_are_in_order, **STACKS[stack]))
+
+
+@pytest.mark.parametrize("stack", STACKS)
+def test_scrub_does_not_move_mtime_to_slowest_clock(stack):
+    assert simulate(partial(mtime_shift_by_scrub, **STACKS[stack])) == 0
 
 
 @pytest.mark.parametrize("mode", ["default", "strict-writes"])

@@ -5,16 +5,20 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from functools import partial
 from unittest import mock
+
+import anyio
 
 from tests.proofs.mutants.clients import Connection, MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, without_stamps
+from tests.support.cluster.lost_syncs import IDLE_SECONDS, append_and_idle, open_file
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Graph, Loc, LookedUp, Translator
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
-from volgraph.translators.cluster.afr.default.heal import resync, sweep
+from volgraph.translators.cluster.afr.default.heal import resync, sources, sweep
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.default.reconfigure import blame_everything
 from volgraph.translators.cluster.afr.mirror.membership.resync import _trust
@@ -229,7 +233,30 @@ async def write_to_lone_suspect() -> None:
         require(await one.read(fd) == b"TEXT", "acked-writes-kept", "the suspect's own write is lost")
 
 
+async def read_before_full_heal() -> None:
+    """All replicas lose power. Only c keeps an append, and a keeps only its mtime."""
+    async with open_file() as (hosts, vol, file):
+        await anyio.sleep(IDLE_SECONDS)
+        for brick in hosts.on("abc"):  # the kernel writes the cleared dirty flag back
+            brick.store.sync(brick.store.root.child(b"f"))
+        await append_and_idle(file)
+        a, c = hosts.on("ac")
+        c.store.sync(c.store.root.child(b"f"))
+        await hosts.crash("abc")
+        a.store.root.child(b"f").touch(a.seams.clock.time_ns())
+        await anyio.sleep(1)
+        await (await hosts.client("reader")).read_bytes("/f")
+        await vol.heal(full=True)
+        require(hosts.on_disk() == {b"old.new."}, "heal-converges", "the copies still differ")
+
+
 SUSPECTS = (
+    Mutant(
+        "PL1",
+        "copies that differ after all have lost power become a conflict if they are compared before the full heal",
+        partial(mock.patch.object, sources, "_all_lost_power", return_value=False),
+        by_scenario(read_before_full_heal),
+    ),
     Mutant(
         "L32",
         "a lookup trusts a replica that lost power",

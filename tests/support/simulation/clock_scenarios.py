@@ -59,3 +59,13 @@ async def seconds_measured_across_suspend(seconds):
         before = now()
         boottime[time.CLOCK_BOOTTIME] += seconds
         return now() - before
+
+
+async def mtime_shift_by_scrub(skews=(0, -7200, 0), **options):
+    """Return how far a scrub moves the mtime of a file that was written while one server's clock was behind."""
+    async with skewed_servers(*skews) as connect, connect(**options) as vol:
+        await vol.write_bytes("/f", b"x")
+        await anyio.sleep(5)
+        before = (await vol.stat("/f")).st_mtime_ns
+        await vol.heal(full=True)
+        return (await vol.stat("/f")).st_mtime_ns - before

@@ -166,6 +166,8 @@ class Findings:
     """By directory, the children whose file system cannot list it."""
     receivers: dict[Gfid, set[int]] = field(factory=dict)
     """By directory, the replicas that have received changes there, if replicas were used separately."""
+    foreign_times: set[Gfid] = field(factory=set)
+    """The files whose mtimes differ because one was set out of band."""
     reported_merges: set[Gfid] = field(factory=set)
     journaled_logs: list[tuple[Gfid, bytes]] | None = None
     """The directory and name of each database log in any journal, once they have been needed."""

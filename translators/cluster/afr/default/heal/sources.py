@@ -6,7 +6,8 @@ Such copies differ after an out-of-band edit or disk corruption. The rules are:
 2. The other copies are prefixes of one copy, and none is newer: it is the source, since the file has only grown. This
    does not apply if a shorter copy grants more access, or is on a shared replica, whose other clients may have
    truncated the file.
-3. Otherwise each copy is a version: a split-brain, which the operator resolves.
+3. All replicas have lost power: the last change is in doubt, as their full heal would find (see `resync`).
+4. Otherwise each copy is a version: a split-brain, which the operator resolves.
 
 The module also detects two cases in which existing counters mislead: they were restored from a backup, or the file was
 written out of band long after an in-doubt change.
@@ -20,7 +21,7 @@ from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.logs import best_effort, get_logger, ignoring
-from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
+from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, DRIFT_KEY, ENCODED_KEY, UNCHANGED
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, clear, flag
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
@@ -333,12 +334,19 @@ async def _blame_unreadable(healing: HealContext, iatts: Mapping[int, Iatt], err
 
 
 async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right: Collection[int] | None) -> None:
-    """Make the `right` copies blame the others, or record a conflict if there are none."""
+    """Make the `right` copies blame the others, or record an in-doubt change or a conflict if there are none."""
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
+    elif _all_lost_power(healing):
+        await healing.store(flag(healing.keys.dirty, Kind.DATA), iatts)
+        await healing.refresh()
     else:
         await mark_conflict(healing)
     healing.afr.replicas.invalidate(healing.gfid)
+
+
+def _all_lost_power(healing: HealContext) -> bool:
+    return len(healing.afr.suspects.children) == len(healing.afr.children)
 
 
 def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collection[int]) -> bool:
@@ -397,6 +405,7 @@ async def _pieces_seem_alike(healing: HealContext) -> bool:
         whole.update(sums[min(sums)] * blocks)
         offset += blocks * BLOCK_BYTES
     if len(_groups_of_equals(healing)) < 2 and await _was_read_to_the_end(healing, states, size):
+        await _note_foreign_times(healing)  # a baseline stamps every copy
         await store_baseline(healing, states, whole.digest())
     return True
 
@@ -502,12 +511,25 @@ async def seem_alike(healing: HealContext, kind: Kind) -> bool:
 def _attributes_seem_alike(healing: HealContext) -> bool:
     if any(copy.iatt.is_symlink for copy in healing.copies.values()):
         return False
-    times = [copy.iatt.mtime_ns for child, copy in healing.copies.items() if _has_time_of_writes(healing, child)]
-    return len(_groups_of_equals(healing)) < 2 and max(times, default=0) - min(times, default=0) <= SAME_TIME_NS
+    return len(_groups_of_equals(healing)) < 2 and not _differing_mtimes(healing)
 
 
-def _has_time_of_writes(healing: HealContext, child: int) -> bool:
-    return healing.copies[child].iatt.is_file and child not in healing.file_arbiters
+def _differing_mtimes(healing: HealContext) -> dict[int, int]:
+    """Return the mtime of each copy of a file that has its data, or nothing if they agree."""
+    times = {
+        child: copy.iatt.mtime_ns
+        for child, copy in healing.copies.items()
+        if copy.iatt.is_file and child not in healing.file_arbiters
+    }
+    return times if times and max(times.values()) - min(times.values()) > SAME_TIME_NS else {}
+
+
+async def _note_foreign_times(healing: HealContext) -> None:
+    """Add a file to `Findings.foreign_times` if its mtimes differ, unless stamps show that the volume set them all."""
+    if times := _differing_mtimes(healing):
+        stats = await healing.on_each(times, Translator.stat, healing.call.with_xdata({DRIFT_KEY: 1}), healing.loc)
+        if any((each.reply.xdata or {}).get(DRIFT_KEY) != UNCHANGED for each in stats.values()):
+            healing.run.findings.foreign_times.add(healing.gfid)
 
 
 async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) -> None:
@@ -539,7 +561,8 @@ async def examine_attributes(healing: HealContext) -> None:
     2. Owner, mode or xattrs differ in another way: the baseline may show which copy was changed, or else the policy
        chooses. Raises SplitBrain if there is no policy or it cannot decide. The object then stays as it is, and can
        still be read and written.
-    3. Only the mtimes differ: the oldest wins, since a newer one is the time at which the file was copied.
+    3. Only the mtimes differ: the oldest wins, since a newer one is the time at which the file was copied. If the
+       volume has set them all, the clocks differ, and each replica keeps its own order of times.
     """
     copies = healing.copies
     if len(copies) < 2 or healing.marked(Kind.METADATA):
@@ -555,8 +578,8 @@ async def examine_attributes(healing: HealContext) -> None:
         healing.rules.setdefault(Kind.METADATA, "only internal xattrs of other translators are missing")
         await healing.blame(Kind.METADATA, right, copies.keys() - right)
         return
-    times = {child: copy.iatt.mtime_ns for child, copy in copies.items() if child not in healing.file_arbiters}
-    if copies[min(copies)].iatt.is_file and times and max(times.values()) - min(times.values()) > SAME_TIME_NS:
+    await _note_foreign_times(healing)
+    if (times := _differing_mtimes(healing)) and healing.gfid in healing.run.findings.foreign_times:
         older = NewAttributes(mtime_ns=min(times.values()))
         newer = [child for child, time in times.items() if time > min(times.values())]
         call = healing.call.with_xdata({BASELINE_KEY: 1})
