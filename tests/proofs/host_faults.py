@@ -4,11 +4,13 @@ import argparse
 import logging
 import sys
 import time
-from itertools import count
+import traceback
+from itertools import count, cycle
 
-from volgraph.testing import afr, brick, draw_host_faults, draw_host_workload, served, simulate
+from tests.support.simulation.mirror_rules import broken_rules
+from volgraph.testing import afr, brick, served, simulate
 from volgraph.testing.simulation.history import violations
-from volgraph.testing.simulation.simulate import shrunk_report
+from volgraph.testing.simulation.simulate import code, draw_plan, shrink
 
 
 def sites(first, second, **options):
@@ -20,6 +22,10 @@ TREES = {
     "three": afr("mirror", *map(brick, "abc")),
     "strict-reads": afr("mirror", *map(brick, "abc"), strict_reads=True),
     "strict": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
+    "stragglers": afr("mirror", *map(brick, "abc"), strict_reads=True, laggard_timeout=2),
+    "linearizable": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
+    "served": served(afr("mirror", *map(brick, "abc"))),
+    "served-strict": served(afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True)),
     "sites": sites("ab", "cd"),
     "sites-without-quorum": sites("ab", "cd", quorum="none"),
     "strict-sites": sites("abc", "def", strict_reads=True, strict_writes=True),
@@ -27,7 +33,27 @@ TREES = {
 
 
 def run(tree, seed, kinds="all"):
-    return simulate(TREES[tree], draw_host_workload(seed), draw_host_faults(seed, TREES[tree], kinds), seed)
+    linearizable = tree == "linearizable"
+    return simulate(TREES[tree], *draw_plan(seed, TREES[tree], kinds, linearizable), seed, linearizable=linearizable)
+
+
+def findings(history):
+    return violations(history) + broken_rules(history)
+
+
+def failure(tree, seed, kinds="all", shrunk=False):
+    """Return why a run fails, or ""."""
+    try:
+        history = run(tree, seed, kinds)
+    except Exception as error:  # such as a livelock; the search continues
+        return traceback.format_exc() if shrunk else f"{error!r:.300}"
+    if not (found := findings(history)):
+        return ""
+    if not shrunk:
+        return f"{found[0]:.300} ({', '.join(history.happened)})"
+    invariant = found[0].partition(":")[0]
+    small = shrink(history, lambda tried: any(each.startswith(invariant) for each in findings(tried)))
+    return "\n".join([*findings(small), str(small), code(small)])
 
 
 def main():
@@ -40,16 +66,13 @@ def main():
     args = parser.parse_args()
     logging.disable()
     deadline, failures = time.monotonic() + args.seconds, 0
-    for seed in count(args.seed):
-        for tree in args.trees:
-            history = run(tree, seed, args.faults)
-            if found := violations(history):
-                failures += 1
-                report = shrunk_report(history) if args.shrink else f"{found[0]:.300}"
-                print(f"--trees {tree} --seed {seed} ({', '.join(history.happened)}): {report}", flush=True)
+    for seed, tree in zip(count(args.seed), cycle(args.trees)):
+        if report := failure(tree, seed, args.faults, args.shrink):
+            failures += 1
+            print(f"--trees {tree} --seed {seed}: {report}", flush=True)
         if time.monotonic() >= deadline:
             break
-    print(f"{failures} of {(seed - args.seed + 1) * len(args.trees)} runs failed")
+    print(f"{failures} of {seed - args.seed + 1} runs failed")
     return int(failures > 0)
 
 

@@ -1,16 +1,21 @@
 """Each host fault exposes a store that does not expect it, and mirrors keep their guarantees under it."""
 
+import errno
 from itertools import product
+from unittest import mock
 
 import pytest
 
-from tests.proofs.host_faults import TREES
-from tests.support.cases import soak_except
+from tests.proofs.host_faults import TREES, findings, run
+from tests.proofs.mutants.__main__ import MUTANTS
+from tests.support.cases import soak, soak_except
 from tests.support.simulation.majority import Majority
+from volgraph.graph import ChildDown, Translator
 from volgraph.testing import CheckFailed, Fault, check_consistency, check_simulation, draw_host_faults, simulate
 from volgraph.testing.simulation.history import failure_report
-from volgraph.testing.simulation.plan import OF_HOSTS, Do, Go, Step
+from volgraph.testing.simulation.plan import OF_HOSTS, Do, Go, Step, afr, brick, node
 from volgraph.testing.simulation.stage import Files
+from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 
 
 def majority(one_suffices=""):
@@ -76,7 +81,7 @@ def test_plans_contain_exactly_the_selected_faults():
         return {fault.what for seed in range(50) for fault in draw_host_faults(seed, TREES["sites"], kinds)}
 
     assert drawn("all") >= OF_HOSTS
-    assert drawn(["hung-disk", "failed-sync"]) == {Go.HANG, Go.FAIL_WRITEBACK, Go.CURED}
+    assert drawn(["hung-disk", "failed-sync"]) == {Go.HANG, Go.FAIL_WRITEBACK, Go.EVICT, Go.CURED, Go.LATENCY}
     assert not drawn(())
 
 
@@ -87,6 +92,55 @@ def test_invalid_selection_is_refused():
         check_simulation(TREES["pair"], host_faults=["hung"])
     with pytest.raises(ValueError, match="either"):
         check_simulation(TREES["pair"], host_faults="all", faults=[])
+
+
+def planted(name):
+    if name == "no fencing":
+        return mock.patch.object(Fencing, "_deadline", return_value=3600.0)
+    return next(mutant for mutant in MUTANTS if mutant.id == name).plant()
+
+
+def broken(history):
+    return {text.partition(":")[0] for text in findings(history)}
+
+
+@pytest.mark.parametrize(
+    ("kind", "bug", "tree", "first_seed", "invariant"),
+    [
+        ("failed-sync", "D01", "pair", 2, "differences-recorded"),
+        ("power-cut", "D03", "pair", 0, "no-stale-reads"),
+        soak("power-cut", "D04", "strict", 0, "no-stale-reads"),
+        ("rollback", "L32", "pair", 7, "no-resurrection"),
+        ("hung-disk", "no fencing", "stragglers", 2, "bounded-time"),
+        ("clock-jump", "CL1", "pair", 3, "clock-independent"),
+        ("slow-healer", "L101", "sites-without-quorum", 8, "no-resurrection"),
+    ],
+)
+def test_random_plan_finds_planted_bug(kind, bug, tree, first_seed, invariant):
+    seeds = range(first_seed, first_seed + 40)  # a change of timing may move the failure to another seed
+    with planted(bug):
+        seed = next((seed for seed in seeds if invariant in broken(run(tree, seed, kind))), None)
+
+    assert seed is not None
+    assert not findings(run(tree, seed, kind))
+
+
+def test_shortage_of_descriptors_exposes_replica_that_goes_offline():
+    class GoesOffline(Translator):
+        async def open(self, *args):
+            try:
+                return await self.children[0].open(*args)
+            except OSError as error:
+                if error.errno == errno.EMFILE:
+                    self.rise(ChildDown(self, "the disk has failed"))
+                raise
+
+    fragile = afr("mirror", *(node(GoesOffline, brick(name), name=f"on-{name}") for name in "ab"))
+    steps = [Step(0, Do.CREATE, b"x"), Step(5, Do.READ, b"x"), Step(1, Do.LOOKUP, b"x")]
+    faults = [Fault(3, Go.EXHAUST, name) for name in "ab"]
+
+    assert broken(simulate(fragile, [steps], faults)) == {"posix-semantics"}
+    assert not broken(simulate(TREES["pair"], [steps], faults))
 
 
 def slow_heal(server, start, call, until):

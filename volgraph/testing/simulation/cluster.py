@@ -162,7 +162,8 @@ class BrickHost:
         listed = set().union(*(store.index[index] for index in INDEXES))
         unlisted = frozenset(store.marks().keys() - listed)
         parked = frozenset(store.inodes.keys() - {inode.gfid for _, inode in store.walk()} - {PARKING_GFID})
-        return BrickState(locks, open_fds, store.image(), store.marks(), unlisted, parked)
+        needs_heal = store.suspect or bool(listed)
+        return BrickState(locks, open_fds, store.image(), store.marks(), unlisted, parked, needs_heal)
 
     async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
         """Serve until `kill` or `stop`."""
@@ -232,6 +233,8 @@ class BrickHost:
                 self._failing[fault.fop] = fault.code or errno.EIO
             case Go.FAIL_WRITEBACK:
                 self.store.writeback_error = fault.code or errno.EIO
+            case Go.EVICT:
+                self.store.drop_caches()
             case Go.EXHAUST:
                 self._failing |= dict.fromkeys(("open", "create", "opendir"), errno.EMFILE)
             case Go.HANG:
@@ -244,7 +247,9 @@ class BrickHost:
     async def roll_back(self) -> None:
         """Stop the server, and revert its disk to the last snapshot. Without one, this is a power loss."""
         await self.kill("all")
+        power_losses = self.store.power_losses
         self.store = deepcopy(self._snapshot or self.store)
+        self.store.power_losses = power_losses  # a write verifier never repeats
         self.store.lose("synced", self.rng)
         self.cure()
 
@@ -404,7 +409,7 @@ class Cluster:
             await anyio.sleep(max(0.0, fault.when - anyio.current_time()))
             if fault.after:
                 await self.network.wait_for_packets(fault.after, IDLE_SECONDS)
-            if fault.loses_power:
+            if fault.drops_cache:
                 self.power_losses.append(anyio.current_time())
             hit = self.servers[fault.brick].running or fault.what is Go.RESTART
             if fault.what is Go.CLIENT_KILL:

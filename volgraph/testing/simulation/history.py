@@ -118,7 +118,7 @@ class Losses:
             for brick in servers[outage.brick].bricks()  # a fault of a served node affects all bricks below it
         ]
 
-    def undo_from(self, called: float, returned: float, synced: float) -> float:
+    def undo_from(self, called: float, returned: float, synced: float, is_write: bool = False) -> float:
         """Return the time from which an acknowledged operation may be undone, or infinity if it never may.
 
         `synced` is when an fsync that covers the operation was acknowledged. A later power loss undoes nothing.
@@ -126,7 +126,7 @@ class Losses:
         whole = set(self.tree.bricks())
         whole -= {outage.brick for outage in self.outages if outage.start <= returned and called <= outage.end}
         for fault in sorted(self.faults, key=lambda fault: fault.when):
-            if fault.loses_power and called <= fault.when < synced:
+            if (fault.drops_cache if is_write else fault.loses_power) and called <= fault.when < synced:
                 whole.discard(fault.brick)
                 if not holds(self.tree, whole):
                     return fault.when
@@ -178,6 +178,8 @@ class Event:
     """Whether the modifying fop itself was sent. If not, the change certainly did not happen."""
     hold: float = 0.0
     """For a write that ends with an fsync, the seconds between the two."""
+    mtime_ns: int = 0
+    """The mtime that the lookup of `name` returned."""
 
     @property
     def acked(self) -> bool:
@@ -205,6 +207,8 @@ class BrickState:
     marks: Marks = attrs.field(factory=dict)
     unlisted: frozenset[Gfid] = frozenset()
     parked: frozenset[Gfid] = frozenset()
+    needs_heal: bool = False
+    """Whether the brick is suspect, or lists anything in a heal index."""
 
 
 @attrs.define
@@ -251,7 +255,7 @@ class History:
         """Return the time from which a power loss may have undone an acknowledged change, or infinity."""
         if event.hold and event.acked:
             return math.inf
-        return self.losses.undo_from(event.called, event.returned, self._synced(event))
+        return self.losses.undo_from(event.called, event.returned, self._synced(event), event.do is Do.WRITE)
 
     def _synced(self, event: Event) -> float:
         """Return when the first fsync that started after the change was acknowledged, or infinity.

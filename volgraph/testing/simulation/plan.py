@@ -251,6 +251,8 @@ class Go(Enum):
     """Until `CURED`, every call of `fop` fails with `code` or EIO. Locks can still be released."""
     FAIL_WRITEBACK = "failing writeback"
     """Until `CURED`, syncs fail with `code` or EIO. Their data stays readable, but never reaches the disk."""
+    EVICT = "evict"
+    """The brick's cache drops the data whose writeback has failed."""
     HANG = "hung disk"
     """Until `CURED`, fops wait. The server still replies to pings, and to lookups as if from its cache."""
     EXHAUST = "no descriptors"
@@ -291,6 +293,11 @@ class Fault:
     def loses_power(self) -> bool:
         return (self.what is Go.KILL and self.keep != "all") or self.what is Go.ROLLBACK
 
+    @property
+    def drops_cache(self) -> bool:
+        """Whether the brick may lose changes that no successful fsync has covered."""
+        return self.loses_power or self.what is Go.EVICT
+
     def __str__(self) -> str:
         whom = f"client-{self.client} and {self.brick}" if self.what in BETWEEN else self.brick
         about = ""
@@ -317,8 +324,8 @@ class Fault:
 
 BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, Go.LATE_REPLIES, Go.HOLD_HEALER))
 _CURABLE = (Go.FAIL_FOP, Go.FAIL_WRITEBACK, Go.HANG, Go.EXHAUST)
-OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED, *_CURABLE, Go.SNAPSHOT, Go.ROLLBACK))
-OF_HOSTS = frozenset((*_CURABLE, Go.SNAPSHOT, Go.ROLLBACK, Go.CLIENT_SKEW, Go.HOLD_HEALER))
+OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED, *_CURABLE, Go.EVICT, Go.SNAPSHOT, Go.ROLLBACK))
+OF_HOSTS = frozenset((*_CURABLE, Go.EVICT, Go.SNAPSHOT, Go.ROLLBACK, Go.CLIENT_SKEW, Go.HOLD_HEALER))
 """The faults that only `draw_host_faults` draws."""
 DELAYS = frozenset((Go.LATENCY, Go.LATE_REPLIES, Go.FREEZE))
 LATENCIES = (0.0, 0.001, 0.005, 0.03)

@@ -113,7 +113,7 @@ def check_simulation(
     Raise `CheckFailed` with the smallest failing plan found. `replay` is the seed of one run.
 
     `host_faults` draws other faults instead: "all", or any of "failed-fop", "failed-sync", "power-cut", "rollback",
-    "hung-disk", "no-descriptors", "clock-jump" and "slow-healer".
+    "hung-disk", "no-descriptors", "clock-jump", "slow-healer" and "outage".
 
     With `linearizable`, three clients work on a whole directory tree, and outages follow each other without time for a
     heal. One sequential file system must explain all results. A mirror needs strict-writes and strict-reads to pass.
@@ -130,7 +130,7 @@ def check_simulation(
     if select(host_faults) and faults is not None:
         raise ValueError("pass either faults or host_faults; draw_host_faults returns faults to add to your own")
     for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
-        steps, planned = _draw_plan(number, tree, host_faults, linearizable)
+        steps, planned = draw_plan(number, tree, host_faults, linearizable)
         steps, planned = steps if workload is None else workload, planned if faults is None else faults
         with quiet():
             history = simulate(tree, steps, planned, number, backend, linearizable=linearizable)
@@ -142,7 +142,7 @@ def check_simulation(
     return stats
 
 
-def _draw_plan(
+def draw_plan(
     seed: int, tree: Tree, host_faults: str | Collection[str], linearizable: bool
 ) -> tuple[Workload, Sequence[Fault]]:
     if host_faults and linearizable:
@@ -223,7 +223,10 @@ async def _client(cluster: Cluster, history: History, name: str, steps: Sequence
             while left:
                 await anyio.sleep(left[0].pause)
                 made += 1
-                await worker.make(left.popleft())
+                step, start = left.popleft(), anyio.current_time()
+                await worker.make(step)
+                if step.hold:  # a write that fails early must not move the later steps ahead of their faults
+                    await anyio.sleep_until(start + step.hold)
 
 
 async def _path_client(cluster: Cluster, history: History, name: str, steps: Sequence[Step]) -> None:
@@ -357,7 +360,8 @@ class Worker:
         self.top.release(fd)
 
     async def _lookup(self, event: Event) -> None:
-        event.gfid = (await self.top.lookup(self._call(), Loc(parent=ROOT_GFID, name=event.name))).iatt.gfid
+        iatt = (await self.top.lookup(self._call(), Loc(parent=ROOT_GFID, name=event.name))).iatt
+        event.gfid, event.mtime_ns = iatt.gfid, iatt.mtime_ns
 
     async def _opened(self, event: Event, flags: int) -> Fd:
         await self._lookup(event)

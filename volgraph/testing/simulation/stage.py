@@ -51,6 +51,7 @@ DISK_FAULTS = {
     "sick": Go.SICK,
     "well": Go.CURED,
     "fails": Go.FAIL_FOP,
+    "evicts": Go.EVICT,
     "hangs": Go.HANG,
     "exhausted": Go.EXHAUST,
     "snapshot": Go.SNAPSHOT,
@@ -234,14 +235,11 @@ class Stage(Cluster):
                 self._syncs[line.who].open()
             case "clock":
                 self.skew(line.who, float(line.what))
-            case "evicts" if host is not None:
-                self.power_losses.append(anyio.current_time())  # it too may undo a failed put that was read
-                host.store.drop_caches()
             case _:
                 what = Go.FAIL_WRITEBACK if line.what == WRITEBACK else DISK_FAULTS[line.does]
                 keep: Keep = "synced" if line.does == "power" else "all"
                 fault = Fault(line.seconds, what, line.who, keep=keep, code=errno.EIO, fop=line.what)
-                if fault.loses_power:
+                if fault.drops_cache:
                     self.power_losses.append(anyio.current_time())
                 await self._inject(fault)
 
