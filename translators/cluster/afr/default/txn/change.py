@@ -21,15 +21,13 @@ from volgraph.graph import (
     Outcome,
     Removed,
     Renamed,
-    Translator,
-    XattropKind,
     Xdata,
     is_outcome_unknown,
     outcome_unknown,
     wind,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
 from volgraph.translators.cluster.afr.mirror.quorum import (
     contents_of,
@@ -39,7 +37,6 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
     unanimous,
 )
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
-from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
@@ -62,6 +59,8 @@ class Change(Generic[R]):
     makes_object: bool = False
     asks: Xdata | None = None
     """Extra xdata requests, in addition to those of the call."""
+    only_reads: bool = field(default=False, kw_only=True)
+    """Whether the fop changes nothing, so that no replica can miss it."""
 
     epoch: int = field(init=False)
     """The membership epoch when the fop was sent."""
@@ -228,7 +227,7 @@ class Change(Generic[R]):
         succeeded = verdict.succeeded
         self._outcomes = outcomes
         self.done_on = succeeded & participants.fully_good or succeeded & participants.good
-        if self._only_reads():
+        if self.only_reads:
             return
         self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.replicas.left_out
         if self.blame:
@@ -240,15 +239,6 @@ class Change(Generic[R]):
             yield from self._mark_new_object()
         elif self.missed_by and len(transaction.marked) > 1:
             yield from self._mark_moved_object()
-
-    def _only_reads(self) -> bool:
-        """Return whether this is an xattrop that adds zeros to the counters of a mirror above. No replica misses it."""
-        if self.fop not in (Translator.xattrop, Translator.fxattrop) or self.call.asked(MISSED_KEY) is not None:
-            return False
-        _, kind, values = self.args
-        return kind == XattropKind.ADD_ARRAY and all(
-            key.startswith(AFR_PREFIX) and not any(values[key]) for key in values
-        )
 
     def _unaware(self, outcomes: Outcomes) -> frozenset[int]:
         """Return the blamed replicas that cannot know that they are stale.

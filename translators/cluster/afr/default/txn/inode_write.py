@@ -42,6 +42,7 @@ from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.protocol import TargetFop
 from volgraph.translators.cluster.afr.mirror.quorum import symmetric_error
 from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
+from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from ..inspection import missed_unlink, readable_for
 from ..read.inode_read import settle_inode
@@ -330,12 +331,7 @@ class TimeChange(Change[R]):
 
 
 async def change_attributes(
-    afr: DefaultMirror,
-    fop: TargetFop[T, P, R],
-    call: Call,
-    target: T,
-    *args: P.args,
-    **_: P.kwargs,
+    afr: DefaultMirror, fop: TargetFop[T, ..., R], call: Call, target: T, *args: Any, only_reads: bool = False
 ) -> R:
     """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
     there = await object_at(afr, call, target)
@@ -351,7 +347,9 @@ async def change_attributes(
         excluded = await missed_unlink(afr, there)
         transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
         transaction.participants.live -= excluded
-        change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
+        change: Change[R] = (TimeChange if sets_time else Change)(
+            transaction, call, fop, (there, *args), only_reads=only_reads
+        )
         return (await run_single_change(change)).reply
 
     return await _settling(afr, there.gfid, attempt)
@@ -393,8 +391,14 @@ async def change_counters(
         if all(max(AMOUNTS.unpack(each)) <= 0 for each in flags.values()):  # the flag covers the time in between
             await change_attributes(afr, _fop(target), call, target, ADD, others)
             return await change_counters(afr, call.with_xdata(None), target, ADD, {**_reading(values), **flags})
-    reply: Xattrs = await change_attributes(afr, _fop(target), call, target, kind, values)
+    only_reads = kind == ADD and _reads_counters(call, values)
+    reply: Xattrs = await change_attributes(afr, _fop(target), call, target, kind, values, only_reads=only_reads)
     return reply
+
+
+def _reads_counters(call: Call, values: Mapping[str, bytes]) -> bool:
+    """Return whether an xattrop only adds zeros to the counters of a mirror above, and journals nothing."""
+    return call.asked(MISSED_KEY) is None and all(key.startswith(AFR_PREFIX) and not any(values[key]) for key in values)
 
 
 async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd) -> bool:
@@ -407,13 +411,6 @@ async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd
     if not replicas.last_readable(target.gfid):
         await readable_for(afr, call, target)
     return is_healthy(afr, [target.gfid])
-
-
-class FlagCheck(Change[Xattrs]):
-    """Reads the counters after a flag was changed without a transaction, and blames the replicas that missed that."""
-
-    def _only_reads(self) -> bool:
-        return False
 
 
 async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
@@ -431,10 +428,10 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
     if all(each.ok and each.reply.values == outcomes[0].reply.values for each in outcomes):
         reply: Xattrs = outcomes[0].reply
         return reply
-    # It only reads, so it builds on no earlier change.
+    # It builds on no earlier change. It is not `only_reads`, since it stores the blame for the flag.
     transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
     transaction.drop(dict(enumerate(outcomes)))
-    change: Change[Xattrs] = FlagCheck(transaction, call, _fop(target), (target, ADD, _reading(values)))
+    change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
     return (await run_single_change(change)).reply
 
 
