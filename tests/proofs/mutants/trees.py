@@ -19,11 +19,12 @@ from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, tombstones
 from volgraph.translators.cluster.afr.default.heal import data, resync
 from volgraph.translators.cluster.afr.default.read import lookup
-from volgraph.translators.cluster.afr.default.txn import change, dir_write, inode_write, transaction
+from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices
+from volgraph.translators.cluster.afr.strict import fops as strict_fops
 
 Plant = Callable[[], AbstractContextManager[object]]
 
@@ -192,7 +193,13 @@ TREES = (
     Mutant(
         "L102",
         "an xattrop of zeros blames an offline replica",
-        replacing(change.Change, "_only_reads", lambda _: False),
+        replacing(inode_write, "_reads_counters", lambda *_: False),
         by_test("sound-blame", removal_scenarios.xattrop_of_zeros_blames_no_replica),
+    ),
+    Mutant(
+        "L130",
+        "a strict mirror locks a removed object that is still parked",
+        replacing(strict_fops, "_named_only", lambda call: call),
+        by_test("no-resurrection", removal_scenarios.parked_tree_is_stale_by_gfid),
     ),
 )

@@ -13,6 +13,7 @@ import volgraph
 from volgraph.graph import (
     ROOT_GFID,
     Call,
+    EntryLockCommand,
     Fd,
     Flock,
     Gfid,
@@ -22,7 +23,6 @@ from volgraph.graph import (
     NewAttributes,
     XattropKind,
 )
-from volgraph.graph.errors import ABSENT
 from volgraph.testing import FaultInjector, run, simulated
 from volgraph.translators import Afr, Memory
 
@@ -44,24 +44,27 @@ OBJECT_FOPS = {
 FILE_FOPS = OBJECT_FOPS | {
     "open": lambda node, loc: node.open(Call(), loc, os.O_RDWR, Fd(loc.gfid, os.O_RDWR)),
     "truncate": lambda node, loc: node.truncate(Call(), loc, 1),
-    "link": lambda node, loc: node.link(Call(), loc, Loc(parent=ROOT_GFID, name=b"link")),
     "writev": lambda node, loc: node.writev(Call(), Fd(loc.gfid, os.O_RDWR), b"new", 0),
     "readv": lambda node, loc: node.readv(Call(), Fd(loc.gfid), 10, 0),
+    "link": lambda node, loc: node.link(Call(), loc, Loc(parent=ROOT_GFID, name=b"link")),
 }
 DIRECTORY_FOPS = OBJECT_FOPS | {
     "opendir": lambda node, loc: node.opendir(Call(), loc, Fd(loc.gfid, is_dir=True)),
+    "entrylk": lambda node, loc: node.entrylk(
+        Call(lk_owner=b"x"), "upper", loc, None, EntryLockCommand.LOCK, LockType.WRITE
+    ),
     "mkdir": lambda node, loc: node.mkdir(NEW, Loc(parent=loc.gfid, name=b"new"), 0o755, 0),
 }
 
 
-async def unexpected_results(node, gfid, fops, errnos=(errno.ESTALE,)):
-    """Return the result of each fop that does not fail with one of the `errnos`."""
+async def unexpected_results(node, gfid, fops):
+    """Return the result of each fop that does not fail with ESTALE."""
     results = {}
     for name, fop in fops.items():
         try:
             results[name] = await fop(node, Loc(gfid))
         except OSError as error:
-            if error.errno not in errnos:
+            if error.errno != errno.ESTALE:
                 results[name] = error
     return results
 
@@ -97,8 +100,8 @@ async def names_after_heal(vol):
     return await vol.listdir("/")
 
 
-def removed_tree_is_stale_by_gfid(count=2, **options):
-    errnos = ABSENT if options.get("strict_writes") else [errno.ESTALE]  # strict replies as a brick does
+def removed_tree_is_stale_by_gfid(count=2, outage_seconds=0, **options):
+    """With `strict-writes`, the objects are still parked after a short outage, and destroyed after a long one."""
 
     async def main():
         mirror = site("a", nodes := {}, count, **options)
@@ -111,22 +114,27 @@ def removed_tree_is_stale_by_gfid(count=2, **options):
             async with offline(nodes["a2"]):
                 await vol.rename("/d/moved", "/d/replaced")
                 await vol.rmtree("/d")
-                await anyio.sleep(15)  # strict-writes parks removed objects until its sweep
-            for gfid in gfids:
-                assert await unexpected_results(mirror, gfid, FILE_FOPS, errnos) == {}
-            assert await unexpected_results(mirror, directory, DIRECTORY_FOPS, errnos) == {}
+                await anyio.sleep(outage_seconds)
+            assert await unexpected_results(mirror, directory, DIRECTORY_FOPS) == {}
+            for name, fop in FILE_FOPS.items():  # link is last, since a strict one heals
+                for gfid in gfids:
+                    assert await unexpected_results(mirror, gfid, {name: fop}) == {}
             assert await names_after_heal(vol) == []
 
     run(main, seed=1)
 
 
-def upper_heal_does_not_restore_removed_object(missed):
+def parked_tree_is_stale_by_gfid():
+    removed_tree_is_stale_by_gfid(3, strict_writes=True)
+
+
+def upper_heal_does_not_restore_removed_object(missed, count=2, **options):
     """Site b has `missed` a change, and then one leaf misses the removal. The upper mirror heals first."""
 
     async def main():
         nodes = {}
         for name in "ab":
-            nodes[name] = FaultInjector(name, [site(name, nodes)])
+            nodes[name] = FaultInjector(name, [site(name, nodes, count, **options)])
         top = Afr("top", [nodes["a"], nodes["b"]], self_heal_daemon=False)
         async with volgraph.open(top, seams=simulated(1)) as vol:
             await (vol.symlink("target", "/old") if missed == "symlink rename" else vol.write_bytes("/old", b"one"))

@@ -39,10 +39,11 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
+from volgraph.translators.common.parking import NAMED_ONLY_KEY
 
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import refuse_own
-from ..mirror.locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
+from ..mirror.locks.open_fds import ANONYMOUS, CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
 from ..mirror.protocol import ProtocolFops, TargetFop
 from ..mirror.query import least_space
 from ..mirror.quorum import combined_error, with_agreed_drift
@@ -51,7 +52,7 @@ from ..mirror.unsynced import lost_writes_error
 from .holds import Hold
 from .names import Names
 from .reads import LOOKUPS_MAX, Reader
-from .recovery import Recovery
+from .recovery import Recovery, needs_name
 from .rules import ERA_TERMS
 from .sweep import Sweeper
 from .transaction import Holds, Transaction
@@ -63,6 +64,10 @@ P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
 
 DATA_CHANGES = frozenset(("writev", "truncate", "ftruncate", "fallocate", "discard", "zerofill"))
+
+
+def _named_only(call: Call) -> Call:
+    return call.with_xdata({**(call.xdata or {}), NAMED_ONLY_KEY: 1})
 
 
 class StrictFops(ProtocolFops):
@@ -104,10 +109,12 @@ class StrictFops(ProtocolFops):
         fop: Any = Translator.fstat if isinstance(target, Fd) else Translator.stat
         if call.asked(SETTLE_KEY) is not None:
             self._afr.replicas.expire(target.gfid)
-        reply: Attributes = await self.read(fop, call, target)
         is_anonymous = isinstance(target, Fd) and self._afr not in target.slots
+        # Shard keeps the blocks of a removed file while this succeeds. Only the bricks know if any client has it open.
+        there: Any = Fd(target.gfid, slots={self._afr: ANONYMOUS}) if is_anonymous else target
+        reply: Attributes = await self.read(fop, call, there)
         if is_anonymous and not reply.iatt.nlink and await self._sweeper.catch_up():
-            reply = await self.read(fop, call, target)  # shard keeps the blocks of a removed file while this succeeds
+            reply = await self.read(fop, call, there)
         reply.iatt = await self._reader.with_links(reply.iatt)
         if reply.xdata and DRIFT_KEY in reply.xdata:
             outcomes = await self._afr.fencing.fan_out(fop, call, target)
@@ -161,7 +168,13 @@ class StrictFops(ProtocolFops):
         """Open an fd wherever possible. The current copies decide whether the caller may."""
         afr, loc = self._afr, await self._object(call, loc)
         current = await self._reader.current(loc)
-        outcomes = await afr.files.open_on_all(args[-1], fop, call, loc, *args)
+        outcomes = await afr.files.open_on_all(args[-1], fop, _named_only(call), loc, *args)
+        if any(each.errno == errno.ESTALE and afr.replicas.index[each.child] in current for each in outcomes):
+            afr.replicas.expire(loc.gfid)
+            self._holds.expire(loc.gfid)
+            current = await self._reader.current(loc)  # unless this fails, those replicas have only missed a link
+            self._release(args[-1], range(len(afr.children)))
+            outcomes = await afr.files.open_on_all(args[-1], fop, call, loc, *args)
         missing = not_open(afr.replicas, outcomes)
         if current <= missing:
             afr.replicas.expire(loc.gfid)
@@ -186,7 +199,7 @@ class StrictFops(ProtocolFops):
 
     async def _hold_for(self, transaction: Transaction, target: Loc | Fd) -> Hold:
         """Settle an object, and open the caller's fd on copies that a recovery has created since."""
-        hold = await self._recovery.settle(transaction, target.gfid, by_name=isinstance(target, Loc))
+        hold = await self._recovery.settle(transaction, target.gfid, by_name=needs_name(self._afr, target))
         if isinstance(target, Fd) and (slot := target.slots.get(self._afr)) is not None and slot.missing & hold.members:
             await self._afr.files.reopen(target, slot, again=True)
             self._afr.files.refuse_lost(target)
@@ -285,13 +298,14 @@ class StrictFops(ProtocolFops):
         return self._change("fxattrop" if isinstance(target, Fd) else "xattrop", call, target, kind, values)
 
     async def lock(self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any) -> R:
-        """A brick locks only what it has, so an object that too few online replicas have is recovered first."""
+        """A brick locks only what it has a name for. If too few do, the object is recovered, or found to be removed."""
         try:
-            return await request(call, *args)
+            return await request(_named_only(call) if isinstance(target, Loc) else call, *args)
         except OSError as error:
             if error.errno not in ABSENT:
                 raise
         there = await self._object(call, target)
+        self._holds.expire(there.gfid)
         await self._recovery.run({there.gfid: None}, partial(self._hold_for, target=there))
         return await request(call, *args)
 

@@ -171,7 +171,7 @@ class Names:
             found = {replica: await find(parent, replica, Loc(gfid)) for replica in sorted(parent.members)}
             counts = {replica: 0 if each is None else each[0].nlink for replica, each in found.items()}
             if not any(counts.values()) and not any(before.values()):
-                raise fail(errno.ENOENT, gfid)
+                raise fail(errno.ESTALE, gfid)
             if not all(0 < before.get(replica, 0) <= count for replica, count in counts.items()):
                 return None
             return await self._send_link(transaction, [directory], *args)

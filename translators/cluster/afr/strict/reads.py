@@ -43,7 +43,7 @@ from ..mirror.replicas import version_of
 from ..mirror.resolve import alike
 from . import rules
 from .holds import Seen, copies_in, inspecting, seen_in
-from .recovery import Recovery, is_named
+from .recovery import Recovery, is_named, needs_name
 from .sweep import Sweeper
 from .transaction import Claim, Holds, Transaction
 
@@ -102,7 +102,7 @@ class Reader:
         """Return the answer of a replica with a current copy."""
         afr, gfid = self._afr, target.gfid
         if (hold := self._holds.held(gfid)) is not None:
-            if not afr.strict_reads and (isinstance(target, Fd) or is_named(hold.seen, self._replicas)):
+            if not afr.strict_reads and (not needs_name(afr, target) or is_named(hold.seen, self._replicas)):
                 replica, outcome = await self._ask_one(gfid, hold.members, prefer, ask)
                 if outcome.errno not in FAILURES and replica in hold.members:
                     return outcome.reply
@@ -130,7 +130,9 @@ class Reader:
         state = afr.replicas.cached(gfid)
         if afr.strict_reads or state is None or replica not in state.readable:
             return False
-        return not afr.may_have_other_clients or (iatt is not None and version_of(replica, iatt) in state.versions)
+        if not afr.may_have_other_clients:
+            return True
+        return iatt is not None and iatt.nlink > 0 and version_of(replica, iatt) in state.versions
 
     async def _inspect(self, target: Loc | Fd) -> frozenset[int]:
         since = self._now()
@@ -152,7 +154,7 @@ class Reader:
         gfid, named = target.gfid, is_named(seen, self._replicas)
         readable = rules.readable(copies_in(seen), self._replicas, any(each.iatt.is_dir for each in seen.values()))
         self._learn_links(gfid, seen)
-        if not readable or not (named or isinstance(target, Fd)):
+        if not readable or (not named and needs_name(self._afr, target)):
             self._afr.replicas.expire(gfid)
             return frozenset()
         self._recovery.hints[gfid].term = seen[min(readable)].copy.record.term
@@ -167,7 +169,7 @@ class Reader:
         self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
     ) -> R:
         async def operation(transaction: Transaction) -> R:
-            hold = await self._recovery.settle(transaction, target.gfid, by_name=isinstance(target, Loc))
+            hold = await self._recovery.settle(transaction, target.gfid, by_name=needs_name(self._afr, target))
             failed: dict[int, Outcome[R]] = {}
             while untried := hold.members - failed.keys():
                 replica, outcome = await self._ask_one(hold.gfid, untried, prefer, ask)
@@ -245,7 +247,8 @@ class Reader:
             outcomes = await query(afr, asking, loc, afr.replicas.up)
             found = await self._attributes(asking, loc.gfid, outcomes, since)
             if found is None:
-                raise fail(errno.ENOENT, loc.gfid)
+                was_missed = not all(each.state.parked for each in seen_in(afr, outcomes, loc.gfid).values())
+                raise fail(errno.ESTALE if was_missed else errno.ENOENT, loc.gfid)
             return found
         entry, disputes = Loc(parent=loc.parent, name=loc.name), 0
         for _ in range(LOOKUPS_MAX):

@@ -84,6 +84,11 @@ def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
     return rules.is_majority(sum(not each.state.parked for each in seen.values()), replicas)
 
 
+def needs_name(afr: ReplicaSet, target: Loc | Fd) -> bool:
+    """Return whether a fop fails if its object is removed. As on a brick, an anonymous fd works while it is open."""
+    return isinstance(target, Loc) or not (afr in target.slots or afr.replicas.inodes.is_pinned(target.gfid))
+
+
 def levels(parents: Mapping[Gfid, Collection[Gfid]]) -> Iterator[list[Gfid]]:
     """Group directories by depth, so that none has to lock all its ancestors. Stale parents may form cycles."""
     left = set(parents)

@@ -18,14 +18,22 @@ from tests.support.simulation.removal_scenarios import (
     unexpected_results,
 )
 from tests.support.simulation.tiered_scenarios import edit_out_of_band
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.graph import ROOT_GFID, Call, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType, fail
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.common.parking import NAMED_ONLY_KEY, Request
 
 
 @pytest.mark.parametrize(
     ("count", "options"),
-    [(2, {}), (3, {}), (3, {"quorum_type": "none"}), (3, {"strict_reads": True}), (3, {"strict_writes": True})],
+    [
+        (2, {}),
+        (3, {}),
+        (3, {"quorum_type": "none"}),
+        (3, {"strict_reads": True}),
+        (3, {"strict_writes": True}),
+        (3, {"strict_writes": True, "outage_seconds": 15}),
+    ],
     ids=str,
 )
 def test_every_fop_on_a_removed_tree_fails_with_estale(count, options):
@@ -33,8 +41,9 @@ def test_every_fop_on_a_removed_tree_fails_with_estale(count, options):
 
 
 @pytest.mark.parametrize("missed", ["write", "rename", "symlink rename"])
-def test_upper_heal_does_not_restore_removed_object(missed):
-    scenarios.upper_heal_does_not_restore_removed_object(missed)
+@pytest.mark.parametrize("strict", [False, True])
+def test_upper_heal_does_not_restore_removed_object(missed, strict):
+    scenarios.upper_heal_does_not_restore_removed_object(missed, 3 if strict else 2, strict_writes=strict)
 
 
 def test_xattrop_of_zeros_blames_no_replica():
@@ -59,6 +68,52 @@ def test_second_client_that_saw_no_outage_gets_estale(fop):
             assert await names_after_heal(tree.vol) == []
 
     run(main, seed=1)
+
+
+@pytest.mark.parametrize(
+    ("fop", "is_file"), [(fop, True) for fop in FILE_FOPS] + [(fop, False) for fop in DIRECTORY_FOPS]
+)
+def test_parked_object_is_stale_for_a_second_client(fop, is_file):
+    async def main():
+        async with empty_tree() as tree:
+            names = ["n0", "n1", "n2"]
+            for name in names:
+                await tree.serve(Memory(name))
+            confirms = (fop, is_file) == ("stat", False)  # an ordinary read trusts a directory that has not changed
+            first, second = (
+                Afr("n", [*map(tree.client, names)], strict_writes=True, strict_reads=confirms, self_heal_daemon=False)
+                for _ in "12"
+            )
+            await tree.open(second, "other")
+            await tree.open(first)
+            await (tree.vol.write_bytes("/x", b"one") if is_file else tree.vol.mkdir("/x"))
+            await anyio.sleep(5)
+            gfid = await gfid_of(second, "/x")
+            await (tree.vol.unlink("/x") if is_file else tree.vol.rmdir("/x"))
+            assert gfid in await first.protocol.sweeper.parked()
+            code = errno.ENOENT if "lookup" in fop else errno.ESTALE  # as on a brick, since no replica missed it
+            with pytest.raises(OSError, check=lambda error: error.errno == code):
+                await (FILE_FOPS | DIRECTORY_FOPS)[fop](second, Loc(gfid))
+
+    run(main, seed=1)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_posix_brick_refuses_parked_objects_on_request(tmp_path, io_mode):
+    brick = Posix("a", directory=tmp_path, io_mode=io_mode)
+    async with volgraph.open(brick) as vol:
+        await vol.mkdir("/d")
+        loc, call = Loc(await gfid_of(brick, "/d")), Call(lk_owner=b"x", xdata={NAMED_ONLY_KEY: 1})
+        await brick.rmdir(Call(xdata=Request.PLAIN.xdata), Loc(parent=ROOT_GFID, name=b"d"))
+        await brick.stat(Call(), loc)
+        fops = {
+            "open": lambda *_: brick.open(call, loc, 0, Fd(loc.gfid)),
+            "opendir": lambda *_: brick.opendir(call, loc, Fd(loc.gfid, is_dir=True)),
+            "inodelk": lambda *_: brick.inodelk(call, "upper", loc, LockCommand.SET, Flock()),
+            "entrylk": lambda *_: brick.entrylk(call, "upper", loc, None, EntryLockCommand.LOCK, LockType.WRITE),
+        }
+        assert await unexpected_results(brick, loc.gfid, fops) == {}
 
 
 @pytest.mark.anyio
@@ -86,11 +141,11 @@ async def test_tombstone_survives_restart_and_is_deleted_after_heal(tmp_path):
     assert not journal()
 
 
-def on_pair(test):
-    """Run `test(vol, mirror, nodes, gfid)` on a mirror of two that has the file `/f`."""
+def on_mirror(test, strict=False):
+    """Run `test(vol, mirror, nodes, gfid)` on a mirror of two, or a strict one of three, that has the file `/f`."""
 
     async def main():
-        mirror = site("a", nodes := {})
+        mirror = site("a", nodes := {}, 3 if strict else 2, strict_writes=strict)
         async with volgraph.open(mirror, seams=simulated(1)) as vol:
             await vol.write_bytes("/f", b"one")
             await test(vol, mirror, nodes, await gfid_of(mirror, "/f"))
@@ -102,7 +157,8 @@ def failing(*_):
     raise fail(errno.EIO)
 
 
-def test_other_link_and_open_file_keep_working():
+@pytest.mark.parametrize("strict", [False, True])
+def test_other_link_and_open_file_keep_working(strict):
     async def test(vol, mirror, nodes, gfid):
         await vol.link("/f", "/g")
         async with offline(nodes["a2"]):
@@ -115,9 +171,10 @@ def test_other_link_and_open_file_keep_working():
             await file.write(b"other")
             await file.seek(0)
             assert await file.read() == b"other"
+            assert (await FILE_FOPS["readv"](mirror, Loc(gfid))).data == b"other"
         assert await names_after_heal(vol) == []
 
-    on_pair(test)
+    on_mirror(test, strict)
 
 
 def test_removal_that_fails_on_an_online_replica_is_stale(monkeypatch):
@@ -127,7 +184,7 @@ def test_removal_that_fails_on_an_online_replica_is_stale(monkeypatch):
         assert await gfid_of(nodes["a2"], "/f") == gfid
         assert await unexpected_results(mirror, gfid, dict(reversed(FILE_FOPS.items()))) == {}
 
-    on_pair(test)
+    on_mirror(test)
 
 
 def test_removal_that_a_power_loss_undid_is_stale():
@@ -143,7 +200,7 @@ def test_removal_that_a_power_loss_undid_is_stale():
         assert await gfid_of(brick, "/f") == gfid
         assert await unexpected_results(mirror, gfid, FILE_FOPS) == {}
 
-    on_pair(test)
+    on_mirror(test)
 
 
 @pytest.mark.parametrize(("fop", "code"), [("lookup", errno.ESTALE), ("getxattr", errno.EIO)])
@@ -155,7 +212,7 @@ def test_failed_query_does_not_hide_tombstone(fop, code, monkeypatch):
         with pytest.raises(OSError, check=lambda error: error.errno == code):
             await mirror.lookup(Call(), Loc(gfid))
 
-    on_pair(test)
+    on_mirror(test)
 
 
 @pytest.mark.parametrize("change", ["edit", "rename"])
@@ -173,4 +230,4 @@ def test_removed_file_that_was_changed_out_of_band_stays_readable(change):
         assert (await mirror.lookup(Call(), Loc(gfid))).iatt.size == len(contents)
         assert await names_after_heal(vol) == [name]
 
-    on_pair(test)
+    on_mirror(test)
