@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import struct
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
@@ -39,8 +40,9 @@ from volgraph.graph.admin import Checkable, Remote, find_all
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.walk import TreeWalker
-from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY, VERIFIER_BYTES, VERIFIER_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
+from volgraph.translators.common.data_loss import loss_state_of
 from volgraph.translators.common.missed_changes import object_of, pack, unpack
 from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER, ID_SUFFIX, XATTROP, counts, index_of
 
@@ -233,6 +235,20 @@ async def with_suspect_flag(members: Members, call: Call, entry: LookedUp) -> Lo
     if not await retried(has_suspect_child):
         return entry
     return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})
+
+
+def with_verifier(members: Members, entry: LookedUp) -> LookedUp:
+    """Replace the namespace's write verifier in a reply by one that changes with that of any member.
+
+    The unify has none if an online member has none.
+    """
+    if not entry.xdata or VERIFIER_KEY not in entry.xdata:
+        return entry
+    xdata = {key: value for key, value in entry.xdata.items() if key != VERIFIER_KEY}
+    verifiers = {node: loss_state_of(node).verifiers for node in members.nodes}
+    if all(each or node.state is not State.UP for node, each in verifiers.items()):
+        xdata[VERIFIER_KEY] = hashlib.sha256(b"".join(sorted(verifiers.values()))).digest()[:VERIFIER_BYTES]
+    return LookedUp(entry.iatt, entry.postparent, xdata)
 
 
 async def clear_suspect_flag(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:

@@ -52,6 +52,7 @@ from volgraph.graph.status import Impact, one_line
 from volgraph.graph.translator import as_node
 from volgraph.graph.xdata import HOLDER_KEY, LOST_KEY, REMEMBERED_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
+from volgraph.translators.common.data_loss import LossReporter, LossState, loss_state_of, unpack_verifiers
 from volgraph.translators.storage.missed_changes import addresses_journal
 
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
@@ -111,7 +112,7 @@ def _scheduler_known(name: str) -> str:
 
 
 @attrs.define(eq=False)
-class Unify(FileOps):
+class Unify(FileOps, LossReporter):
     """Present the files of many children as one tree. Each file is on one child, and each directory on all.
 
         volume one
@@ -169,6 +170,8 @@ class Unify(FileOps):
     """True until every member has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
     _reported_quarantined: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
     """The children that were quarantined when the parents were last notified."""
+    _verifiers: frozenset[bytes] = attrs.field(init=False, default=frozenset())
+    _power_losses: int = attrs.field(init=False, default=0)
     _is_reverifying: bool = attrs.field(init=False, default=False, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
@@ -322,8 +325,15 @@ class Unify(FileOps):
         if self.state is State.UNKNOWN:
             self._notify_parents()
 
+    @property
+    def loss_state(self) -> LossState:
+        """A served unify stays up when a child loses power, so a mirror above needs an alert to probe it again."""
+        return LossState(alerts=self._power_losses)
+
     def _notify_parents(self) -> None:
         """Report the unify's state. It is up while the namespace and at least one child are up."""
+        known, self._verifiers = self._verifiers, frozenset(unpack_verifiers(loss_state_of(self).verifiers))
+        self._power_losses += not known <= self._verifiers
         if self._waits_for_members and any(node.state is State.UNKNOWN for node in self.below):
             return
         self._waits_for_members = False
@@ -409,7 +419,7 @@ class Unify(FileOps):
             with best_effort(log):  # a problem on a child must not hide the directory
                 await dir_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
-        return await under_afr.with_suspect_flag(self.members, call, entry)
+        return under_afr.with_verifier(self.members, await under_afr.with_suspect_flag(self.members, call, entry))
 
     async def _lookup_replacement(self, call: Call, loc: Loc, found: Found) -> Found:
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from volgraph.graph import (
@@ -13,6 +13,7 @@ from volgraph.graph import (
     Call,
     Fd,
     Gfid,
+    Inodes,
     Loc,
     Translator,
     Written,
@@ -27,6 +28,9 @@ from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
+from volgraph.translators.common.data_loss import loss_state_of, unpack_verifiers
+
+from .sizes import ShardedFile, UnsyncedBlock
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -53,6 +57,7 @@ class Blocks:
     """Access to the blocks. Methods take the gfid of the whole file and block numbers, which start at 1."""
 
     shard: Translator
+    states: Inodes[ShardedFile]
     _gfids: dict[tuple[Gfid, int], Gfid] = field(factory=dict)
     _files: dict[Gfid, Gfid] = field(factory=dict)
     """Maps a block's gfid to its file's gfid."""
@@ -162,6 +167,20 @@ class Blocks:
                     raise
                 self.forget(gfid, number)  # another client has removed it since the lookup
 
+    async def change(
+        self, call: Call, gfid: Gfid, number: int, fop: Callable[[Fd], Awaitable[R]], make: bool = False
+    ) -> R | None:
+        """Like `use`, for a fop that the next `sync` must make durable."""
+
+        async def tracked(fd: Fd) -> R:
+            earlier = self.states[gfid].unsynced.get(fd.gfid)
+            verifiers = (earlier or loss_state_of(self.shard)).verifiers
+            reply = await fop(fd)
+            self.states[gfid].unsynced[fd.gfid] = UnsyncedBlock(number, verifiers)
+            return reply
+
+        return await self.use(call, gfid, number, tracked, make)
+
     async def read(self, call: Call, gfid: Gfid, number: int, size: int, offset: int) -> Buffer:
         """Read a range of a block. The result is short if the block ends earlier, and empty if it is missing."""
         reading = internal_call(call)
@@ -171,7 +190,7 @@ class Blocks:
     async def write(self, call: Call, gfid: Gfid, number: int, data: memoryview, offset: int, flags: int) -> int:
         """Like `write_block`, but look up the block and create it if it is missing."""
         writing = internal_call(call, "writev")
-        taken = await self.use(
+        taken = await self.change(
             call, gfid, number, lambda fd: self.write_block(writing, fd, data, offset, flags), make=True
         )
         return taken or 0
@@ -236,22 +255,50 @@ class Blocks:
         number, left = divmod(size, block_size)
         if number and left:
             cutting = internal_call(call, "ftruncate")
-            await self.use(call, gfid, number, lambda fd: self.shard.child.ftruncate(cutting, fd, left))
-        await self.remove(call, gfid, range(max(number + bool(left), 1), -(-before // block_size)))
+            await self.change(call, gfid, number, lambda fd: self.shard.child.ftruncate(cutting, fd, left))
+        numbers, unsynced = range(max(number + bool(left), 1), -(-before // block_size)), self.states[gfid].unsynced
+        for block in [block for block, changes in unsynced.items() if changes.number in numbers]:
+            del unsynced[block]
+        await self.remove(call, gfid, numbers)
 
-    async def sync(self, call: Call, gfid: Gfid, numbers: Collection[int], datasync: int) -> None:
-        """Make these blocks and their directory entries durable."""
-        if not numbers:
+    async def sync(self, call: Call, gfid: Gfid, datasync: int) -> None:
+        """Make a file's changed blocks and their directory entries durable.
+
+        Every block is tried, so that one error covers the lost writes of all. A block that has vanished was lost if a
+        brick has lost power since; otherwise another client has truncated or removed the file.
+        """
+        unsynced = self.states[gfid].unsynced
+        blocks, errors, vanished = dict(unsynced), dict[Gfid, OSError](), set[Gfid]()
+        if not blocks:
             return
-        syncing = internal_call(call)
 
-        async def sync(number: int) -> None:
-            await self.use(call, gfid, number, lambda fd: self.shard.child.fsync(syncing, fd, datasync))
+        async def sync(block: Gfid) -> None:
+            try:
+                await self.shard.child.fsync(internal_call(call), Fd(block, os.O_RDWR), datasync)
+            except OSError as error:
+                if error.errno in ABSENT:
+                    vanished.add(block)
+                else:
+                    errors[block] = error
 
-        await run_concurrently(sync, numbers)
+        await run_concurrently(sync, list(blocks))
+        if len(errors) + len(vanished) < len(blocks):
+            await self._sync_directory(call)
+        for block, changes in blocks.items():
+            if block not in errors and unsynced.get(block) is changes:
+                del unsynced[block]
+        if any(self._lost_power_since(blocks[block].verifiers) for block in vanished):
+            raise OSError(errno.EIO, "a power loss has dropped writes since the last fsync", gfid.text)
+        if errors:
+            raise errors[min(errors)]
+
+    def _lost_power_since(self, verifiers: bytes) -> bool:
+        return not set(unpack_verifiers(verifiers)).issubset(unpack_verifiers(loss_state_of(self.shard).verifiers))
+
+    async def _sync_directory(self, call: Call) -> None:
         fd = Fd(DIRECTORY, is_dir=True)
         try:
-            await self.shard.child.opendir(syncing, Loc(DIRECTORY), fd)
+            await self.shard.child.opendir(internal_call(call), Loc(DIRECTORY), fd)
             await self.shard.child.fsyncdir(internal_call(call, xdata={SYNC_DIR_ONLY_KEY: 1}), fd, 0)
         finally:
             self.shard.child.release(fd)

@@ -64,7 +64,7 @@ from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import read_in_full
-from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
@@ -142,7 +142,7 @@ class Shard(Translator, Placed):
     _resuming: bool = attrs.field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        self._blocks = Blocks(self)
+        self._blocks = Blocks(self, self._files)
         self._removal = Removal(self._blocks)
 
     # --- events and lifecycle -----------------------------------------------------------------------------------------
@@ -540,12 +540,12 @@ class Shard(Translator, Placed):
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
         await self._flush_mtime(call, fd)
-        file = self._files[fd.gfid]
-        unsynced, file.unsynced = file.unsynced, set()
         try:
-            await self._blocks.sync(call, fd.gfid, unsynced, datasync)
-        except OSError:
-            file.unsynced |= unsynced
+            await self._blocks.sync(call, fd.gfid, datasync)
+        except OSError as error:
+            if error.errno == errno.EIO:
+                with best_effort(log):  # otherwise the next fsync would report the same loss for the first block
+                    await self.child.fsync(call, fd, datasync)
             raise
         return await self._with_file_attributes(call, await self.child.fsync(call, fd, datasync), fd)
 
@@ -787,7 +787,6 @@ class Shard(Translator, Placed):
 
         taken = await self._blocks.results(write, wanted)
         file.changed_ns = self.seams.clock.time_ns() if wanted[0].number else 0
-        file.unsynced.update(piece.number for piece in wanted if piece.number)
         return sum(taken)
 
     # --- changing the size -------------------------------------------------------------------------------------------
@@ -925,8 +924,9 @@ class Shard(Translator, Placed):
             if piece.number:
                 own = internal_call(call, "writev")
                 own.attributes = True
-                done = await self._blocks.use(call, fd.gfid, piece.number, lambda block: fop(own, block, piece), make)
-                file.unsynced.add(piece.number)
+                done = await self._blocks.change(
+                    call, fd.gfid, piece.number, lambda block: fop(own, block, piece), make
+                )
             else:
                 done = await fop(attrs.evolve(call, xdata=None, attributes=True), fd, piece)
             return 0 if done is None else allocation_growth(done)

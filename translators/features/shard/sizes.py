@@ -63,6 +63,15 @@ def block_size_in(xdata: Xdata | None, gfid: Gfid) -> int:
 
 
 @define(eq=False)
+class UnsyncedBlock:
+    """The changes to one block since its last sync. Each further change replaces the record."""
+
+    number: int
+    verifiers: bytes
+    """The write verifiers of the bricks before the first of them."""
+
+
+@define(eq=False)
 class ShardedFile:
     """Cached state of one file. Only `block_size` is reliable, because other clients may change the rest."""
 
@@ -76,7 +85,7 @@ class ShardedFile:
     """This client's in-flight size changes and link removals for the file."""
     fds: int = 0
     """The number of fds open on this client."""
-    unsynced: set[int] = field(factory=set)
+    unsynced: dict[Gfid, UnsyncedBlock] = field(factory=dict)
     """Blocks that this client has written and not yet synced."""
     changed_ns: int = 0
     """A deferred mtime: when a block other than the first was last modified. 0 if the file's own mtime is current."""
