@@ -330,10 +330,16 @@ class TimeChange(Change[R]):
         self.queue_pre_image(gfid, CONTENTS, PreImage.of(before), exceptions)
 
 
-async def change_attributes(
-    afr: DefaultMirror, fop: TargetFop[T, ..., R], call: Call, target: T, *args: Any, only_reads: bool = False
-) -> R:
+def change_attributes(
+    afr: DefaultMirror, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
+) -> Awaitable[R]:
     """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
+    return _in_metadata_transaction(afr, fop, call, target, args, only_reads=False)
+
+
+async def _in_metadata_transaction(
+    afr: DefaultMirror, fop: TargetFop[T, ..., R], call: Call, target: T, args: tuple[Any, ...], only_reads: bool
+) -> R:
     there = await object_at(afr, call, target)
     if isinstance(there, Fd):
         await afr.files.reopen_or_fail(there)
@@ -392,7 +398,7 @@ async def change_counters(
             await change_attributes(afr, _fop(target), call, target, ADD, others)
             return await change_counters(afr, call.with_xdata(None), target, ADD, {**_reading(values), **flags})
     only_reads = kind == ADD and _reads_counters(call, values)
-    reply: Xattrs = await change_attributes(afr, _fop(target), call, target, kind, values, only_reads=only_reads)
+    reply: Xattrs = await _in_metadata_transaction(afr, _fop(target), call, target, (kind, values), only_reads)
     return reply
 
 
