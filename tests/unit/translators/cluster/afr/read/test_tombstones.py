@@ -231,3 +231,20 @@ def test_removed_file_that_was_changed_out_of_band_stays_readable(change):
         assert await names_after_heal(vol) == [name]
 
     on_mirror(test)
+
+
+def test_file_that_is_parked_where_a_link_was_missed_can_be_opened_and_locked():
+    async def test(vol, mirror, nodes, gfid):
+        await vol.mkdir("/d")
+        async with offline(nodes["a2"]):
+            await vol.link("/f", "/d/g")
+        await mirror.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))  # a lookup would heal the link count
+        assert (await mirror.protocol.sweeper.parked())[gfid].keys() == {1}
+        await mirror.open(Call(), Loc(gfid), 0, fd := Fd(gfid))
+        nodes["a1"].go_down()
+        await anyio.sleep(0.1)
+        await FILE_FOPS["inodelk"](mirror, Loc(gfid))
+        assert (await mirror.readv(Call(), fd, 10, 0)).data == b"one"
+        mirror.release(fd)
+
+    on_mirror(test, strict=True)
