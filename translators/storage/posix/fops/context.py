@@ -16,6 +16,7 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY, SYNC_FAILED_KEY, VERIFIER_KEY
 from volgraph.translators.common.descriptors import Use, is_available, soft_limit
+from volgraph.translators.common.parking import NAMED_ONLY_KEY
 from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
@@ -72,6 +73,11 @@ class ObjectResolver:
         dir_fd = brick.directory(loc.parent)
         check_name(loc.parent, loc.name)
         return brick.find_and_repair(loc.parent, dir_fd, loc.name)
+
+    def check_named(self, call: Call, gfid: Gfid) -> None:
+        """Raise ESTALE for a parked object if the call has `NAMED_ONLY_KEY`."""
+        if call.xdata and call.xdata.get(NAMED_ONLY_KEY) and gfid in self.node.brick.parking.names:
+            raise fail(errno.ESTALE, gfid.text)
 
     def copy_at(self, call: Call, loc: Loc) -> Found:
         """Like `found`, but a strict request also finds a destroyed file that is still open."""

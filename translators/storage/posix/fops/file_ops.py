@@ -222,6 +222,8 @@ class ContentFops:
         objects = self.objects
         objects.check_unopened(fd)
         objects.check_reserve(call, fd)
+        if call.xdata:
+            objects.check_named(call, loc.gfid)
         found = objects.found(loc)
         if call.uid:
             access_checks.check_open(self.node.brick, call, found, flags)

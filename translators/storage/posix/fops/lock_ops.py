@@ -60,7 +60,7 @@ class LockFops:
 
     def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
         may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
-        gfid = loc.gfid if may_be_absent else self.objects.found(loc).gfid
+        gfid = loc.gfid if may_be_absent else self._gfid_at(call, loc)
         return self.node.locks.inodelk(call, domain, gfid, command, flock)
 
     def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
@@ -70,7 +70,7 @@ class LockFops:
     def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType
     ) -> Awaitable[Acknowledged]:
-        gfid = loc.gfid if command == EntryLockCommand.UNLOCK else self.objects.found(loc).gfid
+        gfid = loc.gfid if command == EntryLockCommand.UNLOCK else self._gfid_at(call, loc)
         return self.node.locks.entrylk(call, domain, gfid, name, command, type)
 
     def fentrylk(
@@ -78,6 +78,12 @@ class LockFops:
     ) -> Awaitable[Acknowledged]:
         gfid = self.objects.gfid_of(fd) if command == EntryLockCommand.UNLOCK else self.open_gfid(fd)
         return self.node.locks.entrylk(call, domain, gfid, name, command, type)
+
+    def _gfid_at(self, call: Call, target: Loc | Fd) -> Gfid:
+        if isinstance(target, Fd):
+            return self.open_gfid(target)
+        self.objects.check_named(call, target.gfid)
+        return self.objects.found(target).gfid
 
     def open_gfid(self, fd: Fd) -> Gfid:
         """Return the gfid of an fd. If the fd was never opened here, the object must exist."""
@@ -141,17 +147,17 @@ class WorkerLockFops(LockFops):
             self.node.locks.release_owner(call, gfid)
             return ReadyReply(Acknowledged())
 
-        return self._with_object(fd, False, released)
+        return self._with_object(call, fd, False, released)
 
     def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
-        return self._with_object(fd, False, lambda gfid: self.lk_on(gfid, call, fd, command, flock))
+        return self._with_object(call, fd, False, lambda gfid: self.lk_on(gfid, call, fd, command, flock))
 
     def inodelk(
         self, call: Call, domain: str, target: Loc | Fd, command: LockCommand, flock: Flock
     ) -> Awaitable[Acknowledged]:
         may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
         return self._with_object(
-            target, may_be_absent, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
+            call, target, may_be_absent, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
         )
 
     def entrylk(
@@ -165,7 +171,7 @@ class WorkerLockFops(LockFops):
     ) -> Awaitable[Acknowledged]:
         unlocking = command == EntryLockCommand.UNLOCK
         return self._with_object(
-            target, unlocking, lambda gfid: self.node.locks.entrylk(call, domain, gfid, name, command, type)
+            call, target, unlocking, lambda gfid: self.node.locks.entrylk(call, domain, gfid, name, command, type)
         )
 
     def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
@@ -177,7 +183,7 @@ class WorkerLockFops(LockFops):
         return self.entrylk(call, domain, fd, name, command, type)
 
     def _with_object(
-        self, target: Loc | Fd, may_be_absent: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
+        self, call: Call, target: Loc | Fd, may_be_absent: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
     ) -> ReadyReply[R] | ReplyFuture[R]:
         """Call `act` with the object's gfid once the worker thread has resolved it.
 
@@ -188,12 +194,9 @@ class WorkerLockFops(LockFops):
             return act(self.objects.gfid_of(target))
         if may_be_absent:
             return act(target.gfid)
-        found = self.node.run_on_worker(self._gfid_at, target)
+        found = self.node.run_on_worker(self._gfid_at, call, target)
         if isinstance(found, ReadyReply):
             return act(found.value)
         answer: ReplyFuture[R] = ReplyFuture()
         found.when_settled(lambda: settle_with(answer, lambda: act(found.result())))
         return answer
-
-    def _gfid_at(self, target: Loc | Fd) -> Gfid:
-        return self.open_gfid(target) if isinstance(target, Fd) else self.objects.found(target).gfid

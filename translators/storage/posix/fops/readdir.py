@@ -48,6 +48,7 @@ class ListingFops:
     @retry_with_owner_access
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
         self.objects.check_unopened(fd)
+        self.objects.check_named(call, loc.gfid)
         if loc.gfid not in _VIRTUAL:  # a replica that cannot list its heal index counts as offline
             self.objects.check_reserve(call, fd)
         self.objects.keep(fd, self._open_directory(call, loc))
