@@ -15,15 +15,18 @@ system's journal.
 
 GlusterFS also uses `entry-changes`. Its bricks put hard links to an empty file there, and its healers treat each entry
 as a changed name.
+
+An entry whose symlink does not fit on a full disk goes to the `Overflow` file.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
-from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -35,12 +38,12 @@ from volgraph.translators.common.baseline import Baseline
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, TAG_LENGTH, UNKNOWN, PreImage, is_replica_tag
 from volgraph.translators.storage.changelog import ENTRY_CHANGES, BaselineTable
 from volgraph.translators.storage.drift import MirrorClients, Stamp, Stamps
-from volgraph.translators.storage.missed_changes import ChangeJournal, Parts
+from volgraph.translators.storage.missed_changes import NO_SPACE, ChangeJournal, Parts
 
 from .handles import NEW, handle_name
 from .index import INDEX_DIRECTORY
 from .paths import Where, itself
-from .space import Ballast
+from .space import FULL, Ballast
 
 if TYPE_CHECKING:
     import sqlite3
@@ -50,6 +53,74 @@ CONTENTS = INDEX_DIRECTORY + b"/volgraph-contents"
 _STAGED = NEW + b"/missed"
 READ_MAX = 4096
 """The size of the entry cache. A heal reads a directory's entries, and soon reads them again to delete them."""
+OVERFLOW = b"volgraph.journal-overflow.1"
+_OVERFLOW_LINE = re.compile(rb"^\+([0-9a-f]{32}) ((?:[0-9a-f]{2})*) ([!-~]+) $", re.MULTILINE)
+
+
+@define(eq=False)
+class Overflow:
+    """The journal entries that did not fit as symlinks. Without its entry, a heal would restore a removed file.
+
+    A symlink needs an inode, and often a block for its directory. This file exists in advance, and its entries are
+    small enough to use all of the ballast. Each is a newline and `+GFID NAME TARGET `, with the first two in hex; the
+    last space shows that it is complete. It overrides a symlink or an earlier line, and is deleted by overwriting `+`.
+    """
+
+    disk: Disk
+    fd: int
+    ballast: Ballast
+    entries: dict[Gfid, dict[bytes, Parts]] = field(init=False, factory=dict)
+    _offsets: dict[tuple[Gfid, bytes], list[int]] = field(init=False, factory=dict)
+
+    def load(self) -> None:
+        try:
+            size = self.disk.stat(OVERFLOW, dir_fd=self.fd, follow_symlinks=False).st_size
+        except FileNotFoundError:
+            with ignoring(log, errno.EACCES, *NO_SPACE), self._opened():
+                pass
+            return
+        if size:
+            with self._opened(os.O_RDONLY) as file:
+                lines = self.disk.pread(file, size, 0)
+            for line in _OVERFLOW_LINE.finditer(lines):
+                gfid, name, text = map(bytes.decode, line.groups())
+                self._note(Gfid(bytes.fromhex(gfid)), bytes.fromhex(name), _parsed(text), line.start())
+
+    def keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
+        line = f"\n+{gfid.hex()} {name.hex()} ".encode() + _text(parts) + b" "
+        with self._opened() as file:
+            end = self.disk.fstat(file).st_size
+            self.ballast.lend(partial(self._write, file, line, end))
+            self._note(gfid, name, _parsed(_text(parts).decode()), end + 1)
+            with ignoring(log, *FULL):
+                self.disk.fsync(file)  # unlike a symlink, data is not ordered with the counters
+
+    def drop(self, gfid: Gfid, name: bytes) -> None:
+        with self._opened() as file:
+            if len(self._offsets) == 1:
+                self.disk.ftruncate(file, 0)
+            else:
+                for offset in self._offsets[gfid, name]:
+                    self.ballast.lend(partial(self._write, file, b"-", offset))
+        del self._offsets[gfid, name], self.entries[gfid][name]
+        if not self.entries[gfid]:
+            del self.entries[gfid]
+
+    def _note(self, gfid: Gfid, name: bytes, parts: Parts, offset: int) -> None:
+        self.entries.setdefault(gfid, {})[name] = parts
+        self._offsets.setdefault((gfid, name), []).append(offset)
+
+    def _write(self, file: int, data: bytes, offset: int) -> None:
+        if self.disk.pwrite(file, data, offset) < len(data):
+            raise fail(errno.ENOSPC, OVERFLOW)
+
+    @contextmanager
+    def _opened(self, flags: int = os.O_WRONLY | os.O_CREAT) -> Iterator[int]:
+        file = self.disk.open(OVERFLOW, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=self.fd)
+        try:
+            yield file
+        finally:
+            self.disk.close(file)
 
 
 @define(eq=False)
@@ -67,9 +138,15 @@ class DiskChangeJournal(ChangeJournal):
     _files: set[Gfid] = field(init=False)
     _read: dict[bytes, Parts] = field(init=False, factory=dict)
     """Recently read entries, by path."""
+    _overflow: Overflow = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._directories, self._files = (_gfids(self._listed(directory)) for directory in (NAMES, CONTENTS))
+        self._overflow = Overflow(self.disk, self.fd, self.ballast)
+        self._overflow.load()
+        for gfid, names in self._overflow.entries.items():
+            for name in names:
+                (self._directories if name else self._files).add(gfid)
 
     def files(self) -> list[Gfid]:
         return list(self._files)
@@ -92,11 +169,15 @@ class DiskChangeJournal(ChangeJournal):
 
     def _names(self, gfid: Gfid) -> Iterable[bytes]:
         names = self._listed(_directory_of(gfid)) if gfid in self._directories else []
+        if gfid in self._overflow.entries:
+            names = sorted({*names, *self._overflow.entries[gfid]} - {b""})
         return [b"", *names] if gfid in self._files else names
 
     def _parts(self, gfid: Gfid, name: bytes) -> Parts:
         if gfid not in (self._directories if name else self._files):
             return {}
+        if name in self._overflow.entries.get(gfid, ()):
+            return self._overflow.entries[gfid][name]
         entry = _entry(gfid, name)
         if entry in self._read:
             return self._read[entry]
@@ -114,7 +195,16 @@ class DiskChangeJournal(ChangeJournal):
         return parts
 
     def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
-        self.ballast.lend(partial(self._write, gfid, name, parts), is_new=True)
+        try:
+            if name in self._overflow.entries.get(gfid, ()):
+                self._overflow.keep(gfid, name, parts)
+            else:
+                self.ballast.lend(partial(self._write, gfid, name, parts), is_new=True)
+        except OSError as error:
+            if error.errno not in FULL:
+                raise
+            self._overflow.keep(gfid, name, parts)
+        (self._directories if name else self._files).add(gfid)
 
     def _write(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
         text = _text(parts)
@@ -127,7 +217,6 @@ class DiskChangeJournal(ChangeJournal):
                 self._replace_by(text, entry)
         else:
             self._replace_by(text, entry)
-        (self._directories if name else self._files).add(gfid)
 
     def _replace_by(self, text: bytes, entry: bytes) -> None:
         try:
@@ -164,6 +253,8 @@ class DiskChangeJournal(ChangeJournal):
             self.disk.unlink(entry, dir_fd=self.fd)
         except FileNotFoundError:
             pass
+        if name in self._overflow.entries.get(gfid, ()):
+            self._overflow.drop(gfid, name)
         if not name:
             self._files.remove(gfid)
 

@@ -129,7 +129,7 @@ class FullDisk(InterceptingDisk):
         return super().intercept(name, call, args, kwargs)
 
 
-@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EPERM])
+@pytest.mark.parametrize("code", [errno.EROFS, errno.EPERM])
 async def test_blame_is_counted_even_without_space_for_journal_entry(tmp_path: Path, code: int) -> None:
     disk = FullDisk()
     async with running(tmp_path, seams=seams_with(disk)) as bench:
@@ -146,6 +146,26 @@ async def test_blame_is_counted_even_without_space_for_journal_entry(tmp_path: P
         disk.code = 0
         for key, times in {KEY_B: 2, KEY_C: 1}.items():
             assert (await bench.brick.getxattr(Call(), ROOT_LOC, key)).values[key][3] == times
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
+async def test_entries_that_do_not_fit_as_symlinks_survive_restarts(tmp_path: Path, code: int) -> None:
+    disk, overflow = FullDisk(), tmp_path / ".glusterfs/volgraph.journal-overflow.1"
+    for_b = [MissedChange(b"x", B, OLD), MissedChange(b"y \n", B, NOTHING)]
+    for_c = [MissedChange(b"x", C, NEW), MissedChange(b"z", C, OLD)]
+    async with running(tmp_path, seams=seams_with(disk)) as bench:
+        await blame(bench, KEY_B, for_b[0])
+        disk.code = code
+        await blame(bench, KEY_B, for_b[1])
+        await blame(bench, KEY_C, *for_c)
+        disk.code = 0
+    with overflow.open("a") as file:
+        file.write(f"\n+{ROOT_GFID.hex()} 61 {B}:")  # an interrupted append
+    for tag, expected in (B, for_b + for_c), (C, for_c), (C, []):
+        async with running(tmp_path) as bench:
+            assert await read_journal(bench) == sorted(expected, key=lambda each: (each.name, each.copy))
+            await bench.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, tag)}), ROOT_LOC, MISSED_KEY)
+    assert overflow.read_bytes() == b""
 
 
 async def test_eio_on_journal_write_fails_the_xattrop(tmp_path: Path) -> None:
