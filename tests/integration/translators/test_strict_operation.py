@@ -13,7 +13,9 @@ from tests.support.commands import VOLGRAPH, command
 from tests.support.mirrors import mirror_volfile
 from tests.support.partitions.cluster import active_replicas, mirror_spec
 from tests.support.scenarios.serving import BRICK, ServerProcess, client
-from tests.support.waiting import wait_until
+from tests.support.storage.bricks import MODES
+from tests.support.waiting import until, wait_until
+from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
 
@@ -182,3 +184,18 @@ def test_hints_lead_through_the_loss_of_two_servers(servers, tmp_path):
     assert "no-majority" in codes()
     run(0, "accept", "--anyway", SPEC, "c")
     assert_current(tmp_path / "b")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("mode", MODES)
+async def test_small_file_is_created_beside_a_sidecar_brick_during_an_outage(tmp_path, mode):
+    for name in "abc":
+        (tmp_path / name).mkdir()
+    bricks = [Posix(name, directory=tmp_path / name, metadata=mode if name == "a" else "sidecar") for name in "abc"]
+    async with volgraph.open(mirror := Afr("mirror", bricks, strict_writes=True)) as vol:
+        await bricks[2].eject()
+        await vol.write_bytes("f", b"data")
+        await bricks[2].undo_eject()
+        await until(lambda: mirror.replicas.all_online)
+        assert (await vol.heal()).clean
+    assert {(tmp_path / name / "f").read_bytes() for name in "abc"} == {b"data"}

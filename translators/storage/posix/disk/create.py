@@ -82,8 +82,7 @@ class Creation:
         if self.gfid in brick.parking.destroyed:
             brick.parking.sync()
         if self.file is not None and brick.metadata.apart and self._needs_counters():
-            code = errno.ENOSYS if self.call.internal else errno.EOPNOTSUPP  # a healer stops trying after ENOSYS
-            raise fail(code, "a power loss could keep the file and lose its pending counters")
+            raise fail(errno.ENOSYS, "a power loss could keep the file and lose its pending counters")
         try:
             if not (self._keeps_group or self.inherits_acl):
                 if self.kind != S_IFDIR:
@@ -99,7 +98,12 @@ class Creation:
             raise
 
     def _needs_counters(self) -> bool:
-        """A copy with a record needs no dirty flag after a power loss, because it is unverified."""
+        """A copy with a record needs no dirty flag after a power loss, because it is unverified.
+
+        An application's new file needs no counters at all: it has term 0, exactly as if its record were lost.
+        """
+        if RECORD_KEY in self.xattrs and not self.call.internal:
+            return False
         dispensable = (None, DIRTY) if RECORD_KEY in self.xattrs else (None,)
         return any(index_of(key) not in dispensable for key in self.xattrs)
 
