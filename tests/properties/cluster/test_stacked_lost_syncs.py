@@ -1,6 +1,7 @@
 """Failed syncs and lost writes, with another translator above a mirror or between it and its bricks."""
 
 import errno
+import os
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import anyio
@@ -9,7 +10,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.cluster.lost_syncs import IDLE_SECONDS, Hosts, errno_of
-from volgraph.graph import Call, Fd
+from volgraph.graph import Call, Fd, Loc
 from volgraph.testing import simulated
 from volgraph.translators import (
     Afr,
@@ -215,3 +216,22 @@ async def test_truncated_blocks_are_not_lost_writes(written_file, client):
         else:
             await (await hosts.client(client)).truncate("/f", 1)
         assert await errno_of(file.fsync()) == 0
+
+
+@pytest.mark.parametrize("how", ["O_SYNC", "fsync after eviction"])
+async def test_all_blocks_of_a_synced_file_survive_a_power_loss(how):
+    brick, flags = Memory("disk"), os.O_RDWR | (os.O_SYNC if how == "O_SYNC" else 0)
+    async with volgraph.open(shard := Shard("shard", [brick], shard_block_size=BLOCK), seams=simulated(1)) as vol:
+        await vol.write_bytes("/f", b"x")
+        await vol.fsync("/")
+        fd = Fd(brick.image()["/f"].gfid, flags)
+        await shard.open(Call(), Loc(fd.gfid), flags, fd)
+        await shard.writev(Call(), fd, NEW, 0)
+        shard.release(fd)
+        shard.forget(fd.gfid)
+        if how != "O_SYNC":
+            await vol.fsync("/f")
+        brick.crash("synced")
+        brick.restart()
+        is_kept = await vol.read_bytes("/f") == NEW
+        assert is_kept

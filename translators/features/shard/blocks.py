@@ -13,7 +13,6 @@ from volgraph.graph import (
     Call,
     Fd,
     Gfid,
-    Inodes,
     Loc,
     Translator,
     Written,
@@ -29,8 +28,6 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.translators.common.data_loss import loss_state_of, unpack_verifiers
-
-from .sizes import ShardedFile, UnsyncedBlock
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -53,11 +50,21 @@ def internal_call(call: Call, fop: str = "", xdata: Xdata | None = None) -> Call
 
 
 @define(eq=False)
+class UnsyncedBlock:
+    """The changes to one block since its last sync. Each further change replaces the record."""
+
+    number: int
+    verifiers: bytes
+    """The write verifiers of the bricks before the first of them."""
+
+
+@define(eq=False)
 class Blocks:
     """Access to the blocks. Methods take the gfid of the whole file and block numbers, which start at 1."""
 
     shard: Translator
-    states: Inodes[ShardedFile]
+    _unsynced: dict[Gfid, dict[Gfid, UnsyncedBlock]] = field(factory=dict)
+    """By file, the blocks that this client has written and not yet synced. Unlike a cache, this is never evicted."""
     _gfids: dict[tuple[Gfid, int], Gfid] = field(factory=dict)
     _files: dict[Gfid, Gfid] = field(factory=dict)
     """Maps a block's gfid to its file's gfid."""
@@ -173,10 +180,10 @@ class Blocks:
         """Like `use`, for a fop that the next `sync` must make durable."""
 
         async def tracked(fd: Fd) -> R:
-            earlier = self.states[gfid].unsynced.get(fd.gfid)
+            earlier = self._unsynced.get(gfid, {}).get(fd.gfid)
             verifiers = (earlier or loss_state_of(self.shard)).verifiers
             reply = await fop(fd)
-            self.states[gfid].unsynced[fd.gfid] = UnsyncedBlock(number, verifiers)
+            self._unsynced.setdefault(gfid, {})[fd.gfid] = UnsyncedBlock(number, verifiers)
             return reply
 
         return await self.use(call, gfid, number, tracked, make)
@@ -239,6 +246,7 @@ class Blocks:
 
     async def remove(self, call: Call, gfid: Gfid, numbers: range) -> None:
         removing = internal_call(call, "unlink")
+        self._untrack(gfid, lambda _, changes: changes.number in numbers)
 
         async def remove(number: int) -> None:
             self.forget(gfid, number)
@@ -256,10 +264,7 @@ class Blocks:
         if number and left:
             cutting = internal_call(call, "ftruncate")
             await self.change(call, gfid, number, lambda fd: self.shard.child.ftruncate(cutting, fd, left))
-        numbers, unsynced = range(max(number + bool(left), 1), -(-before // block_size)), self.states[gfid].unsynced
-        for block in [block for block, changes in unsynced.items() if changes.number in numbers]:
-            del unsynced[block]
-        await self.remove(call, gfid, numbers)
+        await self.remove(call, gfid, range(max(number + bool(left), 1), -(-before // block_size)))
 
     async def sync(self, call: Call, gfid: Gfid, datasync: int) -> None:
         """Make a file's changed blocks and their directory entries durable.
@@ -267,8 +272,7 @@ class Blocks:
         Every block is tried, so that one error covers the lost writes of all. A block that has vanished was lost if a
         brick has lost power since; otherwise another client has truncated or removed the file.
         """
-        unsynced = self.states[gfid].unsynced
-        blocks, errors, vanished = dict(unsynced), dict[Gfid, OSError](), set[Gfid]()
+        blocks, errors, vanished = dict(self._unsynced.get(gfid, {})), dict[Gfid, OSError](), set[Gfid]()
         if not blocks:
             return
 
@@ -284,13 +288,16 @@ class Blocks:
         await run_concurrently(sync, list(blocks))
         if len(errors) + len(vanished) < len(blocks):
             await self._sync_directory(call)
-        for block, changes in blocks.items():
-            if block not in errors and unsynced.get(block) is changes:
-                del unsynced[block]
+        self._untrack(gfid, lambda block, changes: block not in errors and blocks.get(block) is changes)
         if any(self._lost_power_since(blocks[block].verifiers) for block in vanished):
             raise OSError(errno.EIO, "a power loss has dropped writes since the last fsync", gfid.text)
         if errors:
             raise errors[min(errors)]
+
+    def _untrack(self, gfid: Gfid, is_done: Callable[[Gfid, UnsyncedBlock], bool]) -> None:
+        unsynced = self._unsynced.pop(gfid, {})
+        if rest := {block: changes for block, changes in unsynced.items() if not is_done(block, changes)}:
+            self._unsynced[gfid] = rest
 
     def _lost_power_since(self, verifiers: bytes) -> bool:
         return not set(unpack_verifiers(verifiers)).issubset(unpack_verifiers(loss_state_of(self.shard).verifiers))

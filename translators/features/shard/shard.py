@@ -142,7 +142,7 @@ class Shard(Translator, Placed):
     _resuming: bool = attrs.field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        self._blocks = Blocks(self, self._files)
+        self._blocks = Blocks(self)
         self._removal = Removal(self._blocks)
 
     # --- events and lifecycle -----------------------------------------------------------------------------------------
@@ -689,6 +689,8 @@ class Shard(Translator, Placed):
             written = await self._overwrite(call, fd, file.block_size, data, offset, flags)
         if written is None:
             written = await self._run_shielded(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
+        if (opened | flags) & os.O_DSYNC:  # the other blocks, their names and the size must be durable too
+            await self.fsync(call.with_xdata(None), fd)
         return written
 
     async def _overwrite(

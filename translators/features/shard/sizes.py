@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from volgraph.graph import Call, Gfid, Loc, ReplyFuture, Translator, Xdata, fail
-from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph._attrs import define, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
 """Set when the file is created and never changed. A file without it is not sharded."""
@@ -63,15 +63,6 @@ def block_size_in(xdata: Xdata | None, gfid: Gfid) -> int:
 
 
 @define(eq=False)
-class UnsyncedBlock:
-    """The changes to one block since its last sync. Each further change replaces the record."""
-
-    number: int
-    verifiers: bytes
-    """The write verifiers of the bricks before the first of them."""
-
-
-@define(eq=False)
 class ShardedFile:
     """Cached state of one file. Only `block_size` is reliable, because other clients may change the rest."""
 
@@ -85,8 +76,6 @@ class ShardedFile:
     """This client's in-flight size changes and link removals for the file."""
     fds: int = 0
     """The number of fds open on this client."""
-    unsynced: dict[Gfid, UnsyncedBlock] = field(factory=dict)
-    """Blocks that this client has written and not yet synced."""
     changed_ns: int = 0
     """A deferred mtime: when a block other than the first was last modified. 0 if the file's own mtime is current."""
 
