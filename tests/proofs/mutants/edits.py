@@ -9,6 +9,7 @@ import anyio
 
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
+from tests.support.simulation.clock_scenarios import mtime_shift_by_scrub
 from volgraph.graph import Call, Fd, Loc, NewAttributes
 from volgraph.translators.cluster.afr.default.heal import sources as inode
 from volgraph.translators.cluster.afr.default.heal.run import MANY, EditLimit
@@ -86,7 +87,21 @@ async def slow_copy_onto_one_brick() -> None:
             require(one.on_disk(0, b"f") == b"old", "no-lost-versions", "half a file has replaced a whole one")
 
 
+def ignores_stamps_of_times() -> AbstractContextManager[object]:
+    return mock.patch.object(inode, "UNCHANGED", object())
+
+
+async def scrub_beside_slow_clock() -> None:
+    require(not await mtime_shift_by_scrub(), "clock-independent", "a scrub has changed an mtime")
+
+
 EDITS = (
+    Mutant(
+        "CL4",
+        "a scrub takes the mtime from a slow clock for that of an out-of-band copy",
+        ignores_stamps_of_times,
+        by_scenario(scrub_beside_slow_clock),
+    ),
     Mutant(
         "L51",
         "edits to every file of one brick are propagated",

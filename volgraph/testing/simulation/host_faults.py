@@ -239,7 +239,8 @@ def _disk_faults(
             for name in victims:
                 yield from _until(end, Fault(start, Go.FAIL_FOP, name, fop=fop))
         case HostFault.FAILED_SYNC:
-            code, evicted = rng.choice((errno.EIO, errno.ENOSPC)), rng.uniform(start, FAULT_SECONDS)
+            code, evicted = rng.choice((errno.EIO, errno.ENOSPC)), rng.uniform(start, EPISODE_SECONDS)
+            end = FAULT_SECONDS if evicted > FAULT_SECONDS else end  # a write that is held open is synced late
             for name in rng.choice((victims, victims[:1])):
                 yield from _until(end, Fault(start, Go.FAIL_WRITEBACK, name, code=code))
                 yield Fault(evicted, Go.EVICT, name)
