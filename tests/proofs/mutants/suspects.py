@@ -253,7 +253,7 @@ async def read_before_full_heal() -> None:
 SUSPECTS = (
     Mutant(
         "PL1",
-        "copies that differ after all have lost power become a conflict if they are compared before the full heal",
+        "a copy that has lost an append in a power cut of all replicas counts as truncated out of band",
         partial(mock.patch.object, sources, "_all_lost_power", return_value=False),
         by_scenario(read_before_full_heal),
     ),

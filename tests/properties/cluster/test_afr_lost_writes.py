@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.cluster.lost_syncs import IDLE_SECONDS, append_and_idle, errno_of, open_file
+from volgraph.graph import Call, Fd
 from volgraph.translators.cluster.afr.mirror import unsynced
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -141,3 +142,19 @@ async def test_fsync_succeeds_for_an_overwrite_that_the_post_op_synced():
         await anyio.sleep(IDLE_SECONDS)
         await hosts.crash("abc")
         await assert_kept(vol, file)
+
+
+async def test_read_after_power_cut_keeps_out_of_band_edit():
+    async with open_file() as (hosts, vol, _):
+        await anyio.sleep(IDLE_SECONDS)
+        (edited,) = hosts.on("b")
+        fd = Fd(edited.image()["/f"].gfid)
+        await edited.ftruncate(Call(), fd, 0)
+        await edited.writev(Call(), fd, b"ed", 0)
+        for brick in hosts.on("abc"):
+            brick.store.sync(brick.store.root.child(b"f"))
+        await hosts.crash("abc")
+
+        assert await errno_of((await hosts.client("reader")).read_bytes("/f")) == errno.EIO
+        await vol.heal()
+        assert hosts.on_disk() == {b"old.", b"ed"}

@@ -5,9 +5,8 @@ Such copies differ after an out-of-band edit or disk corruption. The rules are:
 1. There is a baseline, and only one copy has changed since: that copy is the source (see `sources_by_baseline`).
 2. The other copies are prefixes of one copy, and none is newer: it is the source, since the file has only grown. This
    does not apply if a shorter copy grants more access, or is on a shared replica, whose other clients may have
-   truncated the file.
-3. All replicas have lost power: the last change is in doubt, as their full heal would find (see `resync`).
-4. Otherwise each copy is a version: a split-brain, which the operator resolves.
+   truncated the file. If all replicas have lost power, a prefix may be newer: it has kept only the mtime of an append.
+3. Otherwise each copy is a version: a split-brain, which the operator resolves.
 
 The module also detects two cases in which existing counters mislead: they were restored from a backup, or the file was
 written out of band long after an in-doubt change.
@@ -334,12 +333,9 @@ async def _blame_unreadable(healing: HealContext, iatts: Mapping[int, Iatt], err
 
 
 async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right: Collection[int] | None) -> None:
-    """Make the `right` copies blame the others, or record an in-doubt change or a conflict if there are none."""
+    """Make the `right` copies blame the others, or record a conflict if there are none."""
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
-    elif _all_lost_power(healing):
-        await healing.store(flag(healing.keys.dirty, Kind.DATA), iatts)
-        await healing.refresh()
     else:
         await mark_conflict(healing)
     healing.afr.replicas.invalidate(healing.gfid)
@@ -354,7 +350,8 @@ def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collec
     shorter = iatts.keys() - longest
     access = {child: Access.from_iatt(iatt, healing.xattrs[child]) for child, iatt in iatts.items()}
     exposes = any(access[sink].is_wider_than(access[source]) for sink, source in product(shorter, longest))
-    return not exposes and shorter.isdisjoint(healing.afr.choice.shared) and not newer_and_shorter(iatts)
+    seems_truncated = newer_and_shorter(iatts) and not _all_lost_power(healing)
+    return not exposes and shorter.isdisjoint(healing.afr.choice.shared) and not seems_truncated
 
 
 async def mark_verified(healing: HealContext) -> None:
