@@ -4,6 +4,7 @@ import errno
 import gc
 import os
 from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 
@@ -53,18 +54,29 @@ async def test_local_replicas_shed_caches_and_refuse_the_same_create(tmp_path, b
         await assert_in_sync(vol, tmp_path, {f"{number}": b"" for number in range(len(files))})
 
 
-@pytest.mark.parametrize("short", ["a", "bc"])
-@pytest.mark.parametrize("stack", ["local", "served"])
-async def test_create_reaches_replicas_that_refuse_opens(tmp_path, bricks, strict, stack, short, monkeypatch):
+def refusing_opens(short):
     def check_reserve(self, call, fd):
         if self.node.name in short and not call.internal:
             raise fail(errno.EMFILE)
 
+    return mock.patch.object(ObjectResolver, "check_reserve", check_reserve)
+
+
+async def test_create_fails_unless_a_quorum_opens_the_file(bricks, strict):
+    async with mirror_over(bricks, True, strict_writes=strict) as vol:
+        with refusing_opens("bc"), fails(errno.EMFILE):
+            await vol.open("f", "w")
+        assert vol.graph.top.replicas.all_online
+        assert (await vol.heal()).clean
+
+
+@pytest.mark.parametrize("short", "ac")
+@pytest.mark.parametrize("stack", ["local", "served"])
+async def test_create_reaches_replicas_that_refuse_opens(tmp_path, bricks, strict, stack, short):
     async with mirror_over(bricks, stack == "served", strict_writes=strict) as vol:
         top = vol.graph.top
         await vol.heal()
-        with monkeypatch.context() as patch:
-            patch.setattr(ObjectResolver, "check_reserve", check_reserve)
+        with refusing_opens(short):
             async with vol.open("f", "w") as file:
                 await file.write(b"data")
                 async with file.lock():

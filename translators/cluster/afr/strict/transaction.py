@@ -111,7 +111,7 @@ class Transaction:
         with finishing(changed):
             with changing(changed):
                 outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
-                if fop == "create" and (short := short_of_descriptors(outcomes)):
+                if fop == "create" and (short := short_of_descriptors(afr.replicas, outcomes)):
                     create = afr.files.create_unopened
                     outcomes |= await ask_each(afr, short, lambda replica: create(afr.children[replica], *args))
                 agreed = _majority_result(fop, outcomes, len(afr.children))

@@ -209,7 +209,7 @@ class NameChange(Change[R]):
         return (yield from super().apply_to_stale(outcomes, stale_replicas))
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
-        if self.fop is Translator.create and (short := short_of_descriptors(outcomes)):
+        if self.fop is Translator.create and (short := short_of_descriptors(self.transaction.afr.replicas, outcomes)):
             create, call = self.transaction.afr.files.create_unopened, self.transaction.owned(self.call, self.asks)
             outcomes |= yield self.transaction.phase(
                 "op", short, lambda to, nodes: to.call(nodes, create, call, *self.args)

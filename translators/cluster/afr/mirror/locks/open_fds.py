@@ -97,10 +97,17 @@ def not_open(replicas: Replicas, outcomes: Collection[Outcome[Any]]) -> Missing:
     }
 
 
-def short_of_descriptors(outcomes: Mapping[int, Outcome[Any]]) -> list[int]:
-    """Return the replicas that would miss a `create` only for lack of a descriptor (see `create_unopened`)."""
+def short_of_descriptors(replicas: Replicas, outcomes: Mapping[int, Outcome[Any]]) -> list[int]:
+    """Return the replicas that would miss a `create` only for lack of a descriptor (see `create_unopened`).
+
+    Return none unless a quorum has opened the file, because only those can serve the fd once the file is unlinked.
+    """
     short = [child for child, each in outcomes.items() if each.errno in SHORTAGE]
-    return short if short and any(each.errno in (0, errno.EEXIST) for each in outcomes.values()) else []
+    if short and not replicas.quorum.met(
+        {child for child, each in outcomes.items() if each.errno in (0, errno.EEXIST)}
+    ):
+        return []
+    return short
 
 
 ANONYMOUS = OpenFd(os.O_RDWR)
