@@ -38,6 +38,7 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
+    children_first,
     fail,
 )
 from volgraph.graph.errors import errno_of
@@ -329,7 +330,7 @@ class Exchange(Translator):
 
         Return the first error that a later attempt may not have. If the child is down or has lost the fd, none helps.
         """
-        failed = None
+        failed, has_servers = None, any(node.remote for node in children_first(self.child))
         for fd, (flags, _) in list(self._fds.items()):
             is_locked = bool(self._locks.through(fd))
             if fd in self._lost or (flags & os.O_ACCMODE == os.O_RDONLY and not is_locked):
@@ -343,7 +344,17 @@ class Exchange(Translator):
                 self._write_errors.setdefault(fd, error)
                 if self.child.state is State.UP and error.errno != errno.ESTALE:
                     failed = failed or error
+            else:
+                if has_servers and flags & os.O_ACCMODE != os.O_RDONLY:
+                    await self._sync(fd)
         return failed
+
+    async def _sync(self, fd: Fd) -> None:
+        """Sync a file, because the next nodes will not know which writes a server could still lose."""
+        try:
+            await self.child.fsync(_own_call(), fd, 0)
+        except OSError as error:
+            self._write_errors.setdefault(fd, error)
 
     async def save_listings(self) -> bool:
         """Read the rest of every listing that has begun. Return whether that was done in time.

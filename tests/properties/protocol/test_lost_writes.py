@@ -6,8 +6,10 @@ import os
 import anyio
 import pytest
 
+import volgraph
 from tests.support.cluster.lost_syncs import LARGE, append_and_idle, errno_of, open_file
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.testing import simulated
 from volgraph.translators.protocol.client import unsynced
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -80,6 +82,24 @@ async def test_interrupted_fsync_does_not_count_as_the_report():
         await hosts.crash("a")
         await hosts.reconnect()
         assert await two_fsyncs(vol) == [errno.EIO, 0]
+
+
+@pytest.mark.parametrize("is_lost_before", [False, True])
+async def test_reload_does_not_hide_a_lost_write(is_lost_before):
+    options = "option remote-host a\n option remote-port 24007\n option remote-subvolume a\n option ping-timeout 5"
+    spec = f"volume far\n type protocol/client\n {options}\nend-volume\n"
+    async with (
+        open_file(via="server") as (hosts, _, _),
+        volgraph.open(spec, reloadable=True, seams=simulated(2, "app", hosts.network)) as vol,
+        vol.open("/f", "r+") as file,
+    ):
+        await append_and_idle(file)
+        if is_lost_before:
+            await hosts.crash("a")
+        await vol.reconfigure(spec.replace("timeout 5", "timeout 6"))
+        await hosts.crash("a")
+        outcome = await errno_of(file.fsync()), await vol.read_bytes("/f")
+        assert outcome == ((errno.EIO, b"old.") if is_lost_before else (0, b"old.new."))
 
 
 async def test_only_closed_files_are_evicted(monkeypatch):

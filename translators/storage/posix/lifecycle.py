@@ -262,6 +262,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
 
     The directory there is now a copy, and may hold an older state.
     """
+    _verifier: bytes = attrs.field(init=False, default=b"", repr=False)
+    """The write verifier that was last reported. Releasing the disk does not change it."""
     _last_check: LastCheck = attrs.field(init=False, factory=LastCheck, repr=False)
     _on_worker: bool = attrs.field(init=False, default=False, repr=False)
     _may_hang: bool = attrs.field(init=False, default=False, repr=False)
@@ -578,8 +580,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
 
     @property
     def loss_state(self) -> LossState:
-        brick = self._opened
-        return LossState() if brick is None else LossState(brick.owner.verifier)
+        if (brick := self._opened) is not None:
+            self._verifier = brick.owner.verifier
+        return LossState(self._verifier)
 
     def _in_cluster(self) -> bool:
         """Return whether an ancestor has other children too, and can continue without this node."""
