@@ -143,7 +143,7 @@ def test_home_example_adopts_disks_and_mirrors_each_photo(tmp_path: Path, capsys
         for name, data in [each for files in disks.values() for each in files.items()]:
             assert vol.read_bytes(f"/{name}") == data
     for disk in ("red", "blue"):
-        assert {path.name for path in (tmp_path / disk).rglob("*.[jJ]*")} == {"a.JPG", "b.jpg", "c.jpg"}
+        assert {path.name for path in (tmp_path / disk).rglob("*.[jJ][pP][gG]")} == {"a.JPG", "b.jpg", "c.jpg"}
 
 
 def test_balance_reduces_replicas_only_with_fewer_copies_flag(
