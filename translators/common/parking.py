@@ -45,6 +45,12 @@ RECORD_KEY = "trusted.volgraph.term"
 As an exception, a sidecar that loses power may lose the record of an application's new, unsynced file.
 """
 
+RECEIPT_KEY = "trusted.glusterfs.volgraph.receipt"
+"""The xattr by which a client learns the outcome of an interrupted change.
+
+No release compares or copies an xattr with this prefix, so a client that does not know it leaves it alone.
+"""
+
 STILL_LINKED_KEY = "volgraph-still-linked"
 """Present in the reply to an unlink or rename if the file that lost a name has another, and so was not parked."""
 

@@ -83,6 +83,32 @@ class Record(NamedTuple):
 PLACEHOLDER = Record(partial=True)
 """The record with which a recovery creates a missing copy."""
 
+RECEIPT_VERSION = 1
+_RECEIPT = struct.Struct(">B?HQ16s")  # version, preferred, origin, term, hold
+
+
+class Receipt(NamedTuple):
+    """The xattr `RECEIPT_KEY`: the copy descends from the one that replica `origin` had when a hold ended."""
+
+    hold: bytes
+    """The unique id of that hold."""
+    origin: int
+    term: int
+    """The only term in which the receipt is valid. A stamp that does not renew it therefore voids it."""
+    preferred: bool = False
+    """The hold's client asks the next recovery to choose this copy as the source."""
+
+    def pack(self) -> bytes:
+        return _RECEIPT.pack(RECEIPT_VERSION, self.preferred, self.origin, self.term, self.hold)
+
+    @classmethod
+    def unpack(cls, value: object) -> Receipt | None:
+        """Return None for a receipt that is missing or malformed, or has another version. It confirms nothing."""
+        if not isinstance(value, bytes) or len(value) != _RECEIPT.size or value[0] != RECEIPT_VERSION:
+            return None
+        _, preferred, origin, term, hold = _RECEIPT.unpack(value)
+        return cls(hold, origin, term, preferred)
+
 
 class Copy(NamedTuple):
     """One replica's copy of an object."""
@@ -94,6 +120,8 @@ class Copy(NamedTuple):
     """Its brick has lost power, or failed to sync it, since the copy was last recovered."""
     replaced: bool = False
     """Its disk has replaced another, and is still being filled."""
+    receipt: Receipt | None = None
+    """As it is stored. `valid_receipt` decides whether it counts."""
 
 
 Copies: TypeAlias = Mapping[int, Copy]
@@ -223,3 +251,29 @@ def shared_intent(copies: Copies) -> Intent | None:
     records = [copy.record for copy in newest(copies).values()]
     intents = {record.intent for record in records if record._replace(ballot=0) != PLACEHOLDER}
     return intents.pop() if len(intents) == 1 else None
+
+
+# --- receipts ---------------------------------------------------------------------------------------------------------
+
+
+def takes_receipt(record: Record) -> bool:
+    """A recovery undoes a creation in place, before any stamp, so a copy with its intent must not have a receipt."""
+    return record.intent is None or not record.intent.is_creation
+
+
+def valid_receipt(copy: Copy) -> Receipt | None:
+    receipt, record = copy.receipt, copy.record
+    return receipt if receipt is not None and receipt.term == record.term and not record.partial else None
+
+
+def renewed_receipt(source: Copy, term: int) -> Receipt | None:
+    """Return the receipt that accompanies each stamp of a new term."""
+    receipt = valid_receipt(source)
+    return None if receipt is None else receipt._replace(term=term, preferred=False)
+
+
+def preferred_sources(copies: Copies) -> frozenset[int]:
+    """Return the sources that a client is waiting for. Fewer than half must not spoil the others, and so give none."""
+    allowed = sources(copies)
+    found = frozenset(each for each in allowed if (receipt := valid_receipt(copies[each])) and receipt.preferred)
+    return found if 2 * len(found) >= len(allowed) else frozenset()
