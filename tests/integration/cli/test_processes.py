@@ -321,6 +321,7 @@ def test_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> Non
 
     assert (demo.returncode, errors) == (0, ""), output
     assert len(output.splitlines()) < 60
+    assert "$ volgraph init --strict " in output
     assert re.findall(r"^   (degraded|healthy|ok)\b", output, re.MULTILINE)[-5:] == ["degraded", "healthy", *["ok"] * 3]
 
 
