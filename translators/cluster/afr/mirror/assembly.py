@@ -88,8 +88,9 @@ class Assembly(ReplicaSet, LossReporter):
         self.outdated = OutdatedReplicas(replicas, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
         self.stale_markers = StaleMarkers(self)
         clock = self.seams.clock
-        self.fencing = Fencing(
-            replicas, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
+        fencing_type = self.protocol.fencing_type if self.laggard_timeout else Fencing
+        self.fencing = fencing_type(
+            replicas, self.laggard_timeout, clock, self._fences_changed, lambda child: self.monitor.probe(child)
         )
         self.suspects = SuspectReplicas(replicas)
         self.clocks = Clocks(replicas, self.suspects, clock)
@@ -171,6 +172,11 @@ class Assembly(ReplicaSet, LossReporter):
         elif not event.name:
             self.eager_locks.contended(event.gfid, is_dir=event.name is not None)
 
+    def _fences_changed(self, better: bool) -> None:
+        self.update_members(better)
+        for child in sorted(self.fencing.awaited):
+            self.monitor.fenced(child)
+
     def update_members(self, better: bool) -> None:
         """Decide which admitted replicas serve, and carry out the effects of all transitions since the last call.
 
@@ -213,7 +219,7 @@ class Assembly(ReplicaSet, LossReporter):
 
     def _notify_parents(self, better: bool) -> None:
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
-        if self.replicas.quorum.met(self.replicas.up):
+        if self.replicas.quorum.met(self.replicas.up.union(self.fencing.awaited)):
             if self.state is not State.UP:
                 self.rise(ChildUp(self))
             elif better:

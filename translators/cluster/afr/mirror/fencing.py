@@ -11,6 +11,8 @@ fenced until it has replied to all of them:
 
 If the connection is lost, the child drops the locks and the fence ends. The exception is a child that is itself a
 cluster: some of its children may still be up and hold their locks, so the fence remains.
+
+A protocol may decide differently when to fence, in a subclass (see `ReplicationProtocol.fencing_type`).
 """
 
 from __future__ import annotations
@@ -155,6 +157,22 @@ class Fencing:
         while self.fences and self._clock.monotonic() < deadline:
             await self._clock.sleep(min(seconds, max(self.timeout, POLL_SECONDS)))
 
+    @property
+    def awaited(self) -> Collection[int]:
+        """The fenced replicas that calls wait for if the others are too few. By default, such calls fail."""
+        return ()
+
+    async def until_quorum(self) -> None:
+        """Wait while a quorum needs an `awaited` replica. Each of them replies or disconnects in the end."""
+
+    def ask(self, child: int, request: Callable[[Translator], Awaitable[R]]) -> Awaitable[R]:
+        """Like `gather_all`, for a request to one replica."""
+        return request(self._replicas.children[child])
+
+    def gather_all(self, answers: Answers[R]) -> Awaitable[list[Outcome[R]]]:
+        """Wait for replies that may take any time. Only a subclass that can detect silence gives up, with ENOTCONN."""
+        return answers.all()
+
     async def fan_out(self, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop to every online replica. A straggler's outcome is ENOTCONN."""
         replicas = self._replicas
@@ -258,6 +276,10 @@ class Fencing:
             good = replicas.last_readable(gfid)
             if good and good <= self.fenced:
                 self._fenced_good[gfid] = good
+        self._announce_fences()
+
+    def _announce_fences(self) -> None:
+        """Take newly fenced replicas out of service, and then wake the callers that wait for replies."""
         self._update(False)
         for news in list(self._waiting):
             news.resolve(None)

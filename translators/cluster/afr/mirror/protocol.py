@@ -38,6 +38,7 @@ from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from volgraph.graph.status import Problem
 
+from .fencing import Fencing
 from .heal.service import HealService
 from .replica_set import EagerLocks
 
@@ -109,6 +110,8 @@ class ReplicationProtocol(ABC):
     """Whether an accepted disk keeps the files that only it has."""
     can_forget: ClassVar[bool]
     """Whether `forget` can remove a replica."""
+    fencing_type: ClassVar[type[Fencing]] = Fencing
+    """The implementation of `laggard-timeout`."""
 
     # --- stored format: these need no start --------------------------------------------------------------------------
 

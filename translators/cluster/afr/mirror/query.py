@@ -82,10 +82,12 @@ async def query(
     replicas = afr.replicas
     nodes = replicas.children_up() if on is None else [afr.children[replica] for replica in sorted(on)]
     answers = call_each(nodes, lookup_path, call, path_hint) if path_hint else wind(nodes, Translator.lookup, call, loc)
-    if afr.laggard_timeout and on is None:
+    if not afr.laggard_timeout:
+        outcomes = await answers.all()
+    elif on is None:
         outcomes = await afr.fencing.gather(answers, replicas.known_readable(loc.gfid) or frozenset(replicas.up))
     else:
-        outcomes = await answers.all()
+        outcomes = await afr.fencing.gather_all(answers)
     return Lookups({replicas.index[outcome.child]: outcome for outcome in outcomes})
 
 

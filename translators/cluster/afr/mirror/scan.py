@@ -239,7 +239,8 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
 
 async def unverified(afr: ReplicaSet, replica: int) -> set[Gfid]:
     """Return the objects that have not been recovered since a brick lost power."""
-    return _gfids_of(await entries_of(afr.children[replica], afr.replicas.own_call(), UNVERIFIED_INDEX_GFID))
+    call = afr.replicas.own_call()
+    return _gfids_of(await afr.fencing.ask(replica, lambda node: entries_of(node, call, UNVERIFIED_INDEX_GFID)))
 
 
 async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:

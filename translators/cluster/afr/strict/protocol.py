@@ -29,6 +29,7 @@ from .healer import HealRun, StrictHealer
 from .holds import DIRTY_KEY, unknown_among
 from .reconfigure import accept_disk
 from .recovery import Recovery
+from .silence import SilenceFencing
 from .survey import Need, names, require_known
 from .sweep import Sweeper
 from .transaction import Holds
@@ -41,6 +42,7 @@ class StrictProtocol(ReplicationProtocol):
 
     merges_disks = False
     can_forget = False
+    fencing_type = SilenceFencing
 
     def __init__(self, afr: Assembly) -> None:
         self._afr = afr

@@ -12,11 +12,20 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..replica_set import ReplicaSet
-from ..superblock import History, Root
+from ..superblock import History, Root, Superblock
 
 log = get_logger("afr")
 
 # --- heal history -----------------------------------------------------------------------------------------------------
+
+
+async def _load_all(afr: ReplicaSet, name: str) -> list[Superblock]:
+    """Read one field from the root of each replica that is online and reachable."""
+    replicas, found = afr.replicas, []
+    for child in sorted(replicas.up):
+        with ignoring(log, errno.ENOTCONN):
+            found.append(await afr.fencing.ask(child, lambda node: replicas.root(replicas.index[node]).load(name)))
+    return found
 
 
 async def history_of(afr: ReplicaSet) -> History:
@@ -24,10 +33,7 @@ async def history_of(afr: ReplicaSet) -> History:
 
     Raise the error of one that cannot be read: it may have the only record of a conflict.
     """
-    found = [History()]
-    for root in afr.replicas.online_roots():
-        with ignoring(log, errno.ENOTCONN):
-            found.append((await root.load("history")).history)
+    found = [History(), *(root.history for root in await _load_all(afr, "history"))]
     latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
     return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
 
@@ -61,9 +67,8 @@ async def stored_leaves(afr: ReplicaSet) -> dict[str, int]:
     clients, found = {node.name for node in children_first(afr) if node.remote}, dict[str, int]()
     if not clients:
         return {}
-    for root in afr.replicas.online_roots():
-        with ignoring(log, errno.ENOTCONN):
-            found |= (await root.load("leaves")).leaves
+    for root in await _load_all(afr, "leaves"):
+        found |= root.leaves
     return {name: count for name, count in found.items() if name in clients}
 
 

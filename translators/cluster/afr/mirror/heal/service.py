@@ -219,7 +219,9 @@ class HealService(ABC):
         """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
         found: set[Gfid] = set()
         for number in sorted(self.afr.replicas.up if on is None else on):
-            part = await index_of(self.afr.children[number], self.afr.replicas.own_call(), indices)
+            part = await self.afr.fencing.ask(
+                number, lambda node: index_of(node, self.afr.replicas.own_call(), indices)
+            )
             if part is None:
                 return None
             found |= part

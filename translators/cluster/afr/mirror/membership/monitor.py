@@ -193,6 +193,11 @@ class MembershipMonitor:
         """Probe a child again after a change below it, which may have made it suspect or trusted again."""
         self._probe_idle(self._members.identities.keys() & {child})
 
+    def fenced(self, child: int) -> None:
+        """Admit the returning children that wait only for this one, as if it had been fenced before they returned."""
+        if self._confirm(child):
+            self._decide(better=True)
+
     def close(self) -> None:
         """Stop probing, because the graph is shutting down."""
         self._closed = True

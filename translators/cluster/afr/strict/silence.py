@@ -1,0 +1,273 @@
+"""`laggard-timeout` with `strict-writes`: a replica is fenced for being silent, never for being slow (rules 25 and 26).
+
+Leaving a replica out costs a new term and a heal of each object that changes meanwhile. So an overdue request only
+starts probes. A replica that replies to nothing, while a majority does, is fenced.
+
+Other clients rely on rule 1: no request runs after its lock is gone. A fence therefore lasts until *all* requests to
+the replica have ended, including those whose callers have left. A coroutine that sends several counts as one request.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Awaitable, Callable, Collection
+from functools import cached_property, partial
+from typing import Any, ParamSpec, TypeVar
+
+from volgraph.graph import ROOT_LOC, Answers, Fop, Inodes, Outcome, ReplyFuture, Translator, fail, wind
+from volgraph.graph._attrs import define, field
+from volgraph.graph.fanout import call_each
+from volgraph.graph.logs import get_logger
+
+from ..mirror.fencing import Fence, Fencing, Unlock
+from ..mirror.members import State
+from ..mirror.replica_set import ReplicaSet
+from . import rules
+
+log = get_logger("afr")
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+TICKS = 8
+"""The number of checks per `laggard-timeout`. Silence is counted in ticks, so a pause of this process adds only one."""
+ROUND_TRIPS = 3
+"""A replica may always take this many of its round trips to reply."""
+FALSE_ALARM_TIMEOUTS = 2
+"""A fence that ends within this multiple of `laggard-timeout` is a false alarm: waiting would have been cheaper."""
+FALSE_ALARM_SECONDS = 60.0
+"""How long a false alarm counts."""
+
+
+@define(eq=False)
+class Peer:
+    """The responsiveness of one replica. Times are monotonic."""
+
+    requests: dict[ReplyFuture[Any], float] = field(factory=dict)
+    """When each outstanding request was sent, oldest first."""
+    orphans: dict[ReplyFuture[Any], None] = field(factory=dict)
+    """Those whose callers were cancelled."""
+    probe: ReplyFuture[Any] | None = None
+    """The outstanding probe."""
+    probed_at: float = -math.inf
+    replied_at: float = -math.inf
+    round_trip: float = 0.0
+    """That of the last probe."""
+    silent_ticks: int = 0
+    """For how long a majority has been heard, and this replica has not."""
+    fenced_at: float = -math.inf
+    false_alarms: list[float] = field(factory=list)
+
+
+class SilenceFencing(Fencing):
+    """Waits for each replica until it replies or is fenced. One watchdog task decides that for all callers."""
+
+    _is_watching = False
+
+    @cached_property
+    def _peers(self) -> list[Peer]:
+        return [Peer() for _ in self._replicas.children]
+
+    @cached_property
+    def bypassed(self) -> Inodes[set[int]]:
+        """The replicas that the last hold on each object has bypassed (rule 27). The next need not wait again."""
+        return Inodes(set)
+
+    def _is_majority(self, replicas: set[int] | frozenset[int]) -> bool:
+        return rules.is_majority(len(replicas - self._replicas.resyncing), len(self._peers))
+
+    # --- waiting for replies -----------------------------------------------------------------------------------------
+
+    async def gather(
+        self,
+        answers: Answers[R],
+        good: Collection[int] = (),
+        before: Collection[int] = (),
+        withdraw: Callable[[], object] | None = None,
+    ) -> list[Outcome[R]]:
+        """Wait for the replicas that are not fenced. The outcome of the others is ENOTCONN.
+
+        A lock request that is blocked on a fenced replica is withdrawn, or two fences could wait for each other.
+        """
+        index = self._replicas.index
+        for outcome, answer in answers.missing():
+            self._track(index[outcome.child], answer)
+        while missing := answers.missing():
+            if any(index[outcome.child] not in self.fences for outcome, _ in missing):
+                await self._answer_or_fence(missing, math.inf)
+                continue
+            for outcome, _ in answers.give_up():
+                outcome.error = _silent(outcome.child)
+            if withdraw is not None:
+                withdraw()
+        return await answers.all()
+
+    def gather_all(self, answers: Answers[R]) -> Awaitable[list[Outcome[R]]]:
+        return self.gather(answers)
+
+    async def ask(self, child: int, request: Callable[[Translator], Awaitable[R]]) -> R:
+        (outcome,) = await self.ask_each([child], request)
+        return outcome.reply
+
+    async def ask_each(
+        self, replicas: Collection[int], request: Callable[[Translator], Awaitable[R]]
+    ) -> list[Outcome[R]]:
+        """Send a request to those of the replicas that are not fenced. Return an outcome for each."""
+
+        def send(node: Translator) -> Awaitable[R]:
+            if self._replicas.index[node] in self.fences:
+                raise _silent(node)
+            return request(node)
+
+        answers = call_each([self._replicas.children[each] for each in replicas], send)
+        try:
+            return await self.gather(answers)
+        finally:
+            for outcome, answer in answers.missing():
+                self._peers[self._replicas.index[outcome.child]].orphans[answer] = None
+
+    async def defer_unlock(self, replicas: Collection[int], unlock: Unlock) -> list[int]:
+        """Leave an unlock to the fences. Return the other replicas, once no request can still follow it there."""
+        orphans = Answers[Any]()
+        for replica in sorted(replicas):
+            for answer in self._peers[replica].orphans:
+                orphans.expect(self._replicas.children[replica], answer)
+        await self.gather(orphans)
+        for replica in self.fenced & replicas:
+            self.fences[replica].unlocks.append(unlock)
+        return [replica for replica in replicas if replica not in self.fences]
+
+    async def fan_out(self, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
+        await self.until_quorum()
+        return await super().fan_out(fop, *args, **kwargs)
+
+    def _track(self, replica: int, answer: ReplyFuture[Any]) -> None:
+        peer = self._peers[replica]
+
+        def replied() -> None:
+            peer.requests.pop(answer, None)
+            peer.orphans.pop(answer, None)
+            peer.replied_at, peer.silent_ticks = self._clock.monotonic(), 0
+
+        peer.requests[answer] = self._clock.monotonic()
+        answer.when_settled(replied)
+        if replica in self.fences:
+            self._expect(replica, self.fences[replica], answer)
+        if not self._is_watching:
+            self._is_watching = True
+            self._replicas.children[replica].tasks.start_guard(self._watch())
+
+    # --- waiting for fenced replicas ---------------------------------------------------------------------------------
+
+    @property
+    def awaited(self) -> Collection[int]:
+        return self.fenced
+
+    async def until_quorum(self) -> None:
+        up = self._replicas.up
+        while not self._is_majority(up) and self._is_majority(up | self.fenced) and not self._closed:
+            await self._clock.sleep(self.timeout / TICKS)
+
+    # --- detecting silence -------------------------------------------------------------------------------------------
+
+    def reply_time(self, replica: int) -> float:
+        """Return the delay that the distance of a replica explains."""
+        return ROUND_TRIPS * self._peers[replica].round_trip
+
+    def grace(self, replica: int) -> float:
+        """Return how long a replica may stay silent once a majority has been heard."""
+        peer, now = self._peers[replica], self._clock.monotonic()
+        peer.false_alarms = [when for when in peer.false_alarms if now - when < FALSE_ALARM_SECONDS]
+        return max(self.timeout / 2, self.reply_time(replica)) * 2.0 ** max(len(peer.false_alarms) - 1, 0)
+
+    def _is_distant(self, replica: int) -> bool:
+        return self.reply_time(replica) > self.timeout / 2
+
+    @property
+    def _witnesses(self) -> frozenset[int]:
+        """The replicas that may serve without a silent one. One that has just returned may be waiting for that one."""
+        return self._replicas.members.in_state(State.ONLINE, State.PROBING).difference(self.fences)
+
+    async def _watch(self) -> None:
+        try:
+            while any(peer.requests for peer in self._peers):
+                self._send_due_probes()
+                await self._clock.sleep(self.timeout / TICKS)
+                for replica in sorted(self._replicas.up):
+                    self._check_silence(replica)
+        finally:
+            self._is_watching = False
+
+    def _send_due_probes(self) -> None:
+        """Probe all replicas while a request is overdue. Always probe distant ones, which may have come closer."""
+        due = self._clock.monotonic() - self.timeout / 2
+        is_overdue = any(next(iter(self._peers[each].requests.values()), math.inf) <= due for each in self._replicas.up)
+        for replica in sorted(self._witnesses):
+            peer = self._peers[replica]
+            if peer.probe is None and peer.probed_at <= due and (is_overdue or self._is_distant(replica)):
+                self._send_probe(replica)
+
+    def _send_probe(self, replica: int) -> None:
+        peer, node = self._peers[replica], self._replicas.children[replica]
+        peer.probed_at = self._clock.monotonic()
+        if missing := wind([node], Translator.stat, self._replicas.own_call(), ROOT_LOC).missing():
+            probe = peer.probe = missing[0][1]
+            probe.when_settled(partial(self._probe_ended, replica, probe))
+        else:
+            peer.probe, peer.replied_at, peer.round_trip = None, self._clock.monotonic(), 0.0
+
+    def _probe_ended(self, replica: int, probe: ReplyFuture[Any]) -> None:
+        peer, now = self._peers[replica], self._clock.monotonic()
+        if peer.probe is not probe:  # it was sent on an earlier connection
+            return
+        peer.probe, peer.replied_at, peer.silent_ticks = None, now, 0
+        if probe.error is None:
+            previous, peer.round_trip = peer.round_trip, now - peer.probed_at
+            if self._is_distant(replica) and peer.round_trip > 2 * previous and not self._closed:
+                self._send_probe(replica)  # a stall must not pass for a distance
+
+    def _check_silence(self, replica: int) -> None:
+        peer = self._peers[replica]
+        since = max(peer.probed_at, peer.replied_at)
+        heard = {each for each in self._witnesses - {replica} if self._peers[each].replied_at >= since}
+        if peer.probe is None or not self._is_majority(heard):
+            peer.silent_ticks = 0
+            return
+        peer.silent_ticks += 1
+        if peer.silent_ticks * self.timeout / TICKS >= self.grace(replica):
+            self._fence(replica, [*peer.requests, peer.probe])
+
+    # --- fences ------------------------------------------------------------------------------------------------------
+
+    def _fence(self, replica: int, outstanding: Collection[ReplyFuture[Any]]) -> None:
+        name, grace = self._replicas.name_of(replica), self.grace(replica)
+        log.info(
+            "%s: replica %s is fenced: it was silent for %.2g s after a majority", self._replicas.name, name, grace
+        )
+        fence = self.fences[replica] = Fence()
+        self._peers[replica].fenced_at = self._clock.monotonic()
+        for answer in outstanding:
+            self._expect(replica, fence, answer)
+        self._announce_fences()
+
+    def _end_fence(self, child: int) -> None:
+        peer, now = self._peers[child], self._clock.monotonic()
+        if now - peer.fenced_at < FALSE_ALARM_TIMEOUTS * self.timeout:
+            peer.false_alarms.append(now)
+        super()._end_fence(child)
+
+    def back(self, child: int) -> None:
+        """Also measure the distance of the replica, so that it causes no false alarm."""
+        super().back(child)
+        self._send_probe(child)
+
+
+def silence_of(afr: ReplicaSet) -> SilenceFencing:
+    """Return the fencing of a mirror that has a `laggard-timeout`."""
+    assert isinstance(afr.fencing, SilenceFencing)
+    return afr.fencing
+
+
+def _silent(node: Translator) -> OSError:
+    return fail(errno.ENOTCONN, f"replica {node.name} is silent")
