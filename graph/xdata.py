@@ -13,6 +13,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     drift                  stat, fstat, lookup        yes or no       afr               brick
     encoded                lookup of a file           1               (unasked)         block transform
     free-path              create, mknod              path            vfs               server
+    fresh-gfid             any creation               gfid            vfs, mount        afr
     handle-time            getxattr                   decimal         afr               posix
     heal                   getxattr of the root       JSON            admin             server
     holder                 statfs                     child's name    copy              unify
@@ -189,6 +190,18 @@ The brick sets it when it first finds the directory at its new location.
 """
 MOVED_BY_FSCK = -1
 """The value of `MOVED_OUT_OF_BAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
+
+FRESH_GFID_KEY = "volgraph.fresh-gfid"
+"""In the xdata of a creation, with the value of `gfid-req`: that gfid was never sent before.
+
+A strict mirror then needs no sync while a replica is offline. Whoever repeats the creation must take a new gfid.
+"""
+
+
+def fresh_gfid_xdata(gfid: bytes) -> dict[str, bytes]:
+    """Return the xdata for the first creation with a gfid."""
+    return {"gfid-req": gfid, FRESH_GFID_KEY: gfid}
+
 
 NAMESAKES_KEY = "volgraph.namesakes"
 """In the xdata of a `lookup` with `gfid-req`: the files that have that gfid on other replicas, each as a `NAMESAKE`.

@@ -31,6 +31,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
 from volgraph.graph.logs import get_logger
+from volgraph.graph.xdata import fresh_gfid_xdata
 from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
@@ -459,11 +460,12 @@ class Session:
         return NOT_CACHED if self.overtaken else self._answers
 
     def creating(self, caller: Caller) -> Call:
-        """Return a call that supplies a gfid, for a new object or for one that was added to a brick out of band."""
-        return caller.brief.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
+        """Return a call that supplies the gfid for one new object."""
+        return caller.brief.with_xdata(fresh_gfid_xdata(self.graph.seams.new_gfid()))
 
     async def lookup(self, caller: Caller, loc: Loc) -> Iatt:
-        return (await self.top.lookup(self.creating(caller), loc)).iatt
+        call = caller.brief.with_xdata({"gfid-req": self.graph.seams.new_gfid()})  # for an object added out of band
+        return (await self.top.lookup(call, loc)).iatt
 
     def resolve_entry(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
         """Resolve an entry synchronously. Return its attributes, `NO_OBJECT`, or None if a lookup is needed."""

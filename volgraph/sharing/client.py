@@ -47,6 +47,7 @@ from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
+from volgraph.graph.xdata import FRESH_GFID_KEY, fresh_gfid_xdata
 from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
 from volgraph.volspec import Spec, SpecError
@@ -406,7 +407,8 @@ class FailoverClient(Translator, Attached):
     # --- calls -------------------------------------------------------------------------------------------------------
 
     async def relay(self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        cut_off = False
+        sent: tuple[Any, ...] = args
+        cut_off: list[tuple[Any, ...]] = []
         while True:
             connection = self.client.connection
             if connection is None:
@@ -415,12 +417,13 @@ class FailoverClient(Translator, Attached):
                     raise await self._owner_error() or OSError(errno.ENOTCONN, self.down_reason)
                 continue
             try:
-                return await getattr(self.client, fop.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
+                return await getattr(self.client, fop.__name__)(*sent, **kwargs)  # type: ignore[no-any-return]
             except OSError as error:
                 # An owner that is shutting down also replies ENOTCONN, and closes the connection soon after.
                 if error.errno != errno.ENOTCONN or not await self.seams.clock.within(LOOK_SECONDS, connection.ended):
-                    if cut_off and (done := await self._first_attempt_reply(fop.__name__, error, args)) is not None:
-                        return done  # type: ignore[return-value]
+                    for earlier in cut_off:
+                        if (done := await self._first_attempt_reply(fop.__name__, error, earlier)) is not None:
+                            return done  # type: ignore[return-value]
                     if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
                         raise ReplicasDiffer(self.name, "if the replicas differ") from None
                     if error.errno == errno.ENOTCONN and (explained := await self._owner_error()):
@@ -430,7 +433,9 @@ class FailoverClient(Translator, Attached):
                 raise OSError(
                     errno.EIO, "the owner of the bricks has exited: the change may or may not have been applied"
                 )
-            cut_off = True
+            cut_off.append(sent)
+            if (call := sent[0]).asked(FRESH_GFID_KEY) is not None:
+                sent = call.with_xdata({**call.xdata, **fresh_gfid_xdata(self.seams.new_gfid())}), *sent[1:]
 
     async def _owner_error(self) -> OSError | None:
         """Return ENOTCONN with the owner's reasons, or None if it gives none. Older versions give none."""

@@ -27,6 +27,7 @@ from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
+from volgraph.graph.xdata import fresh_gfid_xdata
 
 from ..errors import OTHER_LOOP, StrPath, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
@@ -153,8 +154,12 @@ class Caller:
         return self.graph.seams.random.getrandbits(64).to_bytes(8, "big")
 
     def making(self, xdata: Xdata = NO_XDATA) -> Call:
-        """Return a call with a new `gfid-req`, for a fop that creates an object or may find one without a gfid."""
-        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid(), **xdata})
+        """Return a call with a new `gfid-req`, for one fop that creates an object."""
+        return self.call.with_xdata({**fresh_gfid_xdata(self.graph.seams.new_gfid()), **xdata})
+
+    def adopting(self) -> Call:
+        """Return a call with a new `gfid-req`, for a lookup that may find an object without a gfid."""
+        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
 
     async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a fop of the top node and return its reply."""

@@ -439,7 +439,7 @@ class PathResolver:
 
     async def _lookup(self, loc: Loc, above: Sequence[Loc]) -> Place:
         """Look up a name, verifying the ancestors in `above` if given. An object without a gfid is assigned one."""
-        wind, top, call = self.caller.wind, self.caller.top, self.caller.making()
+        wind, top, call = self.caller.wind, self.caller.top, self.caller.adopting()
         try:
             reply = await (wind(lookup_path, top, call, [*above, loc]) if above else wind(top.lookup, call, loc))
         except OSError as error:

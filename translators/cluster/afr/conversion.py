@@ -20,7 +20,14 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.xdata import CLIENTS_KEY, STRICT_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
-from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parse_parked_name
+from volgraph.translators.common.parking import (
+    PARKING_GFID,
+    RECEIPT_KEY,
+    RECORD_KEY,
+    CopyState,
+    Request,
+    parse_parked_name,
+)
 from volgraph.translators.storage.changelog import marked
 from volgraph.translators.storage.strict_mode import (
     MODE_KEY,
@@ -175,7 +182,7 @@ async def _destroy_parked(brick: Translator) -> None:
 
 
 async def _remove_records(brick: Translator) -> None:
-    keys = RECORD_KEY, DIRTY_KEY
+    keys = RECEIPT_KEY, RECORD_KEY, DIRTY_KEY
     for key in keys:
         await _remove(brick, ROOT_GFID, key)
     async for directory in walk([brick], CALL.with_xdata(dict.fromkeys(keys, 0)), needs_all=True):

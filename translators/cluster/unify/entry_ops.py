@@ -42,7 +42,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.features import InlineFile
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import CONTENTS_KEY, LOST_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, LOST_KEY, fresh_gfid_xdata
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import check_expected, expected_by
 
@@ -132,7 +132,7 @@ class NewFile:
         if LOST_KEY in (call.xdata or ()):
             return await self._recreate(children)
         child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
-        xdata: dict[str, bytes] = {"gfid-req": gfid}
+        xdata: dict[str, bytes] = fresh_gfid_xdata(gfid) if call.asked(FRESH_GFID_KEY) == gfid else {"gfid-req": gfid}
         if not (members.is_exclusive and await journal.add(gfid, intent)):
             xdata[members.keys.intent] = intent
         if disk := members.disks.get(child.name):

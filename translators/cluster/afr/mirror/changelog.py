@@ -57,7 +57,7 @@ from volgraph.graph.xdata import (
     SYNC_FAILED_KEY,
 )
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 from volgraph.translators.storage.strict_mode import MODE_KEY
@@ -302,7 +302,7 @@ class Keys:
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
         of_root = superblock.keys(self.afr, positions=range(len(self.pending)))
-        return frozenset((*of_changes, *of_root, RECORD_KEY, STRICT_KEY, MODE_KEY))
+        return frozenset((*of_changes, *of_root, RECORD_KEY, RECEIPT_KEY, STRICT_KEY, MODE_KEY))
 
     @_pre_ops.default
     def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:

@@ -49,7 +49,8 @@ from ..mirror.query import least_space
 from ..mirror.quorum import combined_error, with_agreed_drift
 from ..mirror.replica_set import with_current_time
 from ..mirror.unsynced import lost_writes_error
-from .holds import Hold
+from .changes import Change
+from .holds import Hold, Outcomes
 from .names import Names
 from .reads import LOOKUPS_MAX, Reader
 from .recovery import Recovery, needs_name
@@ -228,6 +229,12 @@ class StrictFops(ProtocolFops):
             self._afr.replicas.unsynced.written(hold.gfid, call.client, era)
         return reply
 
+    def _confirmed(self, target: Loc | Fd, outcomes: Outcomes) -> Any:
+        """Return the reply to an interrupted change. Its recovery has synced it, but an fd may have lost its locks."""
+        if isinstance(target, Fd):
+            self._afr.application_locks.failed_on(target, frozenset(self._afr.replicas.up).difference(outcomes))
+        return outcomes[min(outcomes)].reply
+
     async def _change(self, fop: str, call: Call, target: T, *args: Any) -> Any:
         there = await self._object(call, target)
 
@@ -236,7 +243,7 @@ class StrictFops(ProtocolFops):
             hold.size = None
             return await self._apply(transaction, hold, fop, call, there, *args)
 
-        return await self._recovery.run({there.gfid: None}, operation)
+        return await Change(self._recovery, {there.gfid: None}, operation, partial(self._confirmed, there)).run()
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags
@@ -255,7 +262,16 @@ class StrictFops(ProtocolFops):
             return reply
 
         claims = {fd.gfid: None if appends else range(offset, offset + len(data))}
-        return await self._with_space(partial(self._recovery.run, claims, operation))
+        change: Change[Written] = Change(self._recovery, claims, operation, partial(self._confirmed, fd))
+        reply = await self._with_space(change.run)
+        if change.was_interrupted and not appends and 0 < reply.count < len(data):
+            try:  # a full disk has cut it short, and the recovery may have added a replica with space
+                rest = await self.writev(call, fd, data[reply.count :], offset + reply.count, flags)
+                reply.count, reply.post = reply.count + rest.count, rest.post
+            except OSError as error:
+                if is_outcome_unknown(error):
+                    raise
+        return reply
 
     async def change_data(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
         if isinstance(target, Fd):
@@ -318,8 +334,9 @@ class StrictFops(ProtocolFops):
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
         made, _ = await self._make("mknod", call, loc, loc, mode, rdev, umask)
-        if call.asked(CONTENTS_KEY) and not call.internal and not self._afr.is_inner:  # such a file has term 0
-            self._afr.replicas.unsynced.written(made.iatt.gfid, call.client, era=0)
+        if call.asked(CONTENTS_KEY) and not call.internal and not self._afr.is_inner:
+            era = self._recovery.hints[made.iatt.gfid].first_term // ERA_TERMS
+            self._afr.replicas.unsynced.written(made.iatt.gfid, call.client, era)
         return made
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:

@@ -35,13 +35,13 @@ from volgraph.graph.errors import ABSENT, outcome_unknown
 from volgraph.graph.features import Step, features_of, send_compound
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY
-from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
+from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, CopyState, Request
 
 from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
 from ..mirror.query import DEFINITE, Lookups
 from ..mirror.replica_set import ReplicaSet
 from . import rules
-from .rules import Action, Copies, Copy, Intent, Record
+from .rules import Action, Copies, Copy, Intent, Receipt, Record
 
 R = TypeVar("R")
 Outcomes: TypeAlias = dict[int, Outcome[Any]]
@@ -90,13 +90,14 @@ class Seen:
         except OSError as error:
             return cls(Copy(rules.PLACEHOLDER, dirty=True, replaced=True), iatt, state, xdata, damage=error)
         dirty = unpacked(xdata.get(DIRTY_KEY))[Kind.DATA] > own_count
-        copy = Copy(record, dirty, state.unverified or SYNC_FAILED_KEY in xdata, replica in afr.replicas.resyncing)
+        unverified, receipt = state.unverified or SYNC_FAILED_KEY in xdata, Receipt.unpack(xdata.get(RECEIPT_KEY))
+        copy = Copy(record, dirty, unverified, replica in afr.replicas.resyncing, receipt)
         return cls(copy, iatt, state, xdata, own_count)
 
 
 def inspecting(afr: ReplicaSet, call: Call) -> Call:
     """Return the call for a lookup or listing that also reports the state of each copy."""
-    keys = (RECORD_KEY, DIRTY_KEY, STRICT_KEY, *afr.replicas.keys.pending)
+    keys = (RECORD_KEY, RECEIPT_KEY, DIRTY_KEY, STRICT_KEY, *afr.replicas.keys.pending)
     return call.with_xdata({**(call.xdata or {}), **dict.fromkeys(keys, 0)})
 
 
@@ -165,7 +166,7 @@ class Hold:
         self.call = afr.replicas.own_call()
         self.replicas = len(afr.children)
         self.live = set(afr.replicas.up)
-        """The replicas that have kept the lock and failed no request. No other is sent anything but the unlock."""
+        """The replicas that have kept the lock and failed no request. No other is sent a change."""
         self.seen: dict[int, Seen] = {}
         """The copies on those replicas. Their records are kept up to date; their attributes are not."""
         self.members: set[int] = set()
@@ -180,6 +181,11 @@ class Hold:
         """Whether the next transaction must take a new hold."""
         self.in_flight: set[ReplyFuture[None]] = set()
         """The changes and the new term that are running. No term begins beside them."""
+        self.survivors: dict[int, Record] = {}
+        """The members at the time of `abandon` that have kept the lock and failed no request since."""
+        self.receipt_id = b""
+        """Set if the survivors get a receipt in place of the post-op."""
+        self._full_disks = frozenset[int]()
         self._locked: set[int] = set()
 
     @property
@@ -218,6 +224,7 @@ class Hold:
 
     def drop(self, replica: int, error: OSError | None = None) -> None:
         """Stop using a replica. Its dirty flag stays."""
+        self.survivors.pop(replica, None)
         if replica in self.live:
             self.live.remove(replica)
             self.members.discard(replica)
@@ -229,8 +236,19 @@ class Hold:
 
     def abandon(self) -> None:
         """Give up the hold without a post-op."""
+        records = {replica: self.seen[replica].copy.record for replica in self.members}
         for replica in sorted(self.live):
             self.drop(replica)
+        self.survivors |= records
+
+    def request_receipts(self, full_disks: frozenset[int]) -> None:
+        """Have the release leave receipts. They then cover all changes under this hold, including concurrent ones.
+
+        If a change has not fitted on some disks, their copies are preferred, since a larger one might fit nowhere.
+        """
+        assert not self.live, "rule 23: a copy with a new receipt stays dirty"
+        self.receipt_id = self.receipt_id or self.afr.seams.new_gfid()
+        self._full_disks |= full_disks
 
     def keep_dirty(self, replica: int) -> None:
         """Leave a copy dirty until a recovery stamps it."""
@@ -268,13 +286,13 @@ class Hold:
                 self.drop(replica, outcome.error)
         return {replica: outcome.value for replica, outcome in outcomes.items() if replica in self.live}
 
-    async def store(self, records: Mapping[int, Record], request: Request) -> None:
+    async def store(self, records: Mapping[int, Record], request: Request, receipt: Receipt | None = None) -> None:
         assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         assert all(record.term <= record.ballot for record in records.values()), records
         call = self.call.with_xdata(request.xdata)
 
         def send(replica: int) -> Awaitable[Any]:
-            values = {RECORD_KEY: records[replica].pack()}
+            values = {RECORD_KEY: records[replica].pack()} | ({RECEIPT_KEY: receipt.pack()} if receipt else {})
             return self.node(replica).xattrop(call, self.loc, XattropKind.GET_AND_SET, values)
 
         for replica in await self.round(records, send):
@@ -345,7 +363,7 @@ class Hold:
     async def _unlock(self, replicas: Collection[int]) -> None:
         afr, call = self.afr, self.call.with_xdata(Request.PLAIN.xdata)
         unlock: Step = "inodelk", (call, DOMAIN, self.loc, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
-        steps = {replica: [*self._post_op(call, replica), unlock] for replica in replicas}
+        steps = {replica: [*self._post_op(call, replica), *self._receipt(replica), unlock] for replica in replicas}
         for replica in replicas:
             self.members.discard(replica)
             self.seen.pop(replica, None)
@@ -368,9 +386,17 @@ class Hold:
                     values[key] = COUNTERS.pack(*(amount % 2**32 for amount in map(sub, wanted, stored)))
         return [("xattrop", (call, self.loc, XattropKind.ADD_ARRAY, values))]
 
+    def _receipt(self, replica: int) -> list[Step]:
+        record = self.survivors.get(replica)
+        if record is None or not self.receipt_id or not rules.takes_receipt(record):
+            return []
+        receipt = Receipt(self.receipt_id, replica, record.term, not self._full_disks or replica in self._full_disks)
+        call = self.call.with_xdata(Request.SYNC_BEFORE.xdata)
+        return [("xattrop", (call, self.loc, XattropKind.GET_AND_SET, {RECEIPT_KEY: receipt.pack()}))]
+
     # --- terms --------------------------------------------------------------------------------------------------------
 
-    async def run_step(self, step: rules.Step, stamp: Record) -> None:
+    async def run_step(self, step: rules.Step, stamp: Record, receipt: Receipt | None = None) -> None:
         """Store the record of one step of `rules.plan_term`. A damaged one stays until the stamp, lest it vote."""
         replicas = [
             each for each in step.replicas & self.live if step.action is Action.STAMP or not self.seen[each].damage
@@ -378,7 +404,7 @@ class Hold:
         records = {each: self.seen[each].copy.record for each in replicas}
         self.assert_reservation(step.action, replicas, stamp.term)
         after = {each: rules.record_after(step.action, record, stamp) for each, record in records.items()}
-        await self.store(after, rules.syncs(step.action))
+        await self.store(after, rules.syncs(step.action), receipt if step.action is Action.STAMP else None)
 
     async def begin_term(
         self,
@@ -387,8 +413,9 @@ class Hold:
         sinks: Collection[int] = (),
         before_step: Callable[[rules.Step], Awaitable[None]] | None = None,
         above: int = 0,
+        source: Copy | None = None,
     ) -> None:
-        """Make the `participants` the members of a new term. `before_step` does the copying of a recovery.
+        """Make the `participants` the members of a new term. In a recovery, `before_step` copies from `source`.
 
         If some of them fail meanwhile, the rest begin another term.
         """
@@ -398,17 +425,18 @@ class Hold:
             self.require_quorum(copies)
             term = max(rules.next_term(self.copies), above + 1)
             stamp = Record(term, term, len(copies), intent=intent)
+            receipt = rules.renewed_receipt(source or copies[min(copies)], term)
             for step in rules.plan_term(copies, copies.keys() & sinks):
                 if before_step is not None:
                     await before_step(step)
                 if step.action is not Action.OVERWRITE:
-                    await self.run_step(step, stamp)
+                    await self.run_step(step, stamp, receipt)
                 self.require_quorum(copies)
             self.members = self.live.intersection(copies)
             for replica in self.members:
                 seen = self.seen[replica]
                 assert seen.copy.record == stamp, "rule 6: every member has stored the stamp"
-                seen.copy, seen.withdraw = Copy(stamp), unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA]
+                seen.copy, seen.withdraw = Copy(stamp, receipt=receipt), unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA]
             self.afr.replicas.invalidate(self.gfid)
         await self.commit()
 

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from stat import S_ISVTX
-from typing import Any
+from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.futures import all_settled
-from volgraph.graph.xdata import STRICT_KEY
+from volgraph.graph.xdata import FRESH_GFID_KEY, STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, STILL_LINKED_KEY, CopyState, Request
 from volgraph.translators.storage.base import check_name, requested_gfid
 from volgraph.translators.storage.permissions import exempt
 
 from ..mirror.replica_set import ReplicaSet
+from .changes import Change
 from .copying import find
 from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning, finishing
 from .recovery import Recovery, is_named, store_intent, sync_entries
 from .rules import Intent, Record
 from .sweep import Sweeper
 from .transaction import ATTEMPTS_MAX, Claim, Holds, Transaction
+
+R = TypeVar("R")
 
 LINK_COUNT_KEY = "get-link-count"
 
@@ -35,6 +38,13 @@ class Names:
     def _reply(self, outcomes: Outcomes, gfid: Gfid) -> Any:
         """Return the reply of the replica from which an object is usually read, or raise the common refusal."""
         return outcomes[self._afr.choice.of(outcomes, gfid)].reply
+
+    def _run(
+        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]
+    ) -> Awaitable[R | Outcomes]:
+        """Run an operation that returns the outcomes of its change."""
+        change: Change[R | Outcomes] = Change(self._recovery, claims, operation, dict)
+        return change.run()
 
     async def _at(self, directory: Hold, name: bytes) -> Iatt | None:
         """Return the object at a name of a settled directory."""
@@ -57,68 +67,84 @@ class Names:
     async def make(self, fop: str, call: Call, loc: Loc, args: Sequence[Any]) -> tuple[Made, Collection[int]]:
         """Create an object. Return the reply and the replicas that have the object.
 
-        An application's file has a fresh gfid. A directory, or what a translator above creates in a heal or a
-        migration, may have that of a removed object, whose copies must not be taken for the new one's.
+        A gfid is *fresh* if the caller states that, and this is its first creation. Any other may have copies from a
+        removed object or a failed attempt, which must not be taken for the new object's. If the caller states nothing,
+        an application's file can only have those of a failed attempt, with all replicas as holders.
         """
-        gfid, may_be_reused = requested_gfid(call), fop == "mkdir" or call.internal
-        claims: dict[Gfid, Claim] = {loc.parent: frozenset([loc.name])} | ({gfid: None} if may_be_reused else {})
+        gfid, stated = requested_gfid(call), call.asked(FRESH_GFID_KEY)
+        hints, is_internal_or_dir = self._recovery.hints[gfid], call.internal or fop == "mkdir"
+        claims: dict[Gfid, Claim] = {loc.parent: frozenset([loc.name])} | ({gfid: None} if is_internal_or_dir else {})
 
         async def operation(transaction: Transaction) -> Outcomes | None:
             parent = await self._recovery.settle(transaction, loc.parent)
-            if not may_be_reused:
-                xattrs = self._first_xattrs(await transaction.commit([parent]), term=0)
+            is_fresh = stated == gfid and not call.internal and not hints.was_sent
+            if not is_internal_or_dir and not hints.was_sent:
+                holders = await transaction.commit([parent])
+                xattrs = self._first_xattrs(holders, Record(holders=len(holders) if is_fresh else 0))
                 if fop == "create":
                     self._holds.prelock(gfid)
+                hints.was_sent = True
                 return await transaction.change([parent], fop, (_with(call, xattrs), *args))
+            if fop == "create":  # an earlier attempt may have opened the fd
+                for child in self._afr.children:
+                    child.release(args[-1])
             if not (new := transaction[gfid]).seen.keys() & parent.members:
-                return await self._make_locked(transaction, parent, new, loc.name, fop, call, args)
+                hints.was_sent = True
+                return await self._make_locked(transaction, parent, new, is_fresh, loc.name, fop, call, args)
             if await self._at(parent, loc.name) or (new.settled and is_named(new.seen, new.replicas)):
                 raise fail(errno.EEXIST, loc.name)
             return None
 
-        outcomes = await self._recovery.run(claims, operation)
+        outcomes = await self._run(claims, operation)
         for directories in ((), None):
             if outcomes is None:
                 await self._recovery.heal_directories(directories)
-                await self._sweeper.sweep()
+                with suppress(BlockingIOError):  # a replica came or went
+                    await self._sweeper.sweep()
                 self._holds.expire(gfid)
-                outcomes = await self._recovery.run(claims, operation)
+                outcomes = await self._run(claims, operation)
+        if outcomes is None and stated == gfid:
+            raise OSError(errno.EIO, "what an earlier attempt has created cannot be destroyed before a heal", gfid.text)
         if outcomes is None:
             raise fail(errno.EEXIST, gfid)
         made: Made = self._reply(outcomes, gfid)
-        self._recovery.hints[gfid].entry = Loc(parent=loc.parent, name=loc.name)
-        self._recovery.hints[gfid].links = 1
+        hints.entry, hints.links = Loc(parent=loc.parent, name=loc.name), 1
         return made, outcomes.keys()
 
-    def _first_xattrs(self, holders: Collection[int], term: int) -> dict[str, bytes]:
-        """Return the xattrs of a new object. It needs none if all replicas get it.
-
-        All replicas count as holders of term 0, since a failed attempt may have left a copy on any of them.
-        """
+    def _first_xattrs(self, holders: Collection[int], record: Record) -> dict[str, bytes]:
+        """Return the xattrs of a new object. It needs none if all replicas get it."""
         pending = {key: ONE for replica, key in enumerate(self._afr.replicas.keys.pending) if replica not in holders}
-        return {RECORD_KEY: Record(term, term, len(holders) if term else 0).pack(), **pending} if pending else {}
+        return {RECORD_KEY: record.pack(), **pending} if pending else {}
 
     async def _make_locked(
-        self, transaction: Transaction, parent: Hold, new: Hold, name: bytes, fop: str, call: Call, args: Sequence[Any]
+        self,
+        transaction: Transaction,
+        parent: Hold,
+        new: Hold,
+        is_fresh: bool,
+        name: bytes,
+        fop: str,
+        call: Call,
+        args: Sequence[Any],
     ) -> Outcomes:
         """Create an object that is dirty until its name is committed, in a term above that of any earlier copy.
 
-        An offline replica may have such a copy. An intent then keeps a recovery from adopting the name before a
-        majority has the new object.
+        Unless the gfid is fresh, an offline replica may have such a copy. An intent then keeps a recovery from adopting
+        the name before a majority has the new object.
         """
         check_name(parent.gfid, name)
         self._recovery.hints[new.gfid].has_durable_path = False
         term = 0
         parent.members &= new.live
-        if len(holders := await transaction.commit([parent])) < new.replicas:
+        if len(holders := await transaction.commit([parent])) < new.replicas and not is_fresh:
             transaction.require([ROOT_GFID])
             root = await self._recovery.settle(transaction, ROOT_GFID)
             await root.begin_term(root.members, above=max((c.record.ballot for c in new.copies.values()), default=0))
-            term = root.record.term
+            term = self._recovery.hints[new.gfid].first_term = root.record.term
             assert all(copy.record.ballot < term for copy in new.copies.values()), "rule 22: it outranks old copies"
             parent.members &= new.live
             holders = await transaction.commit([parent])
-        xattrs = {**self._first_xattrs(holders, term), DIRTY_KEY: ONE}
+        xattrs = {**self._first_xattrs(holders, Record(term, term, len(holders))), DIRTY_KEY: ONE}
         intent = Intent(new.gfid, parent.gfid, parent.gfid, name, name) if term else None
         if intent is not None:
             with abandoning([parent]):
@@ -127,6 +153,8 @@ class Names:
         if intent is not None:
             with finishing([parent]):
                 await sync_entries(transaction, parent)
+                assert transaction.sent is not None
+                transaction.sent.is_repeatable = False  # a recovery that finds the intent cleared keeps the object
                 await store_intent(transaction, [parent], None)
         if created := {replica: outcome.value for replica, outcome in outcomes.items() if outcome.value is not None}:
             for replica, made in created.items():
@@ -149,7 +177,7 @@ class Names:
         outcomes = None
         if entry is not None:
             try:
-                outcomes = await self._recovery.run({new.parent: None, entry.parent: None}, partial(operation, entry))
+                outcomes = await self._run({new.parent: None, entry.parent: None}, partial(operation, entry))
             except OSError as error:
                 if error.errno != errno.ESTALE:
                     raise
@@ -181,27 +209,27 @@ class Names:
             before = {replica: seen.iatt.nlink for replica, seen in copies.items()}
             await self._recovery.heal_directories()
             await self._sweeper.sweep()  # a stale copy of a removed directory may still name the file
-            if outcomes := await self._recovery.run({directory: None}, partial(operation, before)):
+            if outcomes := await self._run({directory: None}, partial(operation, before)):
                 return outcomes
         raise fail(errno.ESTALE, gfid)
 
     # --- removing and renaming ----------------------------------------------------------------------------------------
 
     async def remove(self, fop: str, call: Call, loc: Loc, xflags: int) -> Removed:
+        result_of: Callable[[Outcomes], Removed] = partial(self._removal_reply, gfid=loc.parent)
+
         async def operation(transaction: Transaction) -> Removed:
             parent = await self._recovery.settle(transaction, loc.parent)
             victim = await self._at(parent, loc.name) if fop == "rmdir" or _checks_owner(call, parent) else None
             checked = self._maybe_stale(call, [victim])
             emptied = await self._settle_with_victim(transaction, [loc.parent, *checked], victim)
             args, unchanged = (_strict(call), loc, xflags), [transaction[gfid] for gfid in checked]
-            outcomes = await self._change(transaction, [parent], emptied, fop, args, unchanged)
-            reply: Removed = self._removal_reply(outcomes, loc.parent)
-            return reply
+            return result_of(await self._change(transaction, [parent], emptied, fop, args, unchanged))
 
         claims: dict[Gfid, Claim] = {loc.parent: frozenset([loc.name])}
         if fop == "rmdir" and loc.gfid != NULL_GFID:
             claims[loc.gfid] = None
-        return await self._recovery.run(claims, operation)
+        return await Change(self._recovery, claims, operation, result_of).run()
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
         reply = await self._rename_in_place(call, old, new) if old.parent == new.parent else None
@@ -217,14 +245,16 @@ class Names:
             if _checks_owner(call, parent):
                 return None
             args = _with(call, Request.SPARE_DIRECTORY.xdata), old, new
-            outcomes = await self._change(transaction, [parent], (), "rename", args)
+            return result_of(await self._change(transaction, [parent], (), "rename", args))
+
+        def result_of(outcomes: Outcomes) -> Renamed | None:
             is_refused = any(outcome.errno == errno.EBUSY for outcome in outcomes.values())
             return None if is_refused else self._removal_reply(outcomes, old.gfid)
 
-        return await self._recovery.run({old.parent: frozenset([old.name, new.name])}, operation)
+        return await Change(self._recovery, {old.parent: frozenset([old.name, new.name])}, operation, result_of).run()
 
     async def _move(self, call: Call, old: Loc, new: Loc) -> Renamed:
-        parents, args = sorted({old.parent, new.parent}), (_strict(call), old, new)
+        parents, args = list(dict.fromkeys((new.parent, old.parent))), (_strict(call), old, new)
 
         async def operation(transaction: Transaction) -> Renamed:
             changed = await self._recovery.settle_together(transaction, parents)
@@ -250,7 +280,7 @@ class Names:
                 intent = Intent(moved.gfid, old.parent, new.parent, old.name, new.name)
                 await transaction.commit(changed, [*emptied, *unchanged])
                 with abandoning(changed):
-                    await store_intent(transaction, changed, intent)
+                    await _open_intent(transaction, intent, moved)
                     outcomes = await self._change(transaction, changed, emptied, "rename", args, unchanged)
                 with suppress(QuorumLost), abandoning(changed):  # it is committed, so a recovery would complete it
                     await store_intent(transaction, changed, intent)  # both are durable before either loses the intent
@@ -258,7 +288,8 @@ class Names:
             reply: Renamed = self._removal_reply(outcomes, old.parent if moved is None else moved.gfid)
             return reply
 
-        return await self._recovery.run(dict.fromkeys(parents), operation)
+        result_of: Callable[[Outcomes], Renamed] = partial(self._removal_reply, gfid=old.parent)
+        return await Change(self._recovery, dict.fromkeys(parents), operation, result_of).run()
 
     async def _settle_with_victim(self, transaction: Transaction, gfids: list[Gfid], victim: Iatt | None) -> list[Hold]:
         """Settle directories together with one that is about to be removed. Return the hold on that one, if any."""
@@ -305,6 +336,19 @@ class Names:
             xdata[LINK_COUNT_KEY] = max((each.reply.xdata or {}).get(LINK_COUNT_KEY, 0) for each in outcomes.values())
         reply.xdata = xdata or None
         return reply
+
+
+async def _open_intent(transaction: Transaction, intent: Intent, moved: Iatt) -> None:
+    """Commit the intent of a move. It must not be open before the entries that a recovery judges by are durable.
+
+    Those are the old name, and for a file with several links, the absence of another link at the new name.
+    """
+    old, new = transaction[intent.old_parent], transaction[intent.new_parent]
+    await store_intent(transaction, [old], intent)
+    await transaction.commit([new, old])
+    if not moved.is_dir and moved.nlink > 1:
+        await sync_entries(transaction, new)
+    await store_intent(transaction, [new], intent)
 
 
 def _checks_owner(call: Call, directory: Hold) -> bool:

@@ -77,6 +77,10 @@ class Hints:
     """No power loss can undo the creation of this directory or an ancestor. Every move preserves that."""
     links: int | None = None
     """The link count on which all copies agreed."""
+    was_sent: bool = False
+    """This client has sent a creation with this gfid."""
+    first_term: int = 0
+    """The term of that creation."""
 
 
 def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
@@ -366,7 +370,8 @@ class Recovery:
                 await copier.overwrite(replica)
 
         hold.size = None
-        await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor)
+        source = copies.get(copier.source, rules.Copy())
+        await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor, source)
         self._afr.changed()
         return Healed(copier.source, frozenset(sinks & hold.members), created=copier.created)
 
@@ -375,7 +380,8 @@ class Recovery:
     ) -> tuple[Copier, frozenset[int]]:
         """Return a copier from the best source, and the sources that show no out-of-band change.
 
-        Any of `rules.sources` is safe. Those that are clean and intact, and have not failed before, are preferred.
+        Any of `rules.sources` is safe. Those that are clean and intact, and have not failed before, are preferred,
+        and then those whose receipt a client is waiting for.
         """
         copies = hold.copies
         sources, failed = rules.sources(copies), transaction.failed_before
@@ -387,7 +393,10 @@ class Recovery:
         copier = Copier(transaction, hold, self._afr.choice.of(working & hold.members or working, hold.gfid))
         intact = await copier.intact(sources & hold.members or sources)
         candidates = intact.difference(failed)
-        if intact and copier.source not in intact:
+        if not hold.members and (awaited := rules.preferred_sources(copies) & (sources if hold.is_dir else intact)):
+            candidates = awaited.intersection(hold.live).difference(failed) or candidates
+            copier.source = min(candidates or intact or sources)
+        elif intact and copier.source not in intact:
             copier.source = min(candidates or intact)
         if not hold.members and len(candidates) > 1:
             await copier.choose_among_dirty(candidates)
@@ -423,11 +432,11 @@ async def sync_entries(transaction: Transaction, directory: Hold) -> None:
     await transaction.commit([directory])
 
 
-async def store_intent(transaction: Transaction, both: Sequence[Hold], intent: Intent | None) -> None:
-    """Sync the directories of an intent, and commit it on them, or its removal."""
+async def store_intent(transaction: Transaction, holds: Sequence[Hold], intent: Intent | None) -> None:
+    """Commit an intent, or its removal, on directories, and sync them with their entries."""
     assert not transaction.is_shared, "no other change runs under an intent"
-    assert intent is None or {hold.gfid for hold in both} == {*intent.directories}, "rule 16: both store the intent"
-    records = {hold: dict.fromkeys(hold.members, hold.record._replace(intent=intent)) for hold in both}
-    await run_concurrently(lambda hold: hold.store(records[hold], Request.SYNC_BEFORE | Request.SYNC_AFTER), both)
-    await transaction.commit(both)
-    assert all(hold.seen[each].copy.record.intent == intent for hold in both for each in hold.members)
+    assert intent is None or {hold.gfid for hold in holds} <= {*intent.directories}
+    records = {hold: dict.fromkeys(hold.members, hold.record._replace(intent=intent)) for hold in holds}
+    await run_concurrently(lambda hold: hold.store(records[hold], Request.SYNC_AFTER), holds)
+    await transaction.commit(holds)
+    assert all(hold.seen[each].copy.record.intent == intent for hold in holds for each in hold.members)

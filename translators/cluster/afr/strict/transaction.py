@@ -11,7 +11,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
+from volgraph.graph import Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
@@ -43,9 +43,12 @@ Claim: TypeAlias = range | frozenset[bytes] | None
 """The bytes or entries that a transaction uses, or None for all. Those with disjoint claims share a hold."""
 
 ATTEMPTS_MAX = 4
-"""How often a transaction that has sent no change is attempted while replicas fail."""
+"""How often an operation is attempted while replicas fail."""
 ATOMIC_ON_FULL_DISK = frozenset(("writev", "create", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"))
 """The fops that have changed nothing if they fail for lack of space."""
+_NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
+_DISCONNECTED = frozenset((errno.ENOTCONN, errno.EBADFD))
+_FAULTS = frozenset((errno.EIO, errno.EROFS, *_DISCONNECTED, *_NO_SPACE, *DAMAGED))
 
 
 class Restart(Exception):
@@ -53,6 +56,61 @@ class Restart(Exception):
 
     def __init__(self, gfids: Iterable[Gfid] = ()) -> None:
         self.gfids = frozenset(gfids)
+
+
+@define(eq=False)
+class Sent:
+    """A change, and the replies to it."""
+
+    fop: str
+    args: Sequence[Any]
+    hold: Hold
+    """The object whose recovery decides the outcome."""
+    is_repeatable: bool
+    """Whether it may be sent again while its outcome is unknown."""
+    outcomes: Outcomes
+
+    @property
+    def definite(self) -> Outcomes:
+        """The outcomes of the replicas that have applied the change, or have refused it and changed nothing."""
+        outcomes = self.outcomes.items()
+        return {replica: each for replica, each in outcomes if each.error is None or self._is_refusal(each.error)}
+
+    def _is_refusal(self, error: OSError) -> bool:
+        if error.errno in _NO_SPACE:
+            return self.fop in ATOMIC_ON_FULL_DISK or (self.fop in ("setxattr", "fsetxattr") and len(self.args[2]) == 1)
+        return not is_outcome_unknown(error) and error.errno not in _FAULTS
+
+    @property
+    def failed_disks(self) -> dict[int, OSError]:
+        errors = {replica: self.outcomes[replica].error for replica in self.outcomes.keys() - self.definite.keys()}
+        return {replica: error for replica, error in errors.items() if error and error.errno not in _DISCONNECTED}
+
+    @property
+    def full_disks(self) -> frozenset[int]:
+        """The replicas that have stored least, if any has run out of space or descriptors."""
+        refusing = [replica for replica, each in self.outcomes.items() if each.errno in _NO_SPACE | SHORTAGE]
+        counts = {replica: getattr(each.value, "count", 0) for replica, each in self.outcomes.items() if each.ok}
+        shortest = [replica for replica, count in counts.items() if count == min(counts.values())]
+        return frozenset(refusing or (shortest if len(shortest) < len(counts) else ()))
+
+    def majority(self, replicas: int) -> Outcomes:
+        """Return the outcomes of a majority whose copies are still equal, or none."""
+        groups: dict[tuple[int, int], Outcomes] = {}
+        for replica, outcome in self.definite.items():
+            groups.setdefault((outcome.errno, getattr(outcome.value, "count", 0)), {})[replica] = outcome
+        for group in groups.values():
+            if rules.is_majority(len(group), replicas):
+                return group
+        return {}
+
+    def failure(self) -> OSError:
+        """Return the error for a change without a majority."""
+        if unsure := [each for each in self.outcomes.values() if each.errno in _FAULTS | SHORTAGE]:
+            return combined_error(unsure)
+        if all(each.ok for each in self.outcomes.values()):
+            return OSError(errno.ENOSPC, "the replicas wrote different amounts")
+        return OSError(errno.EIO, f"the replicas have different results for {self.fop}")
 
 
 @define(eq=False)
@@ -65,7 +123,7 @@ class Transaction:
     holds: dict[Gfid, Hold] = field(factory=dict)
     is_shared: bool = False
     read_only: bool = False
-    sent: bool = False
+    sent: Sent | None = None
     awaiting_path: frozenset[Gfid] = frozenset()
     """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
     removed: Collection[Gfid] = ()
@@ -103,22 +161,26 @@ class Transaction:
     ) -> Outcomes:
         """Apply a fop to the members, and commit the result that a majority of the replicas shares.
 
-        Return those outcomes, which may be refusals. After an exception, the change may still take effect.
+        Return those outcomes, which may be refusals. After an exception, the change may still take effect, and the
+        first of the `changed` objects decides whether it does.
         """
         assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         afr, members = self.afr, await self.commit(changed, unchanged)
-        self.sent = True
+        is_repeatable = fop in ("fsync", "fsyncdir") or not rules.takes_receipt(changed[0].record)
         with finishing(changed):
             with changing(changed):
                 outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
                 if fop == "create" and (short := short_of_descriptors(afr.replicas, outcomes)):
                     create = afr.files.create_unopened
                     outcomes |= await ask_each(afr, short, lambda replica: create(afr.children[replica], *args))
-                agreed = _majority_result(fop, outcomes, len(afr.children))
-                for replica in sorted(members - agreed.keys()):
+                sent = self.sent = Sent(fop, args, changed[0], is_repeatable, outcomes)
+                agreed = sent.majority(len(afr.children))
+                for replica in sorted(members.difference(agreed or sent.definite)):
                     error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")
                     for hold in changed:
                         hold.drop(replica, error)
+                if not agreed:
+                    raise sent.failure()
                 for hold in changed:
                     assert hold.members <= agreed.keys(), "rule 3: every member has applied the change"
             await self.commit(changed)
@@ -128,33 +190,6 @@ class Transaction:
 
 def common_members(holds: Sequence[Hold]) -> frozenset[int]:
     return frozenset(holds[0].members).intersection(*[hold.members for hold in holds[1:]])
-
-
-def _majority_result(fop: str, outcomes: Outcomes, replicas: int) -> Outcomes:
-    """Return the outcomes of a majority whose copies are still equal. Raise an error if there is none."""
-    groups: dict[tuple[int, int], Outcomes] = {}
-    for replica, outcome in outcomes.items():
-        if outcome.error is None or _changed_nothing(fop, outcome.error):
-            groups.setdefault((outcome.errno, getattr(outcome.value, "count", 0)), {})[replica] = outcome
-    for group in groups.values():
-        if rules.is_majority(len(group), replicas):
-            return group
-    unsure: list[Outcome[Any]] = [each for each in outcomes.values() if each.errno in _FAULTS | SHORTAGE]
-    if unsure:
-        raise combined_error(unsure)
-    if all(each.ok for each in outcomes.values()):
-        raise OSError(errno.ENOSPC, "the replicas wrote different amounts")
-    raise OSError(errno.EIO, f"the replicas have different results for {fop}")
-
-
-_NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
-_FAULTS = frozenset((errno.ENOTCONN, errno.EIO, errno.EROFS, errno.EBADFD, *_NO_SPACE, *DAMAGED))
-
-
-def _changed_nothing(fop: str, error: OSError) -> bool:
-    if error.errno in _NO_SPACE:
-        return fop in ATOMIC_ON_FULL_DISK
-    return not is_outcome_unknown(error) and error.errno not in _FAULTS
 
 
 # --- the table of holds -----------------------------------------------------------------------------------------------

@@ -1,0 +1,144 @@
+"""Running a change until its outcome is known, even if it loses its majority (rules 23 and 24).
+
+Another client may recover the object at any time, from a copy with or without the change. So the change is neither sent
+again blindly, nor acknowledged just because a recovery has followed. A receipt shows which copy has prevailed.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Generic, TypeVar
+
+from volgraph.graph import Gfid, Made, Written, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import is_outcome_unknown
+from volgraph.graph.logs import get_logger
+
+from . import rules
+from .copying import find
+from .holds import Outcomes, QuorumLost
+from .recovery import Recovery
+from .transaction import ATTEMPTS_MAX, Claim, Sent, Transaction
+
+log = get_logger("afr")
+
+R = TypeVar("R")
+
+
+class Interrupted(Exception):
+    """A change was sent, but not committed. The caller gets `error` unless its outcome can be established."""
+
+    def __init__(self, sent: Sent, error: OSError) -> None:
+        self.sent, self.error = sent, error
+
+
+@define(eq=False)
+class Change(Generic[R]):
+    """One change of a caller, in as many transactions as it takes."""
+
+    recovery: Recovery
+    claims: Mapping[Gfid, Claim]
+    operation: Callable[[Transaction], Awaitable[R]]
+    """Calls `Transaction.change` at most once."""
+    result_of: Callable[[Outcomes], R]
+    """Returns the result of an operation that was interrupted, once its change is confirmed and durable."""
+    failed_disks: dict[int, OSError] = field(factory=dict)
+    """The replicas that no longer count for this change, since a second sync could hide the failure of the first."""
+    was_interrupted: bool = False
+
+    async def run(self) -> R:
+        errors: list[OSError] = []
+        while len(errors) < ATTEMPTS_MAX:
+            try:
+                return await self.recovery.run(self.claims, self._attempt)
+            except Interrupted as interrupted:
+                sent, self.was_interrupted = interrupted.sent, True
+                errors.append(interrupted.error)
+            except QuorumLost:
+                if errors:
+                    break
+                raise
+            if not sent.is_repeatable:
+                try:
+                    outcomes = await self._confirm(sent)
+                except OSError as error:
+                    raise errors[-1] from error
+                if outcomes:
+                    return self.result_of(outcomes)
+        raise errors[-1]
+
+    async def _attempt(self, transaction: Transaction) -> R:
+        if self.failed_disks:
+            self._drop_failed_disks(transaction)
+        try:
+            return await self.operation(transaction)
+        except OSError as error:
+            sent = transaction.sent
+            if sent is None or not is_outcome_unknown(error) or sent.hold.live:
+                raise
+            self.failed_disks |= sent.failed_disks
+            replicas = len(transaction.afr.children)
+            if not rules.is_majority(replicas - len(self.failed_disks), replicas):
+                raise
+            if not sent.is_repeatable:
+                if not sent.hold.survivors:
+                    raise
+                sent.hold.request_receipts(sent.full_disks)
+            raise Interrupted(sent, error) from error
+
+    def _drop_failed_disks(self, transaction: Transaction) -> None:
+        for hold in transaction.holds.values():
+            for replica, error in self.failed_disks.items():
+                hold.drop(replica, error)
+
+    async def _confirm(self, sent: Sent) -> Outcomes | None:
+        """Return the outcome on the copy that has prevailed, or None if the change must be repeated.
+
+        Raise an error if it is unknown which copy has.
+        """
+        afr, gfid = sent.hold.afr, sent.hold.gfid
+        copies = await self._settle(gfid)
+        receipt = rules.valid_receipt(copies[min(copies)])
+        if receipt is None or receipt.hold != sent.hold.receipt_id or receipt.origin not in sent.definite:
+            raise OSError(errno.EIO, "it was recovered from a copy without the receipt", gfid.text)
+        outcome = sent.outcomes[receipt.origin]
+        log.debug("%s: the interrupted %s has the outcome that it had on %s", afr.name, sent.fop, outcome.child.name)
+        has_no_space = receipt.origin in sent.full_disks and copies.keys() <= sent.outcomes.keys()
+        if not outcome.ok and not has_no_space:  # a refusal may rest on another object, whose lock was already lost
+            return None
+        if isinstance(outcome.value, Written) and not outcome.value.count and receipt.origin in sent.full_disks:
+            raise fail(errno.ENOSPC, outcome.child.name)
+        if isinstance(outcome.value, Made):  # so far, the other replicas may have only a placeholder
+            try:
+                await self._settle(outcome.value.iatt.gfid)
+            except OSError as error:
+                if error.errno != errno.ESTALE:  # otherwise another call has already removed it
+                    raise
+        if sent.fop in ("setattr", "fsetattr") and (mtime_ns := sent.args[2].mtime_ns) is not None:
+            await self._check_mtime(gfid, outcome.reply.post.mtime_ns if outcome.reply.post else mtime_ns)
+        afr.changed()
+        return {receipt.origin: outcome}
+
+    async def _check_mtime(self, gfid: Gfid, mtime_ns: int) -> None:
+        """A receipt does not cover times: a recovery that was interrupted may have aligned them with another copy's."""
+
+        async def operation(transaction: Transaction) -> None:
+            hold = await self.recovery.settle(transaction, gfid)
+            await hold.commit()
+            found = await find(hold, min(hold.members), hold.loc)
+            if found is None or found[0].mtime_ns != mtime_ns:
+                raise OSError(errno.EIO, "its mtime has changed again", gfid.text)
+
+        await self.recovery.run({gfid: None}, operation)
+
+    async def _settle(self, gfid: Gfid) -> rules.Copies:
+        """Settle an object, and return the copies of its holders."""
+
+        async def operation(transaction: Transaction) -> rules.Copies:
+            self._drop_failed_disks(transaction)
+            hold = await self.recovery.settle(transaction, gfid)
+            await hold.commit()
+            return {replica: hold.seen[replica].copy for replica in hold.members}
+
+        return await self.recovery.run({gfid: None}, operation)
