@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 from volgraph.graph import Gfid, Made, Written, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import is_outcome_unknown
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 
 from . import rules
 from .copying import find
@@ -44,7 +44,7 @@ class Change(Generic[R]):
     result_of: Callable[[Outcomes], R]
     """Returns the result of an operation that was interrupted, once its change is confirmed and durable."""
     failed_disks: dict[int, OSError] = field(factory=dict)
-    """The replicas that no longer count for this change, since a second sync could hide the failure of the first."""
+    """The replicas that no longer count for this change. A second sync there could hide the failure of the first."""
     was_interrupted: bool = False
 
     async def run(self) -> R:
@@ -84,7 +84,7 @@ class Change(Generic[R]):
             if not sent.is_repeatable:
                 if not sent.hold.survivors:
                     raise
-                sent.hold.request_receipts(sent.full_disks)
+                sent.hold.request_receipts(frozenset() if sent.majority(replicas) else sent.full_disks)
             raise Interrupted(sent, error) from error
 
     def _drop_failed_disks(self, transaction: Transaction) -> None:
@@ -104,17 +104,17 @@ class Change(Generic[R]):
             raise OSError(errno.EIO, "it was recovered from a copy without the receipt", gfid.text)
         outcome = sent.outcomes[receipt.origin]
         log.debug("%s: the interrupted %s has the outcome that it had on %s", afr.name, sent.fop, outcome.child.name)
-        has_no_space = receipt.origin in sent.full_disks and copies.keys() <= sent.outcomes.keys()
-        if not outcome.ok and not has_no_space:  # a refusal may rest on another object, whose lock was already lost
+        is_full = receipt.origin in sent.full_disks
+        if outcome.error is not None and not is_full:  # it may rest on another object, whose lock was already lost
             return None
-        if isinstance(outcome.value, Written) and not outcome.value.count and receipt.origin in sent.full_disks:
+        if outcome.error is not None and copies.keys() - sent.outcomes.keys():  # another replica may have space
+            self.failed_disks[receipt.origin] = outcome.error
+            return None
+        if is_full and isinstance(outcome.value, Written) and not outcome.value.count:
             raise fail(errno.ENOSPC, outcome.child.name)
         if isinstance(outcome.value, Made):  # so far, the other replicas may have only a placeholder
-            try:
+            with ignoring(log, errno.ESTALE):  # another call has already removed it
                 await self._settle(outcome.value.iatt.gfid)
-            except OSError as error:
-                if error.errno != errno.ESTALE:  # otherwise another call has already removed it
-                    raise
         if sent.fop in ("setattr", "fsetattr") and (mtime_ns := sent.args[2].mtime_ns) is not None:
             await self._check_mtime(gfid, outcome.reply.post.mtime_ns if outcome.reply.post else mtime_ns)
         afr.changed()

@@ -393,9 +393,8 @@ class Recovery:
         copier = Copier(transaction, hold, self._afr.choice.of(working & hold.members or working, hold.gfid))
         intact = await copier.intact(sources & hold.members or sources)
         candidates = intact.difference(failed)
-        if not hold.members and (awaited := rules.preferred_sources(copies) & (sources if hold.is_dir else intact)):
-            candidates = awaited.intersection(hold.live).difference(failed) or candidates
-            copier.source = min(candidates or intact or sources)
+        if awaited := _awaited_sources(hold, intact) & working:
+            candidates, copier.source = awaited, min(awaited)
         elif intact and copier.source not in intact:
             copier.source = min(candidates or intact)
         if not hold.members and len(candidates) > 1:
@@ -423,6 +422,12 @@ class Recovery:
             moved = await find(old, source, Loc(intent.gfid))
             wanted = {} if moved is None else {intent.old_name: moved[0]}
         await copier.set_entries(source, {} if left is None else {intent.old_name: left[0]}, wanted)
+
+
+def _awaited_sources(hold: Hold, intact: frozenset[int]) -> frozenset[int]:
+    """Return the sources that a receipt asks for. In a directory, the change can look like an out-of-band one."""
+    preferred = frozenset[int]() if hold.members else rules.preferred_sources(hold.copies)
+    return preferred if hold.is_dir else preferred & intact
 
 
 async def sync_entries(transaction: Transaction, directory: Hold) -> None:
