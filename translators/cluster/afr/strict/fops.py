@@ -219,7 +219,7 @@ class StrictFops(ProtocolFops):
         """Apply a change to a settled object. `stable` means that the replicas reply only once it is durable."""
         members, era = frozenset(hold.members), hold.record.term // ERA_TERMS
         outcomes = await transaction.change([hold], fop, (call, target, *args))
-        if isinstance(target, Fd) and len(outcomes) < len(members):
+        if isinstance(target, Fd) and (len(outcomes) < len(members) or self._afr.fencing.fences):
             self._afr.application_locks.failed_on(target, members.difference(outcomes))
         reply = outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
         resizes = fop in ("setattr", "fsetattr") and args[0].size is not None

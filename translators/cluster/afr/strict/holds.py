@@ -7,8 +7,10 @@ means on all holders of the newest term, or the hold is abandoned and leaves its
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from operator import sub
 from typing import Any, TypeAlias, TypeVar
 
@@ -38,10 +40,13 @@ from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY
 from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, CopyState, Request
 
 from ..mirror.changelog import COUNTERS, NONE, Kind, packed, unpacked
+from ..mirror.fencing import Unlock
+from ..mirror.lock_types import InodeLock
 from ..mirror.query import DEFINITE, Lookups
 from ..mirror.replica_set import ReplicaSet
 from . import rules
 from .rules import Action, Copies, Copy, Intent, Receipt, Record
+from .silence import silence_of
 
 R = TypeVar("R")
 Outcomes: TypeAlias = dict[int, Outcome[Any]]
@@ -58,8 +63,10 @@ class QuorumLost(OSError):
 
 
 async def ask_each(afr: ReplicaSet, replicas: Iterable[int], send: Send) -> Outcomes:
-    """Send one round of requests, and wait for all replies."""
+    """Send one round of requests, and wait for all replies. A fenced replica gives ENOTCONN."""
     order, index, answers = sorted(replicas), afr.replicas.index, Answers[Any]()
+    if afr.laggard_timeout:
+        return dict(zip(order, await silence_of(afr).ask_each(order, lambda node: send(index[node])), strict=True))
     answers.call([afr.children[replica] for replica in order], lambda node: send(index[node]))
     return dict(zip(order, await answers.all(), strict=True))
 
@@ -173,6 +180,8 @@ class Hold:
         """The replicas with a current copy, which get the next change."""
         self.errors: dict[int, OSError] = {}
         """Why replicas have left."""
+        self.bypassed: frozenset[int] = frozenset()
+        """The replicas that have left because another client keeps a lock there."""
         self.size: int | None = None
         """The size of the file, if known."""
         self.read_only = read_only
@@ -269,7 +278,8 @@ class Hold:
     async def ask(self, replica: int, request: Callable[[Translator], Awaitable[R]], *expected: int) -> R:
         """Send a request to one replica, which leaves if it fails with an errno other than the `expected` ones."""
         try:
-            reply = await request(self.node(replica))
+            node = self.node(replica)
+            reply = await (self.afr.fencing.ask(replica, request) if self.afr.laggard_timeout else request(node))
         except OSError as error:
             if error.errno in expected and replica in self.live:
                 raise
@@ -316,11 +326,17 @@ class Hold:
     async def acquire(self) -> None:
         """Lock all online replicas. After a conflict they are awaited in the order that all clients use."""
         assert not self._locked, "a hold is acquired once"
-        if busy := await self._lock(self.live, LockCommand.SET):
+        busy = await self._lock(self.live, LockCommand.SET)
+        if self.afr.laggard_timeout:
+            busy = self._bypass_again(busy)
+        if busy:
             later = sorted(replica for replica in self.live if replica >= min(busy))
             await self._unlock([replica for replica in self._locked if replica > min(busy)])  # also those that failed
             for replica in later:
-                await self._lock(self.live & {replica}, LockCommand.WAIT)
+                if not self.afr.laggard_timeout:
+                    await self._lock(self.live & {replica}, LockCommand.WAIT)
+                elif replica in self.live and not self.bypassed:
+                    await self._wait_or_bypass(replica)
         damaged = {replica: seen.damage for replica, seen in self.seen.items() if seen.damage}
         if damaged and not rules.is_majority(sum(map(rules.votes, self.copies.values())), self.replicas):
             for replica, error in damaged.items():  # they may be the only copies of the newest term
@@ -332,8 +348,11 @@ class Hold:
         if self.settled:
             self.size = self.seen[min(self.members)].iatt.size
 
-    async def _lock(self, replicas: Collection[int], command: LockCommand) -> list[int]:
-        """Lock, set the dirty flag and read the record. Return the replicas on which another client has the lock."""
+    async def _lock(self, replicas: Collection[int], command: LockCommand | None) -> list[int]:
+        """Lock, set the dirty flag and read the record. Return the replicas on which another client has the lock.
+
+        Without a `command`, the lock is already granted.
+        """
         afr, call, busy = self.afr, self.call.with_xdata(Request.PLAIN.xdata), []
         pre_op: Step = "xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})
         count = 0 if self.read_only else 1
@@ -342,12 +361,14 @@ class Hold:
             *[pre_op] * count,
             ("lookup", (inspecting(afr, call), self.loc)),
         ]
+        if command is None:
+            del steps[0]
         self._locked.update(replicas)
         for replica, results in (await self.round(replicas, lambda each: _chain(self.node(each), steps))).items():
             if results[0].errno == errno.EAGAIN and command is LockCommand.SET:
                 self._locked.remove(replica)
                 busy.append(replica)
-            elif not (results[0].ok and results[-1].errno in ABSENT):
+            elif not ((command is None or results[0].ok) and results[-1].errno in ABSENT):
                 try:
                     self.seen[replica] = Seen.of(afr, replica, results[-1].reply.iatt, results[-1].reply.xdata, count)
                 except OSError as error:
@@ -363,13 +384,15 @@ class Hold:
     async def _unlock(self, replicas: Collection[int]) -> None:
         afr, call = self.afr, self.call.with_xdata(Request.PLAIN.xdata)
         unlock: Step = "inodelk", (call, DOMAIN, self.loc, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
+        unfenced = await self._defer_unlock(call, replicas) if afr.laggard_timeout else replicas
         steps = {replica: [*self._post_op(call, replica), *self._receipt(replica), unlock] for replica in replicas}
         for replica in replicas:
             self.members.discard(replica)
             self.seen.pop(replica, None)
-        outcomes = await ask_each(afr, replicas, lambda each: _chain(afr.children[each], steps[each]))
-        if skipped := [each for each in replicas if len(outcomes[each].value or ()) < len(steps[each])]:
-            await ask_each(afr, skipped, lambda each: _chain(afr.children[each], [unlock]))
+        outcomes = await ask_each(afr, unfenced, lambda each: _chain(afr.children[each], steps[each]))
+        if skipped := [each for each in unfenced if len(outcomes[each].value or ()) < len(steps[each])]:
+            unfenced = await self._defer_unlock(call, skipped) if afr.laggard_timeout else skipped
+            await ask_each(afr, unfenced, lambda each: _chain(afr.children[each], [unlock]))
         self._locked.difference_update(replicas)
 
     def _post_op(self, call: Call, replica: int) -> list[Step]:
@@ -393,6 +416,68 @@ class Hold:
         receipt = Receipt(self.receipt_id, replica, record.term, not self._full_disks or replica in self._full_disks)
         call = self.call.with_xdata(Request.SYNC_BEFORE.xdata)
         return [("xattrop", (call, self.loc, XattropKind.GET_AND_SET, {RECEIPT_KEY: receipt.pack()}))]
+
+    # --- locks that fences keep (rules 26 and 27) ---------------------------------------------------------------------
+
+    def _defer_unlock(self, call: Call, replicas: Collection[int]) -> Awaitable[Collection[int]]:
+        return silence_of(self.afr).defer_unlock(replicas, Unlock(InodeLock(self.loc, Flock()), call, DOMAIN))
+
+    def bypass(self, replicas: Collection[int]) -> None:
+        self.bypassed = self.bypassed.union(replicas)
+        for replica in sorted(replicas):
+            self.drop(replica, fail(errno.ENOTCONN, "another client keeps a lock"))
+
+    def _bypass_again(self, busy: list[int]) -> list[int]:
+        """Bypass the busy replicas if the last hold did. Return those to wait for."""
+        memory = silence_of(self.afr).bypassed
+        if busy and memory[self.gfid].issuperset(busy) and self._suffices_without(busy):
+            self.bypass(busy)
+            return []
+        memory.forget(self.gfid)
+        return busy
+
+    def _suffices_without(self, busy: Collection[int]) -> bool:
+        return self.is_majority(self.live.difference(busy, self.afr.replicas.resyncing))
+
+    async def _wait_or_bypass(self, replica: int) -> None:
+        """Wait for the lock on one replica, unless a majority can be locked without it."""
+        afr, call, nodes = self.afr, self.call.with_xdata(Request.PLAIN.xdata), [self.afr.children[replica]]
+        lock, answers = InodeLock(self.loc, Flock()), Answers[Any]()
+        self._locked.add(replica)
+        lock.take(answers, nodes, call, DOMAIN, wait=True)  # without the pre-op, which a withdrawal could overtake
+        withdraw = partial(lock.unlock, Answers(), nodes, call, DOMAIN)
+        waiting = afr.tasks.start(silence_of(afr).gather(answers, withdraw=withdraw))
+        if busy := await self._try_later_replicas(replica, waiting):
+            silence_of(afr).bypassed[self.gfid].update(busy)
+            self.bypass(busy)
+        while not waiting.settled:  # a withdrawal may overtake its request
+            withdraw()
+            await afr.seams.clock.within(afr.laggard_timeout, waiting)
+        if (error := waiting.result()[0].error) is not None:
+            self.drop(replica, error)
+        await self._lock(self.live & {replica}, None)
+
+    async def _try_later_replicas(self, replica: int, waiting: ReplyFuture[Any]) -> Collection[int]:
+        """Keep trying while a lock is `waiting`. Once a majority is locked, return the replicas that are busy.
+
+        A majority is also free for a moment whenever the lock changes hands, so it must stay free for longer than that.
+        """
+        afr, silence, clock = self.afr, silence_of(self.afr), self.afr.seams.clock
+        pause, free_since = 0.75 * afr.laggard_timeout, math.inf
+        while True:
+            pause = max([pause, *map(silence.reply_time, self.live - {replica})])
+            if await clock.within(pause, waiting):
+                return ()
+            later = {each for each in self.live if each > replica and self._suffices_without([replica])}
+            busy, now = [replica, *await self._lock(later, LockCommand.SET)], clock.monotonic()
+            if waiting.settled or not self._suffices_without(busy):
+                free_since = math.inf
+            elif now - free_since > silence.reply_time(replica):
+                return busy
+            else:
+                free_since = min(free_since, now)
+            await self._unlock(later & self._locked)
+            pause = afr.seams.random.uniform(0.2, 0.3) * afr.laggard_timeout  # or two clients could always collide
 
     # --- terms --------------------------------------------------------------------------------------------------------
 

@@ -128,7 +128,7 @@ class Recovery:
         created: list[Gfid] = []
 
         async def heal(gfid: Gfid, removed: Collection[Gfid]) -> None:
-            created.extend((await self.heal(gfid, removed=removed)).created)
+            created.extend((await self.heal(gfid, removed=removed, may_bypass=False)).created)
 
         while waiting:
             await self.top_down(waiting, heal)
@@ -163,7 +163,12 @@ class Recovery:
         return found.union(*[await unverified(afr, each) for each in sorted(afr.replicas.up & afr.suspects.children)])
 
     async def heal(
-        self, gfid: Gfid, verify: bool = False, chosen: int | None = None, removed: Collection[Gfid] = ()
+        self,
+        gfid: Gfid,
+        verify: bool = False,
+        chosen: int | None = None,
+        removed: Collection[Gfid] = (),
+        may_bypass: bool = True,
     ) -> Healed:
         """Bring all online copies of an object into one term. Raise ESTALE if it has been removed.
 
@@ -173,6 +178,8 @@ class Recovery:
         async def operation(transaction: Transaction) -> Healed:
             hold, healed = transaction[gfid], Healed()
             hold.expired, transaction.removed = True, removed
+            if hold.bypassed and not may_bypass:  # the caller will rely on every online copy
+                raise hold.lost()
             with suppress(StaleParent):
                 await self._require_existing(transaction, hold, by_name=False)
                 if verify and len(groups := await equal_members(transaction, hold)) > 1:

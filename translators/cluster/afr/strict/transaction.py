@@ -13,7 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from volgraph.graph import Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, is_outcome_unknown
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.translators.common.descriptors import SHORTAGE
 
@@ -36,6 +36,7 @@ from .holds import (
     seen_in,
     unknown_among,
 )
+from .silence import silence_of
 
 R = TypeVar("R")
 
@@ -139,6 +140,10 @@ class Transaction:
         """Raise `Restart` unless the transaction may write, has holds on these objects, and shares no hold."""
         if self.is_shared or self.read_only or not self.holds.keys() >= set(gfids):
             raise Restart(gfids)
+
+    @property
+    def bypassed(self) -> frozenset[int]:
+        return frozenset[int]().union(*[hold.bypassed for hold in self.holds.values()])
 
     async def commit(self, changed: Sequence[Hold], unchanged: Sequence[Hold] = ()) -> frozenset[int]:
         """Return the replicas that are members of all holds, after making them the holders of the `changed` objects."""
@@ -291,17 +296,33 @@ class Holds:
         failed, attempts = set[int](), 0
         while True:
             transaction = Transaction(self._afr, failed, read_only=read_only)
+            had_fences = bool(self._afr.fencing.fences)
             try:
                 return await self._attempt(transaction, claims, operation)
             except Restart as restart:
                 claims, read_only = dict.fromkeys((*claims, *restart.gfids)), False
-            except QuorumLost:
+            except (QuorumLost, ReplicasDiffer) as error:
                 attempts += 1
-                if transaction.sent or attempts == ATTEMPTS_MAX:
+                is_final = attempts >= ATTEMPTS_MAX or isinstance(error, ReplicasDiffer)
+                if transaction.sent or (is_final and not await self._wait_for_omitted(transaction, had_fences)):
                     raise
                 for hold in transaction.holds.values():
                     failed.update(hold.errors)
                     hold.expired = True
+
+    async def _wait_for_omitted(self, transaction: Transaction, had_fences: bool) -> bool:
+        """Pause, and return True, if an attempt may have failed only for lack of a fenced or bypassed replica.
+
+        Fences and kept locks end with the connection at the latest. No lock is held meanwhile, so other calls continue.
+        """
+        afr = self._afr
+        has_omitted = had_fences or afr.fencing.fences or transaction.bypassed
+        if not has_omitted or afr.tasks.closing or not afr.replicas.quorum.met(afr.replicas.members.active):
+            return False
+        for gfid in transaction.holds:
+            self.expire(gfid)
+        await afr.seams.clock.sleep(afr.laggard_timeout / 2)
+        return True
 
     async def _attempt(
         self, transaction: Transaction, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]
@@ -320,6 +341,9 @@ class Holds:
                 assert transaction.read_only or not queue.hold.read_only, "a hold without a dirty flag is not reused"
                 transaction.holds[gfid], queue.used = queue.hold, True
                 transaction.is_shared |= ticket.claim is not None
+            if self._afr.laggard_timeout and (bypassed := transaction.bypassed):
+                for hold in transaction.holds.values():  # a recovery needs its sink in all of them
+                    hold.bypass(bypassed)
             return await operation(transaction)
         finally:
             closing = [self._close(gfid) for gfid in tickets if not self._may_keep(gfid)]
@@ -434,6 +458,8 @@ class Holds:
         await all_settled([self._close(gfid) for gfid in list(self._queues)])
 
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
+        if self._afr.laggard_timeout:  # the other client may only be trying, and would never find the lock free
+            silence_of(self._afr).bypassed.forget(gfid)
         self.close_soon(gfid)
 
     def child_state_changed(self, child: int) -> None:
