@@ -57,6 +57,12 @@ STILL_LINKED_KEY = "volgraph-still-linked"
 NAMED_ONLY_KEY = "volgraph-named-only"
 """In an open, opendir, inodelk or entrylk: a parked object gives ESTALE. Bricks before 0.4.0 ignore the key."""
 
+COVERED_KEY = "volgraph-covered"
+"""In an internal lookup of an `UNUSABLE` name: report the object of the volume that has the name, as below a mount.
+
+Only the gfid and the type in the reply are valid. ENODATA means that there is none. Older bricks ignore the key.
+"""
+
 
 def removal_xdata(gfid: Gfid, is_parked: bool) -> dict[str, bytes | int]:
     """Return what a reply reports about an object that has lost a name."""

@@ -10,19 +10,22 @@ import errno
 import os
 import stat
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
 from volgraph.graph.healing import Resolution
+from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.sparse import copy_sparse
+from volgraph.graph.sparse import next_data, write_sparse
+from volgraph.translators.common.cluster import range_checksums
 
-from ..mirror.heal.compare import compare_bytes
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
 from ..mirror.query import unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import GfidLocator, find_on, path_of_directory
+from .copying import BLOCK_BYTES, for_each_block
 from .survey import Survey
 
 log = get_logger("afr")
@@ -69,8 +72,34 @@ async def _preserve(afr: ReplicaSet, found: Survey, source: int, loser: int, is_
     if found.is_dir and is_requested:
         await _require_no_other_entries(afr, found, source, loser)
     has_data = pair[loser].is_file and pair[loser].size
-    if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
+    if has_data and not await _have_equal_data(afr, pair):
         await _save(afr, loser, pair[loser])
+
+
+async def _have_equal_data(afr: ReplicaSet, pair: Mapping[int, Iatt]) -> bool:
+    one, other = pair.values()
+    nodes, call, fd = [afr.children[each] for each in pair], afr.replicas.own_call(), Fd(one.gfid)
+
+    async def is_equal(offset: int) -> bool:
+        return len(set(await range_checksums(nodes, call, fd, offset, BLOCK_BYTES))) == 1
+
+    seek = partial(next_data, [(node, call, fd) for node in nodes])
+    return one.size == other.size and await for_each_block(afr, one, seek, is_equal)
+
+
+async def _copy_data(afr: ReplicaSet, replica: int, iatt: Iatt, target: Fd) -> bool:
+    """Copy one replica's data to an empty file of the volume. Return False if it has become shorter."""
+    node, call, source = afr.children[replica], afr.replicas.own_call(), Fd(iatt.gfid, os.O_RDONLY)
+
+    async def copy(offset: int) -> bool:
+        length = min(BLOCK_BYTES, iatt.size - offset)
+        data = await read_in_full(node, call, source, length, offset)
+        await write_sparse(afr, call, target, data, offset)
+        return len(data) == length
+
+    await afr.ftruncate(call, target, iatt.size)
+    is_whole = await for_each_block(afr, iatt, partial(next_data, [(node, call, source)]), copy)
+    return is_whole and (await node.fstat(call, source)).iatt.size >= iatt.size
 
 
 async def _require_no_other_entries(afr: ReplicaSet, found: Survey, source: int, loser: int) -> None:
@@ -91,7 +120,7 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
     await record_conflict_copies(afr, loc.parent, [loc.name])
     await afr.mknod(call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
     try:
-        if not await copy_sparse(node, afr, call, Fd(iatt.gfid, os.O_RDONLY), Fd(gfid, os.O_RDWR), iatt.size):
+        if not await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR)):
             raise OSError(errno.EBUSY, "it was truncated while a conflict copy was saved")
         await afr.setattr(call, Loc(gfid), NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns))
         await afr.fsync(call, Fd(gfid, os.O_RDWR), 0)

@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 import errno
+import os
 import stat as mode_bits
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise, product
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
-from volgraph.graph.errors import ABSENT
+from volgraph.graph import (
+    ROOT_GFID,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    NewAttributes,
+    Outcome,
+    Translator,
+    XattropKind,
+    Xdata,
+    fail,
+)
+from volgraph.graph.errors import ABSENT, UNUSABLE
 from volgraph.graph.helpers import entries_of, read_in_full
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, Rewrite
-from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
+from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
 from ..mirror.changelog import ZEROS, Update
@@ -25,14 +41,21 @@ from ..mirror.heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..mirror.heal.decisions import Step
 from ..mirror.journal import journal_from_above
 from ..mirror.query import query
+from ..mirror.replica_set import ReplicaSet
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, inspecting, seen_in, unknown_among
 from .rules import Action, Record
 from .transaction import Transaction
 
+log = get_logger("afr")
+
+R = TypeVar("R")
+
 BLOCK_BYTES = 256 << 10
 BLOCKS_IN_FLIGHT = 8
 PLACEHOLDER_XATTRS = {RECORD_KEY: rules.PLACEHOLDER.pack(), DIRTY_KEY: ONE}
+ENTRY_ERRORS = (*ABSENT, errno.ENODATA, *filter(None, UNUSABLE))
+"""The errors that concern one name, and not the copy of its directory."""
 
 
 class Image(NamedTuple):
@@ -43,6 +66,15 @@ class Image(NamedTuple):
     entries: Mapping[bytes, Iatt]
     is_edited: bool
     """The file was changed out of band."""
+    unusable: Mapping[bytes, int]
+    """The errno of each name that the brick cannot change. `entries` has the object that it covers, if any."""
+
+    def obstacles(self, source: Image) -> list[bytes]:
+        """Return the unusable names that keep this copy from becoming equal to `source`."""
+        ours, theirs = (
+            {name: iatt.gfid for name, iatt in each.entries.items() if name in self.unusable} for each in (self, source)
+        )
+        return sorted(name for name in self.unusable if ours.get(name) != theirs.get(name))
 
     @property
     def signature(self) -> object:
@@ -52,12 +84,15 @@ class Image(NamedTuple):
 
 
 async def find(hold: Hold, replica: int, loc: Loc) -> tuple[Iatt, CopyState] | None:
-    """Look an object up on one replica. Return None if it is absent."""
-    call = hold.call.with_xdata(Request.PLAIN.xdata)
-    try:
-        reply = await hold.ask(replica, lambda node: node.lookup(call, loc), *ABSENT, errno.ENODATA)
-    except OSError:
-        hold.node(replica)
+    """Look an object up on one replica. Return None if it is absent. An unusable name gives what it covers."""
+    found = await _about_entry(hold, replica, "lookup", Request.PLAIN.xdata, loc)
+    if found.errno in UNUSABLE:
+        if not loc.name:
+            hold.drop(replica, found.error)
+            raise hold.lost()
+        covered = await _covered_object(hold, replica, loc, found.errno)
+        return None if covered is None else (covered, CopyState())
+    if (reply := found.value) is None:
         return None
     return reply.iatt, CopyState.unpack((reply.xdata or {}).get(STRICT_KEY))
 
@@ -70,23 +105,73 @@ async def park(hold: Hold, replica: int, name: bytes, is_dir: bool, sources: Col
     await hold.ask(replica, lambda node: node.rmdir(call, loc) if is_dir else node.unlink(call, loc))
 
 
-async def own_entries(hold: Hold, replica: int) -> dict[bytes, Iatt]:
-    """List one copy of a directory. Entries that were added out of band are set aside, except for `lost+found`."""
-    entries, force = dict[bytes, Iatt](), hold.call.with_xdata(Request.FORCE.xdata)
+async def _about_entry(hold: Hold, replica: int, fop: str, xdata: Xdata, loc: Loc) -> Outcome[Any]:
+    """Send a request about an entry. The replica leaves only if it fails with none of the `ENTRY_ERRORS`."""
+    node, call = hold.node(replica), hold.call.with_xdata(xdata)
+    try:
+        return Outcome(node, await hold.ask(replica, lambda node: getattr(node, fop)(call, loc), *ENTRY_ERRORS))
+    except OSError as error:
+        return Outcome(hold.node(replica), error=error)
+
+
+async def own_entries(hold: Hold, replica: int) -> tuple[dict[bytes, Iatt], dict[bytes, int]]:
+    """Return `Image.entries` and `Image.unusable` for one copy of a directory.
+
+    Entries that were added out of band are set aside if possible, except for `lost+found`.
+    """
+    entries, unusable = dict[bytes, Iatt](), dict[bytes, int]()
 
     async def examine(loc: Loc) -> None:
-        if (found := await find(hold, replica, loc)) is not None:
-            entries[loc.name] = found[0]
-            return
-        hold.afr.heal_log.record(Step.SET_ASIDE, loc, [replica], (), "it was added directly on the brick")
-        await hold.ask(replica, lambda node: node.unlink(force, loc))
+        found = await _about_entry(hold, replica, "lookup", Request.PLAIN.xdata, loc)
+        if found.ok:
+            entries[loc.name] = found.reply.iatt
+        elif found.errno in UNUSABLE:
+            unusable[loc.name] = found.errno
+            if (covered := await _covered_object(hold, replica, loc, found.errno)) is not None:
+                entries[loc.name] = covered
+        elif (moved := await _about_entry(hold, replica, "unlink", Request.FORCE.xdata, loc)).errno in UNUSABLE:
+            unusable[loc.name] = moved.errno
+        elif moved.ok:
+            hold.afr.heal_log.record(Step.SET_ASIDE, loc, [replica], (), "it was added directly on the brick")
 
     for entry in await hold.ask(replica, lambda node: entries_of(node, hold.call, hold.gfid, True)):
         if entry.iatt is not None:
             entries[entry.name] = entry.iatt
         elif (hold.gfid, entry.name) != (ROOT_GFID, b"lost+found"):
             await examine(Loc(parent=hold.gfid, name=entry.name))
-    return entries
+    for name, code in unusable.items():
+        log.info(
+            "%s: on %s, %s", hold.afr.name, hold.afr.replicas.name_of(replica), _unusable_error(name, code).strerror
+        )
+    return entries, unusable
+
+
+async def _covered_object(hold: Hold, replica: int, loc: Loc, code: int) -> Iatt | None:
+    """Return the object of the volume that an unusable entry covers or has replaced, or None if there is none.
+
+    A replica that cannot tell leaves the hold: as a source, it would make the others lose that object.
+    """
+    covered: Outcome[LookedUp] = await _about_entry(hold, replica, "lookup", {COVERED_KEY: 1}, loc)
+    if covered.ok:
+        return covered.reply.iatt
+    if covered.errno in UNUSABLE:
+        hold.drop(replica, _unusable_error(loc.name, code))
+        raise hold.lost()
+    for other in sorted(hold.seen.keys() - {replica}):
+        with suppress(QuorumLost):
+            theirs: Outcome[LookedUp] = await _about_entry(hold, other, "lookup", Request.PLAIN.xdata, loc)
+            if theirs.ok:
+                ours = await _about_entry(
+                    hold, replica, "lookup", Request.REPORT_LOSS.xdata, Loc(theirs.reply.iatt.gfid)
+                )
+                if not ours.ok and ours.errno not in ABSENT:
+                    return theirs.reply.iatt
+    hold.node(replica)
+    return None
+
+
+def _unusable_error(name: bytes, code: int) -> OSError:
+    return OSError(code, f"{os.fsdecode(name)!r} is skipped: {UNUSABLE[code]}")
 
 
 def set_aside(call: Call, gfid: Gfid, node: Translator) -> Awaitable[object]:
@@ -123,6 +208,45 @@ async def equal_members(transaction: Transaction, hold: Hold) -> list[frozenset[
     return groups
 
 
+async def for_each_block(
+    afr: ReplicaSet, file: Iatt, seek: Callable[[int, int], Awaitable[int]], work: Callable[[int], Awaitable[bool]]
+) -> bool:
+    """Run `work` on the offsets of a file's blocks, concurrently, until it returns False. Return whether it never did.
+
+    `seek` returns the first offset of a range that is not in a hole, or its end. Each seek depends on the one before,
+    so a sparse file is split into several ranges, which advance together.
+    """
+    size, succeeded = file.size if file.is_file else 0, True
+    is_sparse = size > BLOCK_BYTES and file.blocks * 512 < size
+    starts = {size: 0} if size else {}  # the ranges that are left, by their ends
+
+    async def run(offset: int) -> None:
+        nonlocal succeeded
+        if not await work(offset):
+            succeeded = False
+
+    async def skip_hole(end: int) -> None:
+        starts[end] = await seek(starts[end], end)
+
+    async with open_window(BLOCKS_IN_FLIGHT if size > BLOCK_BYTES else 1) as window:
+        while starts and succeeded:
+            if is_sparse:
+                await run_concurrently(skip_hole, sorted(starts))
+            for end, offset in sorted(starts.items()):
+                if offset and afr.tasks.closing:
+                    raise fail(errno.ENOTCONN, f"{afr.name}: the graph is closing")
+                if offset < end:
+                    await window.start(partial(run, offset))
+                starts[end] = start = offset + BLOCK_BYTES
+                half = (end - start) // (2 * BLOCK_BYTES) * BLOCK_BYTES
+                if start >= end:
+                    del starts[end]
+                elif is_sparse and half and len(starts) < BLOCKS_IN_FLIGHT:
+                    starts |= {start + half: start, end: start + half}
+            await checkpoint()
+    return succeeded
+
+
 class Copier:
     """Makes copies of one object equal to that on `source`. A replica that fails leaves the hold."""
 
@@ -157,8 +281,9 @@ class Copier:
             found = await hold.ask(replica, lambda node: node.lookup(call, hold.loc))
             xdata = dict(found.xdata or {})
             is_edited = xdata.pop(DRIFT_KEY, None) == CHANGED and not CopyState.unpack(xdata.get(STRICT_KEY)).unverified
-            entries = await own_entries(hold, replica) if found.iatt.is_dir else {}
-            self._images[replica] = Image(found.iatt, own_xattrs(hold.afr.replicas.keys, xdata), entries, is_edited)
+            entries, unusable = await own_entries(hold, replica) if found.iatt.is_dir else ({}, {})
+            xattrs = own_xattrs(hold.afr.replicas.keys, xdata)
+            self._images[replica] = Image(found.iatt, xattrs, entries, is_edited, unusable)
         return self._images[replica]
 
     async def choose_among_dirty(self, candidates: Collection[int]) -> None:
@@ -204,11 +329,7 @@ class Copier:
         good, image = await self.image(self.source), await self.image(replica)
         if good.signature != image.signature:
             return False
-        async with aclosing(self._blocks(replica, good.iatt)) as offsets:
-            async for offset in offsets:
-                if await self._block_differs(replica, offset):
-                    return False
-        return True
+        return await self._for_each_block(replica, good.iatt, partial(self._is_block_equal, replica))
 
     async def find_sinks(self, replicas: Collection[int]) -> set[int]:
         """Return the replicas whose copy is partial, has failed to sync, or differs from the source."""
@@ -218,8 +339,16 @@ class Copier:
                 is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
                 if replica in self.failed_syncs or not (is_complete and await self.is_equal(replica)):
                     sinks.add(replica)
+                    await self._require_no_obstacle(replica)
             hold.node(self.source)
         return sinks
+
+    async def _require_no_obstacle(self, sink: int) -> None:
+        """Leave a copy stale, and not partial, if an unusable entry would have to change."""
+        if self._hold.is_dir:
+            old = await self.image(sink)
+            if names := old.obstacles(await self.image(self.source)):
+                self._hold.drop(sink, _unusable_error(names[0], old.unusable[names[0]]))
 
     async def for_each(self, work: Callable[[Action, int], Awaitable[None]], step: rules.Step) -> None:
         """Run `work` on the replicas of a step. Only the failure of the source stops the recovery."""
@@ -243,10 +372,7 @@ class Copier:
             await self.set_entries(sink, old.entries, good.entries)
         elif good.iatt.is_file:
             await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size))
-            limit = BLOCKS_IN_FLIGHT if good.iatt.size > BLOCK_BYTES else 1
-            async with open_window(limit) as window, aclosing(self._blocks(sink, good.iatt)) as offsets:
-                async for offset in offsets:
-                    await window.start(partial(self._copy_block, sink, offset, offset >= old.iatt.size))
+            await self._for_each_block(sink, good.iatt, partial(self._copy_block, sink, old.iatt.size))
         await self._copy_attributes(sink, good, old)
         await self._announce(sink, Rewrite.END)
 
@@ -284,18 +410,37 @@ class Copier:
                 images[replica] = await self.image(replica)
         if not hold.is_dir:
             return frozenset(replica for replica, image in images.items() if not image.is_edited)
+        return await self._intact_directories({each: images[each] for each in self.viable(images) or images})
+
+    def viable(self, sources: Collection[int]) -> frozenset[int]:
+        """Exclude the sources that too few copies could equal, given the unusable entries that have been seen."""
+        hold, images, excluded = self._hold, self._images, set[int]()
+        for source in images.keys() & sources:
+            blocked = {each for each, image in images.items() if image.obstacles(images[source])}
+            if blocked and not hold.is_majority(hold.live - blocked):
+                excluded.add(source)
+        return frozenset(sources) - excluded
+
+    async def _intact_directories(self, images: Mapping[int, Image]) -> frozenset[int]:
         names = {each: {(name, iatt.gfid) for name, iatt in image.entries.items()} for each, image in images.items()}
         disputed = {gfid for ours in names.values() for theirs in names.values() for _, gfid in ours - theirs}
         ranks = {}
         for replica, ours in names.items():
             votes = sum(ours == theirs for theirs in names.values())
             with suppress(QuorumLost):
-                found = [await find(hold, replica, Loc(gfid)) for gfid in sorted(disputed)]
-                named = [iatt for iatt, state in filter(None, found) if not state.parked]
+                named = await self._named_among(replica, disputed)
                 # An `rm` leaves fewer objects with a name, and an `mv` advances the ctime of what it moves.
                 ranks[replica] = votes, len(named), -sum(iatt.ctime_ns for iatt in named)
         best = max(ranks, key=ranks.__getitem__, default=None)
         return frozenset(replica for replica in ranks if best is not None and names[replica] == names[best])
+
+    async def _named_among(self, replica: int, gfids: Collection[Gfid]) -> list[Iatt]:
+        named = []
+        for gfid in sorted(gfids):
+            found = await _about_entry(self._hold, replica, "lookup", Request.PLAIN.xdata, Loc(gfid))
+            if found.ok and not CopyState.unpack((found.reply.xdata or {}).get(STRICT_KEY)).parked:
+                named.append(found.reply.iatt)
+        return named
 
     async def check_removals(self, sinks: Collection[int]) -> None:
         """Drop the source if an entry that the sinks would lose was removed from it out of band."""
@@ -323,36 +468,40 @@ class Copier:
 
     # --- data ---------------------------------------------------------------------------------------------------------
 
-    async def _blocks(self, replica: int, good: Iatt) -> AsyncGenerator[int]:
-        """Yield the offset of each block of a file, unless it is a hole in both copies."""
-        hold, offset, size = self._hold, 0, good.size if good.is_file else 0
-        while offset < size:
-            if offset and hold.afr.tasks.closing:
-                raise fail(errno.ENOTCONN, f"{hold.afr.name}: the graph is closing")
-            yield offset
-            await checkpoint()
-            offset += BLOCK_BYTES
-            if good.blocks * 512 < size:
-                files = [(hold.node(each), self._call, self._fd) for each in (self.source, replica)]
-                offset = await next_data(files, offset, size)
-
-    async def _block_differs(self, replica: int, offset: int) -> bool:
-        hold, args = self._hold, (self._call, self._fd, offset, BLOCK_BYTES)
-        sums = await hold.round((self.source, replica), lambda each: hold.node(each).rchecksum(*args))
-        if len(sums) < 2:
+    async def _ask_both(self, replica: int, request: Callable[[Translator], Awaitable[R]]) -> list[R]:
+        hold, both = self._hold, {self.source, replica}
+        replies = await hold.round(both, lambda each: request(hold.node(each)))
+        if replies.keys() != both:
             raise hold.lost()
-        return bool(sums[self.source].strong != sums[replica].strong)
+        return [*replies.values()]
 
-    async def _copy_block(self, sink: int, offset: int, is_hole: bool) -> None:
-        hold, call, fd = self._hold, self._call, self._fd
-        if not is_hole and sink not in self.failed_syncs and not await self._block_differs(sink, offset):
-            return
+    async def _for_each_block(self, replica: int, good: Iatt, work: Callable[[int], Awaitable[bool]]) -> bool:
+        """Skip only what is a hole in both copies."""
+
+        async def seek(start: int, end: int) -> int:
+            return min(
+                await self._ask_both(replica, lambda node: next_data([(node, self._call, self._fd)], start, end))
+            )
+
+        return await for_each_block(self._hold.afr, good, seek, work)
+
+    async def _is_block_equal(self, replica: int, offset: int) -> bool:
+        ours, theirs = await self._ask_both(
+            replica, lambda node: node.rchecksum(self._call, self._fd, offset, BLOCK_BYTES)
+        )
+        return ours.strong == theirs.strong
+
+    async def _copy_block(self, sink: int, old_size: int, offset: int) -> bool:
+        hold, call, fd, is_hole = self._hold, self._call, self._fd, offset >= old_size
+        if not is_hole and sink not in self.failed_syncs and await self._is_block_equal(sink, offset):
+            return True
         data = bytes(await hold.ask(self.source, lambda node: read_in_full(node, call, fd, BLOCK_BYTES, offset)))
         if not is_hole or data != bytes(len(data)):
             written = await hold.ask(sink, lambda node: node.writev(call, fd, data, offset))
             if written.count < len(data):
                 hold.drop(sink, fail(errno.ENOSPC))
                 raise hold.lost()
+        return True
 
     # --- attributes ---------------------------------------------------------------------------------------------------
 

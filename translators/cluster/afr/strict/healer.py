@@ -14,7 +14,7 @@ from functools import partial
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, XattropKind, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ABSENT, DAMAGED
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import HealCode, HealItem, HealReport, Resolution
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
@@ -96,7 +96,9 @@ class StrictHealer(HealService):
         if full or found is None:
             found = {ROOT_GFID, *(found or ())}
             async for directory in walk(
-                afr.replicas.children_up, afr.replicas.own_call(), skips=lambda _, error: error.errno in DAMAGED
+                afr.replicas.children_up,
+                afr.replicas.own_call(),
+                skips=lambda _, error: error.errno in (*DAMAGED, *UNUSABLE),
             ):
                 found.update(iatt.gfid for iatt in directory.objects)
         for replica in sorted(afr.suspects.children & afr.replicas.up):
@@ -331,7 +333,8 @@ class HealRun:
     @property
     def has_checked_all(self) -> bool:
         """Whether no error may have hidden a difference between copies."""
-        return not self.unknown and all(code in DEFINITE for item in self.left.values() for _, code in item.errors)
+        codes = {code for item in self.left.values() for _, code in item.errors}
+        return not self.unknown and codes.issubset(DEFINITE) and codes.isdisjoint(UNUSABLE)
 
     def has_completed(self, replica: int) -> bool:
         name = self._afr.replicas.name_of(replica)

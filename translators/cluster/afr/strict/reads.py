@@ -24,6 +24,7 @@ from volgraph.graph import (
     Loc,
     LookedUp,
     Outcome,
+    ReadyReply,
     Xdata,
     fail,
 )
@@ -51,7 +52,7 @@ log = get_logger("afr")
 
 R = TypeVar("R")
 
-FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, errno.EBADFD, *DAMAGED))
+FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, errno.EBADFD, errno.EXDEV, *DAMAGED))
 """The errors that concern one replica. Any other is the answer to the read."""
 LOOKUPS_MAX = 16
 """How often a name is looked up while other clients keep replacing its object."""
@@ -120,7 +121,10 @@ class Reader:
     ) -> tuple[int, Outcome[R]]:
         replica = prefer if prefer is not None and prefer in replicas else self._afr.read_child(replicas, gfid)
         try:
-            return replica, Outcome(self._afr.children[replica], await ask(replica))
+            reply = (
+                self._afr.fencing.ask(replica, lambda _: ask(replica)) if self._afr.laggard_timeout else ask(replica)
+            )
+            return replica, Outcome(self._afr.children[replica], await reply)
         except OSError as error:
             return replica, Outcome(self._afr.children[replica], error=error)
 
@@ -195,9 +199,9 @@ class Reader:
     async def current(self, loc: Loc) -> frozenset[int]:
         """Return replicas that have a current copy, or recently had."""
 
-        async def any_member(replica: int) -> frozenset[int]:
+        def any_member(replica: int) -> ReadyReply[frozenset[int]]:
             hold = self._holds.held(loc.gfid)
-            return frozenset([replica] if hold is None else hold.members)
+            return ReadyReply(frozenset([replica] if hold is None else hold.members))
 
         if self._holds.held(loc.gfid) is not None:
             return await self.read(loc, any_member)
@@ -295,7 +299,9 @@ class Reader:
         async def ask(replica: int) -> tuple[Outcome[LookedUp], Lookups]:
             outcomes = await query(afr, call, entry, afr.replicas.up | {replica})
             if (error := outcomes[replica].error) is not None and error.errno in FAILURES:
-                raise error
+                is_foreign = error.errno == errno.EXDEV and not any(each.ok for each in outcomes.values())
+                if not is_foreign:
+                    raise error
             return outcomes[replica], outcomes
 
         return await self.read(Loc(entry.parent), ask, frozenset([entry.name]))

@@ -9,7 +9,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, Request
+from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, Request
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from ..mirror.assembly import Assembly
@@ -20,14 +20,15 @@ from ..mirror.members import Reject, State
 from ..mirror.membership.reconfigure import (
     clear_markers,
     foreign,
-    has_files,
     identities_on,
     needing_only,
     report_possible_loss,
     require_acceptable,
+    root_names,
     tombstones_on,
     write_lists,
 )
+from ..mirror.query import query
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import walk
 from .rules import PLACEHOLDER
@@ -41,7 +42,7 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
     members, member = afr.replicas.members, afr.replicas.members[child]
     is_known = member.state is State.ONLINE or member.is_rejected(Reject.SUPERSEDED)
     is_known = is_known or bool(await identities_on(afr, child) and await foreign(afr, child, others) is None)
-    if not is_known and await has_files(afr, child):
+    if not is_known and await _has_files(afr, child):
         raise refusal(
             errno.ENOTEMPTY,
             f"{member.name} is not accepted: it has files from outside {afr.name}, which strict-writes cannot merge",
@@ -67,6 +68,15 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
         monitor.probe(each)
 
 
+async def _has_files(afr: ReplicaSet, replica: int) -> bool:
+    """Return whether a root has entries, apart from mount points and subvolumes, which no heal touches."""
+    for name in sorted(await root_names(afr, replica)):
+        lookups = await query(afr, afr.replicas.own_call(), Loc(parent=ROOT_GFID, name=name), [replica])
+        if lookups[replica].errno != errno.EXDEV:
+            return True
+    return False
+
+
 async def invalidate(afr: ReplicaSet, replica: int) -> None:
     """Make every copy on a disk that does not serve yet a dirty placeholder, because it may have forgotten ballots.
 
@@ -81,5 +91,5 @@ async def invalidate(afr: ReplicaSet, replica: int) -> None:
 
     await store(ROOT_GFID)
     for top in ROOT_GFID, PARKING_GFID:
-        async for directory in walk([node], call, top, needs_all=True):
+        async for directory in walk([node], call.with_xdata({COVERED_KEY: 1}), top, needs_all=True):
             await run_concurrently(store, [iatt.gfid for iatt in directory.objects])

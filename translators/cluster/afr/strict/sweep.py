@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeAlias
 
 from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Loc, ReplyFuture
-from volgraph.graph.errors import ABSENT
+from volgraph.graph.errors import ABSENT, UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
@@ -21,7 +21,7 @@ from . import rules
 from .copying import find, own_entries, park, set_aside
 from .holds import Seen, ask_each, inspecting
 from .recovery import Recovery
-from .transaction import Holds, Transaction
+from .transaction import ATTEMPTS_MAX, Holds, Transaction
 
 log = get_logger("afr")
 
@@ -91,12 +91,23 @@ class Sweeper:
 
     async def sweep(self) -> int:
         """Destroy what no online replica names, and return the number of objects."""
-        destroyed, has_more = 0, True
+        attempts = 0
+        while True:
+            epoch, attempts = self._afr.replicas.epoch, attempts + 1
+            try:
+                return await self._sweep()
+            except OSError as error:  # a call may be waiting for it, and must survive a replica that comes or goes
+                is_outage = error.errno == errno.ENOTCONN or epoch != self._afr.replicas.epoch
+                if not is_outage or attempts == ATTEMPTS_MAX:
+                    raise
+
+    async def _sweep(self) -> int:
+        destroyed, kept, has_more = set[Gfid](), set[Gfid](), True
         while has_more and (removed := await self._removed()):
-            parked_entries: list[Gfid] = []
-            await run_concurrently(partial(self._destroy, removed, parked_entries), sorted(removed))
-            destroyed, has_more = destroyed + len(removed), bool(parked_entries)
-        return destroyed
+            emptied: list[Gfid] = []
+            await run_concurrently(partial(self._destroy, removed, emptied, kept), sorted(removed.keys() - kept))
+            destroyed, has_more = destroyed | removed.keys(), bool(emptied)
+        return len(destroyed - kept)
 
     async def _removed(self) -> Parked:
         """Return the objects whose removal is decided and durable.
@@ -140,7 +151,7 @@ class Sweeper:
         async def check(gfid: Gfid) -> None:
             lookups = await query(afr, afr.replicas.own_call(), Loc(gfid), replicas - parked[gfid].keys())
             found, _, unknown = lookups.partition()
-            if found:
+            if found or any(error.errno in UNUSABLE for error in unknown.values()):
                 del parked[gfid]
             elif unknown:
                 raise unchecked_error(afr, unknown)
@@ -164,7 +175,8 @@ class Sweeper:
         if root.record.term < ballot:
             await root.begin_term(root.members, above=ballot)
 
-    async def _destroy(self, removed: Parked, emptied: list[Gfid], gfid: Gfid) -> None:
+    async def _destroy(self, removed: Parked, emptied: list[Gfid], kept: set[Gfid], gfid: Gfid) -> None:
+        """Destroy one object. A directory is added to `emptied` if it had entries, and to `kept` if one is unusable."""
         afr, entries, call = self._afr, removed[gfid], self._afr.replicas.own_call()
         fop = "rmdir" if any(entry.iatt and entry.iatt.is_dir for entry in entries.values()) else "unlink"
 
@@ -179,9 +191,13 @@ class Sweeper:
             hold = transaction[gfid]
             hold.keep_dirty(replica)
             if await find(hold, replica, Loc(parent=PARKING_GFID, name=entries[replica].name)):
-                for name, iatt in (await own_entries(hold, replica)).items():
-                    await park(hold, replica, name, iatt.is_dir)
-                await destroy(replica)
+                children, unusable = await own_entries(hold, replica)
+                for name in sorted(children.keys() - unusable.keys()):
+                    await park(hold, replica, name, children[name].is_dir)
+                if unusable:
+                    kept.add(gfid)
+                else:
+                    await afr.fencing.ask(replica, lambda _: destroy(replica))
 
         if absent := afr.replicas.up - entries.keys():  # its removal there may have been a mistaken `rm`
             await ask_each(afr, absent, lambda each: set_aside(call, gfid, afr.children[each]))

@@ -65,6 +65,8 @@ class Handles:
     """1 for each handle directory that exists or once existed, indexed by the first two bytes of the gfid."""
     _before_repair: dict[bytes, int] = field(factory=dict, init=False)
     """The ctimes that `about_to_repair` saved, by the first two bytes of the gfid."""
+    searches: dict[Place, list[Gfid]] = field(factory=dict, init=False)
+    """The results of `find_covered`. An empty list is a search in progress, and the null gfid means none."""
 
     def stat(self, gfid: Gfid) -> os.stat_result | None:
         """Stat the handle itself, or return None if there is none. Except for a directory, this stats the object."""
@@ -163,6 +165,7 @@ class Handles:
         `commit` then replaces the old handle atomically, so the directory is never without one.
         """
         self.prepare(gfid)
+        self.searches.pop(place, None)
         staged = NEW + b"/" + gfid.text.encode() + suffix
         with suppress(FileNotFoundError):
             self.disk.unlink(staged, dir_fd=self.fd)
@@ -175,6 +178,7 @@ class Handles:
     def point(self, gfid: Gfid, place: Place) -> None:
         """Create or retarget the handle of a directory."""
         name = self.prepare(gfid)
+        self.searches.pop(place, None)
         try:
             self.disk.symlink(_target(place), name, dir_fd=self.fd)
         except FileExistsError:
@@ -292,6 +296,8 @@ class Directories:
 
         The caller must close the descriptor or add it to this cache. The handle symlinks are resolved here because the
         kernel follows at most 40. No component is followed if it is a symlink.
+
+        Raises EXDEV if a mount is in the way, since the directory may exist below it.
         """
         names: list[bytes] = []
         above = gfid
@@ -309,10 +315,13 @@ class Directories:
                     self.disk.close(fd)
                 fd = below
         except OSError as error:
-            if fd != start:
-                self.disk.close(fd)
+            try:
+                is_covered = fd != start and self.disk.fstat(fd).st_dev != self.disk.fstat(start).st_dev
+            finally:
+                if fd != start:
+                    self.disk.close(fd)
             if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
-                raise fail(errno.ESTALE, gfid.text) from error
+                raise fail(errno.EXDEV if is_covered else errno.ESTALE, gfid.text) from error
             raise
         return fd
 

@@ -17,18 +17,23 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain, groupby
 from stat import S_IFREG
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entries, Entry, Gfid
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entries, Entry, Gfid, Iatt, LookedUp, fail
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.common.nameless import Nameless, encode_page
 from volgraph.translators.storage.changelog import INDEXES, XATTROP
 
 from .brick import Brick
 from .handles import DEPTH_MAX, handle_name, is_directory_handle
-from .paths import NOWHERE, itself, where
+from .paths import NOWHERE, Place, itself, where
 
+log = get_logger("posix")
+
+INACCESSIBLE = (errno.EACCES, errno.EPERM, errno.EXDEV)
+"""The errors for an object that is closed to this user, or below a mount. The sweep leaves it as it is."""
 SLICE = 64
 """The number of handles checked between yields."""
 PAGE_HANDLES = 512
@@ -41,18 +46,18 @@ def sweep(brick: Brick) -> Iterator[None]:
         if gfid is None:
             yield
             continue
-        with suppress(PermissionError):  # inaccessible to this user: leave the object as it is
+        with ignoring(log, *INACCESSIBLE):
             _check(brick, gfid)
     last = Gfid()
     while known := brick.metadata.gfids(last, SLICE):
         for gfid in known:
-            with suppress(PermissionError):
+            with ignoring(log, *INACCESSIBLE):
                 _check_row(brick, gfid)
         last = known[-1]
         yield
     if not brick.index.listed[XATTROP]:
         for gfid in brick.missed.files():
-            with suppress(PermissionError):
+            with ignoring(log, *INACCESSIBLE):
                 _check_row(brick, gfid)
             yield
     brick.owner.swept = True
@@ -101,6 +106,25 @@ def unverified_page(brick: Brick, offset: int, count: int) -> Entries:
             if gfid >= start and brick.parking.is_unverified(gfid) and brick.find_nameless(gfid) is None:
                 entries.append(Entry(gfid.text.encode(), int.from_bytes(gfid[:7], "big") + 1, S_IFREG >> 12))
     return Entries(entries, end=True)
+
+
+def find_covered(brick: Brick, place: Place, inode: int | None) -> LookedUp:
+    """Search the handles for the object at a name that cannot be examined. Raise ENODATA if there is none.
+
+    `inode` is the number in the entry, or None if that is a directory. This may run on any thread.
+    """
+    handles, gfids = brick.handles, filter(None, _handles(brick))
+    if inode is not None:
+        for gfid in gfids:
+            if (st := handles.stat(gfid)) is not None and st.st_ino == inode:
+                return LookedUp(Iatt(gfid, st))
+        raise fail(errno.ENODATA, place[1])
+    result = handles.searches.setdefault(place, [])
+    if not result or (result[-1] != NULL_GFID and handles.place(result[-1]) != place):
+        result.append(next((gfid for gfid in gfids if handles.place(gfid) == place), NULL_GFID))
+    if result[-1] == NULL_GFID:
+        raise fail(errno.ENODATA, place[1])
+    return LookedUp(Iatt(result[-1], brick.disk.fstat(brick.fd)))
 
 
 def drop_nameless(brick: Brick, gfid: Gfid) -> None:
@@ -184,7 +208,7 @@ def _directory_exists(brick: Brick, gfid: Gfid) -> bool:
         for below in reversed(ancestry[:-1]):
             _recognise(brick, below)
     except OSError as error:
-        if error.errno not in (errno.ESTALE, errno.ENOTDIR, errno.EXDEV, errno.ENOENT, errno.ELOOP):
+        if error.errno not in (errno.ESTALE, errno.ENOTDIR, errno.ENOENT, errno.ELOOP):
             raise
         return False
     return True

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 
@@ -39,9 +39,10 @@ from volgraph.graph.features import (
     resolve_by_lookups,
     unresolved,
 )
+from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import check_expected
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, removal_xdata
+from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, removal_xdata
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
@@ -63,6 +64,7 @@ from ..disk.access_checks import retry_with_owner_access
 from ..disk.brick import Brick
 from ..disk.create import Build, Creation, remove_tree
 from ..disk.paths import READ_DIRECTORY, Found, Place, attempt_if_empty, is_gone, link_to, where
+from ..disk.recovery import find_covered
 from ..fds import OPEN_FLAGS, OpenFile
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
@@ -85,7 +87,7 @@ class EntryFops:
     _last_serial: int = field(init=False, default=0)
 
     @retry_with_owner_access
-    def lookup(self, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
+    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
         """Look up an object by name or by gfid.
 
         Raises ENODATA if the object was added out of band and has no gfid, and the call's xdata offers none.
@@ -99,14 +101,36 @@ class EntryFops:
         parent_fd = self._parking(call, loc) if loc.parent == PARKING_GFID else self._parent(loc)
         if call.uid:
             access_checks.check_search(brick, call, parent_fd)
-        found = brick.find_and_repair(loc.parent, parent_fd, loc.name)
+        try:
+            found = brick.find_and_repair(loc.parent, parent_fd, loc.name)
+        except OSError as error:
+            if error.errno != errno.EXDEV or not (call.internal and call.asked(COVERED_KEY)):
+                raise
+            return self._lookup_covered(parent_fd, loc)
         if call.internal and access_checks.is_closed_to_healers(brick, found):
+            if call.asked(COVERED_KEY):
+                return self.node.in_background([], find_covered, brick, (loc.parent, loc.name), None)
             raise fail(errno.EACCES, os.fsdecode(loc.name))
         if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
             raise fail(errno.ENODATA, os.fsdecode(loc.name))
         iatt = found.iatt
         answers = self._reply_xdata(call, found, iatt, (loc.parent, loc.name))
         return ReadyReply(LookedUp(iatt, self._parent_iatt(call, loc.parent, parent_fd), answers))
+
+    def _lookup_covered(self, parent_fd: int, loc: Loc) -> Awaitable[LookedUp]:
+        """Look up the object below a mount point. A btrfs subvolume is an entry of its own, and covers nothing."""
+        brick, disk = self.node.brick, self.node.disk
+        fd = disk.open(b".", READ_DIRECTORY, dir_fd=parent_fd)
+        try:
+            with disk.scandir(fd) as entries:
+                entry = next((each for each in entries if os.fsencode(each.name) == loc.name), None)
+                inode = None if entry is None or entry.is_dir(follow_symlinks=False) else entry.inode()
+        finally:
+            disk.close(fd)
+        path = os.path.join(disk.readlink(link_to(parent_fd)), loc.name)
+        if path not in types_by_mount_point(disk.mounts()):
+            raise fail(errno.ENODATA, loc.name)
+        return self.node.in_background([], find_covered, brick, (loc.parent, loc.name), inode)
 
     def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
         if gfid in _VIRTUAL:
