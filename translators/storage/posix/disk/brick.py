@@ -619,14 +619,19 @@ class Brick:
                     self.handles.commit(source.gfid, staged)
             finally:
                 if source.gfid != NULL_GFID:
-                    if new_parent != PARKING_GFID:  # the next start repairs the handles of parked objects
-                        self.unsynced_handles.named(new_parent, source.gfid)
-                        if old_parent != new_parent:
-                            self.unsynced_handles.named(old_parent, source.gfid)
+                    self._track_renamed_handle(source, old_parent, new_parent)
                     at = where(self.fd, handle_name(source.gfid))
                     self.ballast.lend(partial(self.metadata.after_rename, source, at, old, new))
         if failed is not None:
             raise failed
+
+    def _track_renamed_handle(self, source: Found, old_parent: Gfid, new_parent: Gfid) -> None:
+        """Have both directories sync a handle. That of a file has not changed, and may already be durable."""
+        if new_parent == PARKING_GFID:  # the next start repairs the handles of parked objects
+            return
+        if source.is_dir or old_parent == PARKING_GFID or self.unsynced_handles.has(old_parent, source.gfid):
+            for parent in (new_parent, old_parent):
+                self.unsynced_handles.named(parent, source.gfid)
 
     # --- removed objects ---------------------------------------------------------------------------------------------
 

@@ -402,6 +402,9 @@ class UnsyncedHandles:
             self._named.clear()
             self._count, self._overflow = 0, self._number
 
+    def has(self, parent: Gfid, gfid: Gfid) -> bool:
+        return gfid in self._named.get(parent, ())
+
     def parents(self, gfid: Gfid) -> list[Gfid]:
         """Return the directories in which an object has an unsynced name."""
         return [parent for parent, there in self._named.items() if gfid in there]
