@@ -21,6 +21,7 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.xdata import CLIENTS_KEY, STRICT_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 from volgraph.translators.common.parking import (
+    COVERED_KEY,
     PARKING_GFID,
     RECEIPT_KEY,
     RECORD_KEY,
@@ -185,7 +186,7 @@ async def _remove_records(brick: Translator) -> None:
     keys = RECEIPT_KEY, RECORD_KEY, DIRTY_KEY
     for key in keys:
         await _remove(brick, ROOT_GFID, key)
-    async for directory in walk([brick], CALL.with_xdata(dict.fromkeys(keys, 0)), needs_all=True):
+    async for directory in walk([brick], CALL.with_xdata({**dict.fromkeys(keys, 0), COVERED_KEY: 1}), needs_all=True):
         for entry, key in product(directory.entries, keys):
             if entry.gfid and key in (entry.xdata or ()):
                 await _remove(brick, entry.gfid, key)

@@ -33,7 +33,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import ABSENT, outcome_unknown
+from volgraph.graph.errors import ABSENT, UNUSABLE, outcome_unknown
 from volgraph.graph.features import Step, features_of, send_compound
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY
@@ -128,7 +128,7 @@ def seen_in(afr: ReplicaSet, outcomes: Lookups, gfid: Gfid) -> dict[int, Seen]:
 
 def unknown_among(errors: Mapping[int, OSError]) -> dict[int, OSError]:
     """Return the errors that may hide a usable copy. A damaged one is known to need a heal."""
-    return {replica: error for replica, error in errors.items() if error.errno not in DEFINITE}
+    return {each: error for each, error in errors.items() if error.errno not in DEFINITE or error.errno in UNUSABLE}
 
 
 def copies_in(seen: Mapping[int, Seen]) -> Copies:

@@ -400,7 +400,7 @@ class Recovery:
         copier = Copier(transaction, hold, self._afr.choice.of(working & hold.members or working, hold.gfid))
         intact = await copier.intact(sources & hold.members or sources)
         candidates = intact.difference(failed)
-        if awaited := _awaited_sources(hold, intact) & working:
+        if awaited := _awaited_sources(hold, intact) & copier.viable(working):
             candidates, copier.source = awaited, min(awaited)
         elif intact and copier.source not in intact:
             copier.source = min(candidates or intact)
