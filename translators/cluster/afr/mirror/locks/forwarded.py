@@ -282,6 +282,9 @@ class CallerLocks:
 
     async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
         replicas = self._afr.replicas
+        if self._afr.fencing.fences:
+            with self.waiters.waiting(waiter, call, lock, domain):
+                await self._afr.fencing.until_quorum()
         if not replicas.quorum.met(replicas.up):
             raise fail(errno.ENOTCONN, f"{replicas.name}: quorum is not met")
         asking = LockAcquisition(self._afr, call, lock, domain, waiter)

@@ -331,6 +331,8 @@ class OpenFiles:
             elif outcome.ok:
                 sure |= {child}
         wanted, loc = (wanted & afr.replicas.up) - slot.unsure, Loc(fd.gfid)
+        for node in self._children(wanted.intersection(self._opened_late.get(fd, ()))):
+            node.release(fd)  # or the first open would leak
         if slot.flags & os.O_DIRECTORY:
             answers = wind(self._children(wanted), Translator.opendir, REOPENING, loc, fd)
         else:

@@ -194,7 +194,11 @@ class ApplicationLocks:
     # --- implicit release ----------------------------------------------------------------------------------------
 
     def flushed(self, call: Call, fd: Fd) -> None:
-        """Forget the owner's locks on a file that it has closed."""
+        """Forget the owner's locks on a file that it has closed. A fenced replica gets no flush, but a later unlock."""
+        if (fencing := self._afr.fencing).fences:
+            for lock in self.held:
+                if (lock.client, lock.owner, lock.fd.gfid) == (call.client, call.lk_owner, fd.gfid):
+                    fencing.unlock(Answers(), list(fencing.fenced), FcntlLock(lock.fd, lock.flock), lock.call, "")
         self.held.unlocked(call.client, call.lk_owner, fd.gfid)
 
     def released(self, fd: Fd) -> None:
