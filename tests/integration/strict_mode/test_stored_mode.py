@@ -34,7 +34,6 @@ def refused_options(mirror):
         ("replicate", {"replicate": "*:2"}),
         ("arbiter-count", {"arbiter_count": 1, "pending_names": ("a", "b", "c")}),
         ("optimistic-change-log", {"optimistic_change_log": True}),
-        ("laggard-timeout", {"laggard_timeout": 1}),
         ("favorite-child-policy", {"favorite_child_policy": "newest"}),
         ("ensure-durability", {"ensure_durability": False}),
         ("known-children", {"known_children": False}),

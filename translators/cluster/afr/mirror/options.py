@@ -162,7 +162,8 @@ class AfrSettings(Translator, ModeUser):
         default=0.0,
         help="how long to wait for a replica after a quorum has replied; 0 waits indefinitely. A late replica is"
         " blamed for what it misses and is fenced until it has replied to everything or disconnects. Set this on"
-        " all clients of a volume, with a longer time for an afr above another",
+        " all clients of a volume, with a longer time for an afr above another. With strict-writes, only a replica"
+        " that replies to nothing for this long is fenced; a slow or distant one is waited for",
     )
     self_heal_daemon: bool = option(
         kinds.boolean, default=True, help="heal in the background as soon as a replica comes back online"
@@ -288,7 +289,6 @@ class AfrSettings(Translator, ModeUser):
             ("replicate", has_arbiters, "needs the data on every replica that votes"),
             ("arbiter-count", self.arbiter_count, "needs the data on every replica that votes"),
             ("optimistic-change-log", self.optimistic_change_log, "needs a dirty flag before every change"),
-            ("laggard-timeout", self.laggard_timeout, "must wait for every replica that it has locked"),
             ("favorite-child-policy", self.favorite_child_policy, "has no split-brain to resolve"),
             ("ensure-durability", not self.ensure_durability, "must sync a copy before it counts as current"),
             ("known-children", not self.known_children, "must recognize a replaced disk"),
