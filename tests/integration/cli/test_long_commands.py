@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 from contextlib import nullcontext
+from itertools import tee
 from pathlib import Path
 
 import pytest
@@ -57,7 +58,8 @@ def test_adopt_shows_progress_and_stops_at_sigint(has_owner):
             [sys.executable, "-c", UNPACED, "adopt", "p.vol"], stderr=subprocess.PIPE, text=True
         ) as job:
             try:
-                assert any("adopting: " in line and any(Path("n").glob("d/*")) for line in job.stderr)
+                lines, printed = tee(job.stderr)
+                assert any("adopting: " in line and any(Path("n").glob("d/*")) for line in lines), list(printed)[-9:]
             finally:
                 job.send_signal(signal.SIGINT)
             assert "volgraph adopt p.vol" in job.stderr.read()
