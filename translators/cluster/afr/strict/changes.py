@@ -48,25 +48,25 @@ class Change(Generic[R]):
     was_interrupted: bool = False
 
     async def run(self) -> R:
-        errors: list[OSError] = []
-        while len(errors) < ATTEMPTS_MAX:
+        last: Interrupted | None = None
+        for _ in range(ATTEMPTS_MAX):
             try:
                 return await self.recovery.run(self.claims, self._attempt)
             except Interrupted as interrupted:
-                sent, self.was_interrupted = interrupted.sent, True
-                errors.append(interrupted.error)
+                last, self.was_interrupted = interrupted, True
             except QuorumLost:
-                if errors:
+                if last is not None and last.sent.is_repeatable:  # the outcome is still unknown
                     break
                 raise
-            if not sent.is_repeatable:
+            if not last.sent.is_repeatable:
                 try:
-                    outcomes = await self._confirm(sent)
+                    outcomes = await self._confirm(last.sent)
                 except OSError as error:
-                    raise errors[-1] from error
+                    raise last.error from error
                 if outcomes:
                     return self.result_of(outcomes)
-        raise errors[-1]
+        assert last is not None
+        raise last.error
 
     async def _attempt(self, transaction: Transaction) -> R:
         if self.failed_disks:
@@ -107,8 +107,9 @@ class Change(Generic[R]):
         is_full = receipt.origin in sent.full_disks
         if outcome.error is not None and not is_full:  # it may rest on another object, whose lock was already lost
             return None
-        if outcome.error is not None and copies.keys() - sent.outcomes.keys():  # another replica may have space
-            self.failed_disks[receipt.origin] = outcome.error
+        with_space = afr.replicas.up.difference(sent.full_disks, self.failed_disks)
+        if outcome.error is not None and sent.hold.is_majority(with_space):
+            self.failed_disks |= dict.fromkeys(sent.full_disks, outcome.error)  # so that a stale copy is recovered
             return None
         if is_full and isinstance(outcome.value, Written) and not outcome.value.count:
             raise fail(errno.ENOSPC, outcome.child.name)
