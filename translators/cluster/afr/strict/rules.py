@@ -167,12 +167,31 @@ def lacks_holder(record: Record, participants: int, replicas: int) -> bool:
 
 
 def readable(copies: Copies, replicas: int, is_dir: bool) -> frozenset[int]:
-    """Return the copies that may be read. A directory must be settled, since a removed one is dirty on a majority.
+    """Return the copies that may be read. A directory must be clean on a majority, where a removed one is dirty.
 
+    A clean copy that has only reserved the newest term counts for that: a heal is about to stamp it.
     Replies from all replicas do not make up for missing votes: disks may be filled and replaced between the replies.
     """
     found = current(copies) if is_majority(sum(map(votes, copies.values())), replicas) else frozenset()
-    return found if not is_dir or is_majority(len(found), replicas) else frozenset()
+    if not found or not is_dir:
+        return found
+    term = copies[min(found)].record.term
+    clean = sum(is_clean(copy) and copy.record.ballot >= term for copy in copies.values())
+    return found if is_majority(clean, replicas) else frozenset()
+
+
+def attribute_witnesses(copies: Copies, replicas: int, strict_reads: bool = True) -> frozenset[int]:
+    """Return copies of a file whose common attributes no recovery can change, so that a read need not wait for one.
+
+    They must include every possible source. Only an ordinary read after a power loss disregards an offline one.
+    """
+    complete = frozenset(replica for replica, copy in newest(copies).items() if not copy.record.partial)
+    if not complete or not is_majority(sum(map(votes, copies.values())), replicas):
+        return frozenset()
+    if not lacks_holder(copies[min(complete)].record, len(complete), replicas):
+        return complete
+    has_lost_power = is_majority(len(complete), replicas) and all(copies[replica].unverified for replica in complete)
+    return complete if has_lost_power and not strict_reads else frozenset()
 
 
 def confirms_read(replica: int, term: int, after: Copies, replicas: int, is_dir: bool) -> bool:
@@ -219,13 +238,16 @@ class Step(NamedTuple):
     replicas: frozenset[int]
 
 
-def plan_term(copies: Copies, sinks: Collection[int] = ()) -> list[Step]:
+def plan_term(copies: Copies, sinks: Collection[int] = (), unflagged: Collection[int] = ()) -> list[Step]:
     """Return the steps that bring all copies into a new term. `sinks` are partial, or differ from the source.
 
     Sinks are overwritten one at a time, the worst first, so that an interruption spoils no copy that a majority needs.
+    The `unflagged` copies are stamped first. Until then they could accept a change in their old term, which the stamp
+    of any other copy would outrank.
     """
     everyone = frozenset(copies)
-    steps = [Step(Action.RESERVE, everyone), Step(Action.STAMP, everyone.difference(sinks))]
+    equal, steps = everyone.difference(sinks), [Step(Action.RESERVE, everyone)]
+    steps += [Step(Action.STAMP, each) for each in (equal.intersection(unflagged), equal.difference(unflagged)) if each]
     for sink in sorted(sinks, key=lambda replica: (copies[replica].record.term, not copies[replica].record.partial)):
         steps += [Step(action, frozenset([sink])) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
     return steps
