@@ -99,8 +99,7 @@ class Names:
         for directories in ((), None):
             if outcomes is None:
                 await self._recovery.heal_directories(directories)
-                with suppress(BlockingIOError):  # a replica came or went
-                    await self._sweeper.sweep()
+                await self._sweeper.sweep()
                 self._holds.expire(gfid)
                 outcomes = await self._run(claims, operation)
         if outcomes is None and stated == gfid:
