@@ -192,7 +192,7 @@ class StrictFops(ProtocolFops):
         outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
         await self._holds.close(fd.gfid)
         afr.files.refuse_lost(fd)
-        if not any(outcome.ok for outcome in outcomes):
+        if not any(outcome.ok or outcome.errno in ABSENT for outcome in outcomes):  # a removed file, after restarts
             raise combined_error(outcomes)
         return Acknowledged()
 
