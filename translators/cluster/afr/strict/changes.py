@@ -98,7 +98,7 @@ class Change(Generic[R]):
         Raise an error if it is unknown which copy has.
         """
         afr, gfid = sent.hold.afr, sent.hold.gfid
-        copies = await self._settle(gfid)
+        copies = await self._settle(gfid, sent)
         receipt = rules.valid_receipt(copies[min(copies)])
         if receipt is None or receipt.hold != sent.hold.receipt_id or receipt.origin not in sent.definite:
             raise OSError(errno.EIO, "it was recovered from a copy without the receipt", gfid.text)
@@ -115,7 +115,7 @@ class Change(Generic[R]):
             raise fail(errno.ENOSPC, outcome.child.name)
         if isinstance(outcome.value, Made):  # so far, the other replicas may have only a placeholder
             with ignoring(log, errno.ESTALE):  # another call has already removed it
-                await self._settle(outcome.value.iatt.gfid)
+                await self._settle(outcome.value.iatt.gfid, sent)
         if sent.fop in ("setattr", "fsetattr") and (mtime_ns := sent.args[2].mtime_ns) is not None:
             await self._check_mtime(gfid, outcome.reply.post.mtime_ns if outcome.reply.post else mtime_ns)
         afr.changed()
@@ -133,10 +133,12 @@ class Change(Generic[R]):
 
         await self.recovery.run({gfid: None}, operation)
 
-    async def _settle(self, gfid: Gfid) -> rules.Copies:
+    async def _settle(self, gfid: Gfid, sent: Sent) -> rules.Copies:
         """Settle an object, and return the copies of its holders."""
 
         async def operation(transaction: Transaction) -> rules.Copies:
+            if transaction.bypassed and transaction.bypassed >= sent.hold.survivors.keys():  # they have the receipt
+                raise transaction[gfid].lost()
             self._drop_failed_disks(transaction)
             hold = await self.recovery.settle(transaction, gfid)
             await hold.commit()

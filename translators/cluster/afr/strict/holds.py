@@ -458,9 +458,10 @@ class Hold:
         await self._lock(self.live & {replica}, None)
 
     async def _try_later_replicas(self, replica: int, waiting: ReplyFuture[Any]) -> Collection[int]:
-        """Keep trying while a lock is `waiting`. Once a majority is locked, return the replicas that are busy.
+        """Keep trying while a lock is `waiting`. Return the replicas to bypass, or none once it is granted.
 
         A majority is also free for a moment whenever the lock changes hands, so it must stay free for longer than that.
+        If no majority is possible, the hold fails rather than keep earlier locks from clients that do have one.
         """
         afr, silence, clock = self.afr, silence_of(self.afr), self.afr.seams.clock
         pause, free_since = 0.75 * afr.laggard_timeout, math.inf
@@ -468,7 +469,12 @@ class Hold:
             pause = max([pause, *map(silence.reply_time, self.live - {replica})])
             if await clock.within(pause, waiting):
                 return ()
-            later = {each for each in self.live if each > replica and self._suffices_without([replica])}
+            if not self._suffices_without([replica]):
+                has_earlier_locks = any(each < replica for each in self.live)
+                if has_earlier_locks and not await clock.within(silence.reply_time(replica), waiting):
+                    return [replica]
+                continue
+            later = {each for each in self.live if each > replica}
             busy, now = [replica, *await self._lock(later, LockCommand.SET)], clock.monotonic()
             if waiting.settled or not self._suffices_without(busy):
                 free_since = math.inf

@@ -145,6 +145,14 @@ class Transaction:
     def bypassed(self) -> frozenset[int]:
         return frozenset[int]().union(*[hold.bypassed for hold in self.holds.values()])
 
+    def bypass_in_all_holds(self) -> None:
+        """A recovery needs its sink in all holds. None loses its majority for this, since it may be shared."""
+        bypassed = self.bypassed
+        for hold in self.holds.values():
+            if not hold.is_majority(hold.live - bypassed):
+                raise hold.lost()
+            hold.bypass(bypassed)
+
     async def commit(self, changed: Sequence[Hold], unchanged: Sequence[Hold] = ()) -> frozenset[int]:
         """Return the replicas that are members of all holds, after making them the holders of the `changed` objects."""
         holds = [*changed, *unchanged]
@@ -341,9 +349,8 @@ class Holds:
                 assert transaction.read_only or not queue.hold.read_only, "a hold without a dirty flag is not reused"
                 transaction.holds[gfid], queue.used = queue.hold, True
                 transaction.is_shared |= ticket.claim is not None
-            if self._afr.laggard_timeout and (bypassed := transaction.bypassed):
-                for hold in transaction.holds.values():  # a recovery needs its sink in all of them
-                    hold.bypass(bypassed)
+                if self._afr.laggard_timeout and transaction.bypassed:
+                    transaction.bypass_in_all_holds()
             return await operation(transaction)
         finally:
             closing = [self._close(gfid) for gfid in tickets if not self._may_keep(gfid)]
