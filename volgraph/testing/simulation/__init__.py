@@ -8,6 +8,8 @@ Simulation of a tree of translators:
 - `history`: the record of a run, and its invariants.
 - `paths`: the plans and the client for `linearizable=True`, which work on a whole directory tree.
 - `filesystem`: checks their fops against a sequential file system.
+- `failover`: the plans for `progress=True`, and the verdict on each failed fop.
+- `progress`: the cases in which a call may fail although its client reaches a majority.
 
 Scenes, which are short scripts of puts, gets and faults:
 

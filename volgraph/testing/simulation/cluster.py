@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import struct
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -33,7 +34,7 @@ from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
 from volgraph.translators import Client, Server
-from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 from volgraph.translators.debug.delay_gen import DelayGen
 from volgraph.translators.storage.changelog import INDEXES
 from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, MemoryStore
@@ -42,6 +43,7 @@ from volgraph.translators.storage.memory import Fault as Failing
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
+from .filesystem import StoredCopy
 from .history import BrickState
 from .plan import OF_DISKS, Fault, Go, Tree, build
 
@@ -55,6 +57,8 @@ IDLE_SECONDS = 0.2
 """A fault that waits for packets strikes once the network has been idle for this time."""
 HEALER_PID = -6
 """The pid that identifies a healer's calls on the wire."""
+_RECORD = struct.Struct(">x?10xQ")
+"""The partial flag and the term in the stored record of strict-writes."""
 
 
 class Gate:
@@ -336,6 +340,8 @@ class Cluster:
         self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
         """All hosts except the clients. Each precedes the server above it."""
         self.power_losses: list[float] = []
+        self.injected: list[Fault] = []
+        """The faults so far, with the times at which they struck."""
         self._healers: defaultdict[str, HealerTrap] = defaultdict(HealerTrap)
         self._client_clocks: defaultdict[str, SimClock] = defaultdict(SimClock)
         self._latency: dict[tuple[str, str], float] = {}
@@ -415,8 +421,18 @@ class Cluster:
             if fault.what is Go.CLIENT_KILL:
                 hit = f"client-{fault.client}" in self._processes
             happened[fault.what.value] += hit
+            self.injected.append(attrs.evolve(fault, when=anyio.current_time(), after=0))
             await self._inject(fault)
         return happened
+
+    def unfinished_recoveries(self) -> list[dict[str, StoredCopy]]:
+        """Return the copies, by brick, of each object that has a partial one."""
+        objects: defaultdict[bytes, dict[str, StoredCopy]] = defaultdict(dict)
+        for name, host in self.hosts.items():
+            for gfid, inode in host.store.inodes.items():
+                is_partial, term = _RECORD.unpack_from(inode.xattrs.get(RECORD_KEY, b"").ljust(_RECORD.size, b"\0"))
+                objects[gfid][name] = StoredCopy(term, not is_partial)
+        return [copies for copies in objects.values() if not all(copy.is_complete for copy in copies.values())]
 
     async def recover(self) -> None:
         """Clear all faults, so that every server runs and every client can reach it."""

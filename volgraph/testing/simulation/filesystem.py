@@ -21,7 +21,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
 from .plan import Do
 
 Key: TypeAlias = tuple[Gfid, bytes]
-"""A directory and the name of an entry, or an object and one of its fields: `MODE` or the number of a block."""
+"""A directory and the name of an entry, or an object and one of its fields: `MODE`, a block or an appended record."""
 State: TypeAlias = Mapping[Key, bytes]
 Update: TypeAlias = Mapping[Key, bytes | None]
 
@@ -33,8 +33,16 @@ MISSING = frozenset(("ENOENT", "ESTALE"))
 DEFINITE = MISSING | {"EEXIST", "ENOTEMPTY", "ENOTDIR", "EISDIR", "EINVAL", "EPERM"}
 """These errors are statements about the file system. Any other leaves the outcome unknown."""
 ENTRY_CHANGES = frozenset((Do.CREATE, Do.MKDIR, Do.LINK, Do.UNLINK, Do.RMDIR, Do.RENAME))
-FIELD_CHANGES = frozenset((Do.WRITE, Do.CHMOD))
+FIELD_CHANGES = frozenset((Do.WRITE, Do.APPEND, Do.CHMOD))
+_OPENING = frozenset((Do.LIST, Do.READ, Do.WRITE, Do.APPEND))
 STATES_MAX = 500_000
+
+
+class StoredCopy(NamedTuple):
+    """What a brick of a mirror with strict-writes records about its copy of an object."""
+
+    term: int
+    is_complete: bool
 
 
 @attrs.define(eq=False)
@@ -53,6 +61,8 @@ class FopRecord:
     """The fields that it writes or has read, with None for an initial value. For a listing, the entries."""
     returned: float = math.inf
     error: str = "no reply"
+    unfinished: Sequence[Mapping[str, StoredCopy]] = ()
+    """After an error, the copies by brick of each object whose recovery was unfinished."""
 
     @property
     def is_definite(self) -> bool:
@@ -101,7 +111,7 @@ class _Fields:
         # A failed change that no client has read explains nothing.
         self.fops = [fop for fop in own if not fop.error or not seen.isdisjoint(fop.values.items())]
         written = {value for fop in own if fop.do in FIELD_CHANGES for value in fop.values.values()}
-        self._ignored = {value for name, value in seen if torn and value and name != MODE} - written
+        self._ignored = {value for name, value in seen if torn and value and name.isdigit()} - written
 
     def apply(self, fop: FopRecord, state: State) -> Update | None:
         values = {(fop.gfid, name): value for name, value in fop.values.items() if value not in self._ignored}
@@ -151,7 +161,7 @@ class _Names:
                 yield "ENOENT"
         found = state.get(fop.entry)
         if fop.entry == NOWHERE:
-            if fop.do in (Do.LIST, Do.READ, Do.WRITE) and (fop.do is Do.LIST) != (fop.gfid in self._directories):
+            if fop.do in _OPENING and (fop.do is Do.LIST) != (fop.gfid in self._directories):
                 yield "ENOTDIR" if fop.do is Do.LIST else "EISDIR"
         elif fop.do in (Do.CREATE, Do.MKDIR, Do.LINK):
             yield from self._creation_errors(fop, state)

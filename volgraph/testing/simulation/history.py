@@ -20,9 +20,10 @@ from volgraph.graph import Gfid
 from ..sweeps import invariants
 from ..sweeps.invariants import Image, Majority, Marks, Trial, explained
 from . import linearizability
+from .failover import failed_fops
 from .filesystem import FopRecord, anomalies
 from .linearizability import Operation
-from .plan import AFR, BRICK, UNDONE_BY, UNIFY, Do, Fault, Go, Tree, Workload
+from .plan import AFR, BRICK, UNDONE_BY, UNIFY, Do, Fault, Go, Tree, Workload, undone_at
 
 # --- what a power loss may do without violating a guarantee -----------------------------------------------------------
 # It may undo an operation that was acknowledged but not fsynced, once fewer than a quorum of the bricks that applied
@@ -81,16 +82,6 @@ def outages(faults: Iterable[Fault]) -> list[Outage]:
             found.append(Outage(fault.brick, fault.when, fault.when + fault.seconds))
     healed = [attrs.evolve(outage, end=outage.end + HEALED_SECONDS) for outage in found]
     return [attrs.evolve(outage, end=_recovery_time(outage, healed)) for outage in healed]
-
-
-def undone_at(fault: Fault, faults: Iterable[Fault]) -> float:
-    """Return the time at which the fault is undone, or infinity if it never is."""
-    undone = (each.when for each in faults if each.what is UNDONE_BY[fault.what] and same(fault, each))
-    return min((when for when in undone if when >= fault.when), default=math.inf)
-
-
-def same(fault: Fault, undo: Fault) -> bool:
-    return fault.brick == undo.brick and (fault.what is not Go.PARTITION or fault.client == undo.client)
 
 
 def _recovery_time(outage: Outage, others: Sequence[Outage]) -> float:
@@ -238,6 +229,10 @@ class History:
     """The class that ran the plan. None means `Cluster`."""
     linearizable: bool = attrs.field(default=False, kw_only=True)
     """Whether the run is checked for linearizability. It then has `fops` instead of `events`."""
+    progress: bool = attrs.field(default=False, kw_only=True)
+    """Whether the run is also checked for calls that fail although their client reaches a majority."""
+    injected: Sequence[Fault] = attrs.field(default=(), kw_only=True)
+    """The faults, with the times at which they struck."""
     fops: list[FopRecord] = attrs.field(factory=list, kw_only=True)
     power_losses: Sequence[float] = attrs.field(default=(), kw_only=True)
     """The times at which bricks lost power."""
@@ -315,6 +310,7 @@ def find_violations(history: History) -> list[Violation]:
         "unify-placement": (files_are_in_one_place,),
         "sound-locks": (no_lock_is_left,),
         "bounded-time": (everything_ends,),
+        "majority-progress": (majority_serves_calls,),
         "no-leaked-fds": (no_fd_is_left,),
     }
     return [Violation(name, text) for name, each in checks.items() for check in each for text in check(history)]
@@ -327,6 +323,14 @@ def fops_are_linearizable(history: History) -> Iterator[str]:
     """no-stale-reads: one sequential file system explains the results of all fops."""
     torn = any(fault.keep == "torn" or (fault.what is Go.SICK and not fault.code) for fault in history.faults)
     return anomalies(history.fops, history.power_losses, torn)
+
+
+def majority_serves_calls(history: History) -> Iterator[str]:
+    """majority-progress: with a reachable majority, a fop fails only in one of the listed cases."""
+    if history.progress:
+        for fop, exemption in failed_fops(history.tree, history.fops, history.injected):
+            if exemption is None:
+                yield f"failed although a majority was reachable: {fop}"
 
 
 def everything_is_readable(history: History) -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from posixpath import dirname, join, split
 from typing import Any, NamedTuple
@@ -20,7 +20,7 @@ from volgraph.graph.logs import best_effort, get_logger
 
 from ..payloads import payload
 from ..runtime.transcript import note
-from .filesystem import MISSING, MODE, FopRecord, Key
+from .filesystem import FIELD_CHANGES, MISSING, MODE, FopRecord, Key, StoredCopy
 from .plan import BLOCK_BYTES, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step, Tree, Workload
 
 log = get_logger()
@@ -145,13 +145,20 @@ def _draw_interruption(rng: random.Random, start: float, servers: list[str], los
 # --- the client -------------------------------------------------------------------------------------------------------
 
 INITIAL_MODE = 0o777
-LISTING_BYTES = 1 << 16
+READ_BYTES = 1 << 16
 
 
 class PathWorker:
     """Executes the steps of one client process, and records each fop."""
 
-    def __init__(self, name: str, graph: Graph, fops: list[FopRecord]) -> None:
+    def __init__(
+        self,
+        name: str,
+        graph: Graph,
+        fops: list[FopRecord],
+        unfinished: Callable[[], Sequence[Mapping[str, StoredCopy]]] = tuple,
+    ) -> None:
+        self._unfinished = unfinished
         self._name, self._graph, self._top, self._fops = name, graph, graph.top, fops
         self._call = Call(client=name, lk_owner=name.encode())
         self._gfids: dict[bytes, Gfid] = {}
@@ -185,8 +192,8 @@ class PathWorker:
                 with self._record(Do.LINK, gfid=gfid, entry=entry):
                     await self._top.link(self._call, Loc(gfid), _loc(entry))
                 return [entry[0]]
-            case Do.WRITE:
-                await self._write(gfid, step.block)
+            case Do.WRITE | Do.APPEND:
+                await self._write(step.do, gfid, step.block)
             case Do.CHMOD:
                 mode = len(self._fops) % INITIAL_MODE
                 with self._record(Do.CHMOD, gfid=gfid, values={MODE: b"%o" % mode}):
@@ -202,7 +209,7 @@ class PathWorker:
                 for mirror in find_all(self._graph.nodes, SelfHealing).values():
                     with self._record(Do.HEAL):
                         await mirror.heal(HealRequest())
-        return [gfid] if step.do in (Do.WRITE, Do.CHMOD, Do.SYNC) else []
+        return [gfid] if step.do in (*FIELD_CHANGES, Do.SYNC) else []
 
     async def _execute_on_entry(self, step: Step, entry: Key) -> list[Gfid]:
         match step.do:
@@ -230,6 +237,7 @@ class PathWorker:
             fop.error = ""
         except OSError as error:
             fop.error = errno.errorcode.get(error.errno or 0, repr(error))
+            fop.unfinished = self._unfinished()
             if fop.error in MISSING:
                 self._gfids.clear()
             raise
@@ -238,8 +246,8 @@ class PathWorker:
             note(str(fop))
 
     @contextmanager
-    def _fd(self, gfid: Gfid, is_dir: bool = False) -> Iterator[Fd]:
-        fd = Fd(gfid, os.O_RDONLY if is_dir else os.O_RDWR, is_dir=is_dir)
+    def _fd(self, gfid: Gfid, is_dir: bool = False, flags: int = 0) -> Iterator[Fd]:
+        fd = Fd(gfid, os.O_RDONLY if is_dir else os.O_RDWR | flags, is_dir=is_dir)
         try:
             yield fd
         finally:
@@ -276,10 +284,11 @@ class PathWorker:
                     await self._top.create(call, _loc(entry), fd.flags | os.O_CREAT | os.O_EXCL, INITIAL_MODE, 0, fd)
         return gfid
 
-    async def _write(self, gfid: Gfid, block: int) -> None:
+    async def _write(self, do: Do, gfid: Gfid, block: int) -> None:
         label = b"w%d:" % len(self._fops)
         data = label + payload(BLOCK_BYTES - len(label), len(self._fops))
-        with self._record(Do.WRITE, gfid=gfid, values={b"%d" % block: data}), self._fd(gfid) as fd:
+        field, flags = (label[:-1], os.O_APPEND) if do is Do.APPEND else (b"%d" % block, 0)
+        with self._record(do, gfid=gfid, values={field: data}), self._fd(gfid, flags=flags) as fd:
             await self._top.open(self._call, Loc(gfid), fd.flags, fd)
             reply = await self._top.writev(self._call, fd, data, block * BLOCK_BYTES, fd.flags)
             if reply.count < BLOCK_BYTES:
@@ -288,15 +297,14 @@ class PathWorker:
     async def _read(self, gfid: Gfid) -> None:
         with self._record(Do.READ, gfid=gfid) as fop, self._fd(gfid) as fd:
             await self._top.open(self._call, Loc(gfid), fd.flags, fd)
-            data = bytes((await self._top.readv(self._call, fd, BLOCKS * BLOCK_BYTES, 0)).data)
-            for block in range(BLOCKS):
-                value = data[block * BLOCK_BYTES :][:BLOCK_BYTES]
-                fop.values[b"%d" % block] = value if any(value) else None
+            data = bytes((await self._top.readv(self._call, fd, READ_BYTES, 0)).data)
+            appends = [each for each in self._fops if each.do is Do.APPEND and each.gfid == gfid]
+            fop.values = _records(data, appends) if appends else _blocks(data)
 
     async def _list(self, gfid: Gfid) -> list[bytes]:
         with self._record(Do.LIST, gfid=gfid) as fop, self._fd(gfid, is_dir=True) as fd:
             await self._top.opendir(self._call, Loc(gfid), fd)
-            reply = await self._top.readdirp(self._call, fd, LISTING_BYTES, 0)
+            reply = await self._top.readdirp(self._call, fd, READ_BYTES, 0)
             fop.values = {entry.name: entry.gfid for entry in reply.entries}
         return sorted(fop.values)
 
@@ -308,6 +316,17 @@ class PathWorker:
             else:
                 await self._top.open(self._call, Loc(gfid), fd.flags, fd)
                 await self._top.fsync(self._call, fd)
+
+
+def _blocks(data: bytes) -> dict[bytes, bytes | None]:
+    blocks = (data[number * BLOCK_BYTES :][:BLOCK_BYTES] for number in range(BLOCKS))
+    return {b"%d" % number: block if any(block) else None for number, block in enumerate(blocks)}
+
+
+def _records(data: bytes, appends: Sequence[FopRecord]) -> dict[bytes, bytes | None]:
+    """Return each appended record as a field. One that was applied twice gets a value that no fop has written."""
+    records = {field: record for fop in appends for field, record in fop.values.items() if record}
+    return {field: {0: None, 1: record}.get(data.count(record), b"repeated") for field, record in records.items()}
 
 
 def _loc(entry: Key) -> Loc:

@@ -6,8 +6,9 @@ A plan can be generated from a seed, printed and replayed.
 from __future__ import annotations
 
 import errno
+import math
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from typing import Any, get_args
 
@@ -186,6 +187,8 @@ class Do(Enum):
     CHMOD = "chmod"
     STAT = "stat"
     HEAL = "heal"
+    APPEND = "append"
+    """Add a unique record to a file that gets no other writes."""
 
 
 BASIC = (Do.CREATE, Do.WRITE, Do.READ, Do.LOOKUP, Do.UNLINK, Do.RENAME, Do.SYNC)
@@ -341,6 +344,16 @@ BREAKING = (Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.KILL, Go.FULL, Go.S
 CRASHES: tuple[Keep, ...] = get_args(Keep)
 
 LIKELY = (Do.WRITE,) * 6 + (Do.READ,) * 6 + (Do.CREATE,) * 4 + (Do.SYNC,) * 2 + (Do.LOOKUP, Do.UNLINK, Do.RENAME)
+
+
+def undone_at(fault: Fault, faults: Iterable[Fault]) -> float:
+    """Return the time at which the fault is undone, or infinity if it never is."""
+    undone = (each.when for each in faults if each.what is UNDONE_BY[fault.what] and same(fault, each))
+    return min((when for when in undone if when >= fault.when), default=math.inf)
+
+
+def same(fault: Fault, undo: Fault) -> bool:
+    return fault.brick == undo.brick and (fault.what is not Go.PARTITION or fault.client == undo.client)
 
 
 def draw_workload(seed: int, clients: int = 2, steps: int = 20, pause: float = 3.0) -> list[list[Step]]:

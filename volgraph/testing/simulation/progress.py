@@ -24,6 +24,9 @@ class Downtime:
     is_connected: bool = False
     """The replica keeps answering, as with a failing disk, so it can interrupt one call after another."""
 
+    def overlaps(self, attempt: Attempt) -> bool:
+        return self.start <= attempt.returned and attempt.called <= self.end
+
 
 @attrs.frozen(eq=False)
 class Attempt:
@@ -47,13 +50,14 @@ class Exemption(Enum):
     OTHER_MAJORITY = "another client could recover the object without the replicas that had answered"
     REMOVED = "the object was removed before the change was confirmed"
     SUPERSEDED = "a later change of the object was interrupted too"
+    LOST_WRITES = "the call reports data that disks have dropped"
 
 
 def exemption(
     failed: Attempt, attempts: Iterable[Attempt], downtimes: Sequence[Downtime], replicas: Collection[str]
 ) -> Exemption | None:
     """Return why a call was allowed to fail, or None if it had to succeed. `attempts` are the calls of all clients."""
-    during = [each for each in downtimes if each.start <= failed.returned and failed.called <= each.end]
+    during = [each for each in downtimes if each.overlaps(failed)]
     own = [each for each in during if each.client == failed.client]
     steady = set(replicas) - {each.replica for each in own}
     if 2 * len(steady) <= len(replicas):

@@ -33,6 +33,7 @@ from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import with_arbiters_filled
 from .cluster import Cluster
+from .failover import draw_failovers, replicas_of
 from .history import (
     HEALER,
     KILLED,
@@ -42,7 +43,6 @@ from .history import (
     History,
     failure_report,
     find_violations,
-    same,
     violations,
 )
 from .host_faults import draw_host_faults, draw_host_workload, select
@@ -63,6 +63,7 @@ from .plan import (
     Workload,
     draw_faults,
     draw_workload,
+    same,
 )
 
 log = get_logger()
@@ -100,6 +101,7 @@ def check_simulation(
     faults: Sequence[Fault] | None = None,
     host_faults: str | Collection[str] = (),
     linearizable: bool = False,
+    progress: bool = False,
     backend: str = "asyncio",
     examples: int = 20,
     seed: int = 0,
@@ -117,6 +119,9 @@ def check_simulation(
 
     With `linearizable`, three clients work on a whole directory tree, and outages follow each other without time for a
     heal. One sequential file system must explain all results. A mirror needs strict-writes and strict-reads to pass.
+
+    `progress` implies `linearizable`, and needs a tree with one mirror. A replica fails in the middle of calls while
+    another is stale. A call whose client reaches a majority must succeed, except in the cases that the guarantees list.
     """
     __tracebackhide__ = True
     search, stats = _options.search(examples, seed, replay), SimulationStats()
@@ -130,10 +135,10 @@ def check_simulation(
     if select(host_faults) and faults is not None:
         raise ValueError("pass either faults or host_faults; draw_host_faults returns faults to add to your own")
     for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
-        steps, planned = draw_plan(number, tree, host_faults, linearizable)
+        steps, planned = draw_plan(number, tree, host_faults, linearizable, progress)
         steps, planned = steps if workload is None else workload, planned if faults is None else faults
         with quiet():
-            history = simulate(tree, steps, planned, number, backend, linearizable=linearizable)
+            history = simulate(tree, steps, planned, number, backend, linearizable=linearizable, progress=progress)
             if violations(history):
                 raise CheckFailed(shrunk_report(history), str(number), replay_call("check_simulation", str(number)))
         stats.runs += 1
@@ -143,12 +148,14 @@ def check_simulation(
 
 
 def draw_plan(
-    seed: int, tree: Tree, host_faults: str | Collection[str], linearizable: bool
+    seed: int, tree: Tree, host_faults: str | Collection[str], linearizable: bool, progress: bool = False
 ) -> tuple[Workload, Sequence[Fault]]:
-    if host_faults and linearizable:
+    if host_faults and (linearizable or progress):
         return draw_path_workload(seed), draw_host_faults(seed, tree, host_faults, CLIENTS)
     if host_faults:
         return draw_host_workload(seed), draw_host_faults(seed, tree, host_faults)
+    if progress:
+        return draw_failovers(seed, tree)
     if linearizable:
         return draw_path_workload(seed), draw_outages(seed, tree)
     return draw_workload(seed), draw_faults(seed, tree)
@@ -163,14 +170,20 @@ def simulate(
     cluster_type: type[Cluster] = Cluster,
     *,
     linearizable: bool = False,
+    progress: bool = False,
 ) -> History:
     """Run a simulation and return its history. Equal arguments give equal histories and traces, on every machine.
 
     An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
+    if progress:
+        replicas_of(tree)  # refuse an unsuitable tree before the run
+        linearizable = True
     if not linearizable and any(step.do not in BASIC for steps in workload for step in steps):
         raise ValueError("the workload has steps that need linearizable=True")
-    history = History(seed, backend, tree, workload, faults, cluster_type=cluster_type, linearizable=linearizable)
+    history = History(
+        seed, backend, tree, workload, faults, cluster_type=cluster_type, linearizable=linearizable, progress=progress
+    )
 
     async def main() -> None:
         async with anyio.create_task_group() as tasks:
@@ -188,7 +201,7 @@ def simulate(
             history.images = {name: left.image for name, left in healed.items()}
             history.marks = {name: left.marks for name, left in healed.items()}
             history.parked = {name: left.parked for name, left in healed.items()}
-            history.power_losses = cluster.power_losses
+            history.power_losses, history.injected = cluster.power_losses, cluster.injected
 
     try:
         finished = run(main, seed, backend)
@@ -245,7 +258,7 @@ async def _path_client(cluster: Cluster, history: History, name: str, steps: Seq
         async with cluster.process(name) as graph, anyio.create_task_group() as tasks:
             with best_effort(log):  # the steps record that the volume is down
                 await graph.up(CONNECT_SECONDS)
-            worker = PathWorker(name, graph, history.fops)
+            worker = PathWorker(name, graph, history.fops, cluster.unfinished_recoveries)
             for _ in range(TASKS_PER_CLIENT):
                 tasks.start_soon(work, worker)
 
@@ -504,6 +517,7 @@ class _Shrinker:
                 best.backend,
                 best.cluster_type or Cluster,
                 linearizable=best.linearizable,
+                progress=best.progress,
             )
         except Exception:  # this smaller plan fails in a different way
             return False
@@ -562,7 +576,7 @@ def code(history: History) -> str:
     if history.cluster_type is not None and history.cluster_type is not Cluster:
         lines.append(f"    cluster_type={history.cluster_type.__name__},")
     if history.linearizable:
-        lines.append("    linearizable=True,")
+        lines.append("    progress=True," if history.progress else "    linearizable=True,")
     return "\n".join([*lines, ")"])
 
 

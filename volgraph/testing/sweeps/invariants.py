@@ -377,6 +377,7 @@ MEANINGS = {
     "offline-is-error": "an offline child causes an error, never ENOENT or a short listing",
     "sound-locks": "conflicting locks are never both held, and no lock outlives its owner's connection",
     "bounded-time": "every operation ends within a bounded virtual time",
+    "majority-progress": "a client that reaches a majority gets no error, except in the cases that the guarantees list",
     "no-leaked-fds": "fds, locks and tasks are released once no client uses them",
     "symmetric-replicas": "no brick is special: renaming the bricks renames them in the outcome",
     "clock-independent": "a brick's wrong clock changes nothing",
