@@ -9,12 +9,14 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
     write d/x           a step; `@d/x` reuses the gfids that the client last saw at this path
     b<writev            the link to b breaks before that request; `writev#2` is the second one, `stamp/d` is on d
     b>writev            it breaks after the request, whose reply is lost
-    b~readv             b executes the request after the next line
+    b~readv             b executes the request after the next line; with `~~`, after the next two
+    b!writev            the disk fails that request with EIO; with `$`, with ENOSPC
     power ab            the bricks lose all that is not synced, and restart
     replace a           the brick gets an empty disk, which is accepted without any heal
 
-An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`. The volume starts with the
-directories d and e and the file d/x. There is no background heal, and the first of several possible sources is chosen.
+An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`, and one that stores only a
+receipt is called `receipt`. The volume starts with the directories d and e and the file d/x. There is no background
+heal, and the first of several possible sources is chosen. A history is checked for linearizability and progress.
 """
 
 import errno
@@ -30,21 +32,22 @@ import attrs
 from volgraph.graph import fail
 from volgraph.graph.healing import HealReport
 from volgraph.testing import afr, brick, simulate
+from volgraph.testing.runtime.loop import now
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
-from volgraph.testing.simulation.plan import Do, Step
+from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY
 from volgraph.translators.storage.memory import Faults, MemoryStore
 
 LINE_SECONDS = 4.0
 STEP_SECONDS = 0.3
 SETUP = "mkdir d, mkdir e, create d/x, write d/x, sync /, sync d, sync d/x"
-TRAP = re.compile(r"(\w+)([<>~])(\w+)(/[\w/]*)?(?:#(\d+))?")
+TRAP = re.compile(r"(\w+)([<>!$]|~+)(\w+)(/[\w/]*)?(?:#(\d+))?")
 REQUESTS = {
     Do.WRITE: ("writev",) * 2,
     Do.RENAME: ("rename", "rename", "intent", "intent#2", "clear", "clear#2"),
@@ -72,6 +75,8 @@ class Trap:
 
 
 def request_name(store, fop, args):
+    if fop == "xattrop" and args[3].keys() == {RECEIPT_KEY}:
+        return "receipt"
     if fop != "xattrop" or RECORD_KEY not in args[3] or args[1].gfid not in store.inodes:
         return fop
     old = Record.unpack(store.inodes[args[1].gfid].xattrs.get(RECORD_KEY))
@@ -97,11 +102,14 @@ class TrappedDisk(Faults):
         self.trap = None
 
         async def late():
-            await anyio.sleep(1.5 * LINE_SECONDS)
+            await anyio.sleep((len(trap.kind) + 0.5) * LINE_SECONDS)
             return await execute(name, fop, *args)
 
-        if trap.kind == "~":
+        if "~" in trap.kind:
             return late()
+        if trap.kind in "!$":
+            self.cluster.record(self.host.name, Go.FAIL_FOP, Go.CURED)
+            raise fail(errno.EIO if trap.kind == "!" else errno.ENOSPC)
         self.cluster.disconnect(self.host.name)
         if trap.kind == ">":
             return execute(name, fop, *args)
@@ -116,7 +124,12 @@ class ScheduledCluster(Cluster):
             host.store.faults = TrappedDisk(self, host)
         await super().start()
 
+    def record(self, name, *kinds, keep="all"):
+        """Add faults to those by which progress is judged."""
+        self.injected += [Fault(now(), what, name, int(self.active[-1]), keep=keep) for what in kinds]
+
     def disconnect(self, name):
+        self.record(name, Go.PARTITION)
         self.network.partition(self.active, name)
         self.network.cut(self.active, name)
 
@@ -139,6 +152,7 @@ class ScheduledCluster(Cluster):
         self.active = f"client-{client}"
         for name in self.hosts:
             if name in reached:
+                self.record(name, Go.MEND)
                 self.network.mend(self.active, name)
             else:
                 self.disconnect(name)
@@ -148,10 +162,12 @@ class ScheduledCluster(Cluster):
 
     async def _lose_power(self, host):
         self.power_losses.append(anyio.current_time())
+        self.record(host.name, Go.KILL, Go.RESTART, keep="synced")
         await host.kill("synced")
         await self.restart(host.name)
 
     async def _replace(self, host):
+        self.record(host.name, Go.ROLLBACK)  # its copies have no vote until they are healed
         await host.kill("all")
         host.store = MemoryStore(journal=True, faults=host.store.faults)
         await self.restart(host.name)
@@ -184,7 +200,7 @@ def run_schedule(schedule, seed=0):
     tree = strict_mirror(replicas, self_heal_daemon=False, read_hash_mode=0)
     # The protocol must be safe with any source, so even seeds disable the heuristic that prefers some.
     with nullcontext() if seed % 2 else mock.patch.object(Copier, "intact", side_effect=frozenset):
-        return simulate(tree, workload, seed=seed, cluster_type=cluster_type, linearizable=True)
+        return simulate(tree, workload, seed=seed, cluster_type=cluster_type, progress=True)
 
 
 def failures(schedule):

@@ -17,6 +17,7 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttri
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.xdata import fresh_gfid_xdata
 
 from ..payloads import payload
 from ..runtime.transcript import note
@@ -146,6 +147,8 @@ def _draw_interruption(rng: random.Random, start: float, servers: list[str], los
 
 INITIAL_MODE = 0o777
 READ_BYTES = 1 << 16
+UNDECLARED = (b"f", b"z")
+"""These names are created as by an older client, which does not declare that the gfid is fresh."""
 
 
 class PathWorker:
@@ -275,7 +278,7 @@ class PathWorker:
 
     async def _create(self, do: Do, entry: Key) -> Gfid:
         gfid = self._graph.seams.new_gfid()
-        call = self._call.with_xdata({"gfid-req": gfid})
+        call = self._call.with_xdata({"gfid-req": gfid} if entry[1] in UNDECLARED else fresh_gfid_xdata(gfid))
         with self._record(do, gfid=gfid, entry=entry):
             if do is Do.MKDIR:
                 await self._top.mkdir(call, _loc(entry), INITIAL_MODE, 0)
