@@ -1,6 +1,7 @@
-"""Planted bugs in strict-writes: one for each rule for an object (S01 to S10) and for names (S11 to S20).
+"""Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S33) and syncs (to S37).
 
-Each is found by the simulation's check of linearizability, in a schedule of `tests.support.simulation.schedules`.
+Each is found by the simulation's check of linearizability and progress, in a schedule of
+`tests.support.simulation.schedules`.
 """
 
 from __future__ import annotations
@@ -13,13 +14,15 @@ from tests.proofs.mutants.detectors import Mutant
 from tests.support.simulation.schedules import failures
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.strict import names, rules
+from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.cluster.afr.strict.copying import Copier, find
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.names import Names
 from volgraph.translators.cluster.afr.strict.reads import Reader
-from volgraph.translators.cluster.afr.strict.recovery import Recovery
+from volgraph.translators.cluster.afr.strict.recovery import Hints, Recovery
 from volgraph.translators.cluster.afr.strict.rules import Action
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
+from volgraph.translators.cluster.afr.strict.transaction import Sent
 from volgraph.translators.common.parking import CopyState, Request
 
 
@@ -71,11 +74,55 @@ def take_without_parent_lock():
     return mock.patch.multiple(Copier, _take_from_parent=take, _state=no_parent)
 
 
-def store_intent_unsynced(real, hold, records, request):
+def store_intent_unsynced(real, hold, records, request, *args):
     is_for_term = request in map(rules.syncs, Action) and not any(record.intent for record in records.values())
-    return real(hold, records, request if is_for_term else Request.PLAIN)
+    return real(hold, records, request if is_for_term else Request.PLAIN, *args)
 
 
+def without_sync_of_intent(*, before, after):
+    """Omit the sync of a record that changes nothing else, if there is an intent `before` and `after` as given."""
+
+    def store(real, hold, records, request, *args):
+        pairs = [(hold.seen[replica].copy.record, record) for replica, record in records.items()]
+        matches = all(
+            (bool(old.intent), bool(new.intent)) == (before, after) and old._replace(intent=new.intent) == new
+            for old, new in pairs
+        )
+        return real(hold, records, Request.PLAIN if matches else request, *args)
+
+    return wrapping(Hold, "store", store)
+
+
+def constant(owner, name, value):
+    """Give an attribute of all instances one value, and ignore assignments."""
+    return partial(mock.patch.object, owner, name, property(lambda _: value, lambda *_: None))
+
+
+async def acknowledge_after_recovery(_, change, sent):
+    await change._settle(sent.hold.gfid)
+    return sent.definite
+
+
+async def confirm_without_new_object(real, change, sent):
+    settle = Change._settle
+    with mock.patch.object(Change, "_settle", lambda change, _: settle(change, sent.hold.gfid)):
+        return await real(change, sent)
+
+
+async def confirm_any_success(real, change, sent):
+    return await real(change, sent) or {replica: each for replica, each in sent.outcomes.items() if each.ok}
+
+
+def request_receipts_with_one_id(real, hold, *args):
+    hold.receipt_id = ROOT_GFID
+    return real(hold, *args)
+
+
+def receipt_without_sync(real, hold, replica):
+    return [(fop, (call.with_xdata(Request.PLAIN.xdata), *args)) for fop, (call, *args) in real(hold, replica)]
+
+
+WRITE_LOSES_B = "ab: write d/x; abc: write d/x, b<writev"
 WRITE_ON_A = "abc: write d/x, a>writev, bc<writev"
 MOVE_ON_A = "abc: rename d/x e/x, a>rename, bc<rename"
 UNLINK_OF_CURRENT_COPIES = "bc: write d/x; abc: unlink d/x, a<unlink, bc>unlink"
@@ -211,5 +258,107 @@ STRICT = (
         "a move and its intent are not synced",
         wrapping(Hold, "store", store_intent_unsynced),
         by_schedule("abc: rename d/x e/x; power ac; ab: stat e; ac: list d, list e"),
+    ),
+    Mutant(
+        "S21",
+        "an interrupted change is acknowledged after any recovery",
+        wrapping(Change, "_confirm", acknowledge_after_recovery),
+        by_schedule(f"{WRITE_LOSES_B}, a~receipt; 1 bc: read d/x; abc: read d/x"),
+    ),
+    Mutant(
+        "S22",
+        "an interrupted change is sent again",
+        returning(Change, "_confirm"),
+        by_schedule("ab: create log; abc: append log, b<writev"),
+    ),
+    Mutant(
+        "S23",
+        "no receipt is stored",
+        returning(Hold, "_receipt", []),
+        by_schedule(WRITE_LOSES_B),
+    ),
+    Mutant(
+        "S24",
+        "a receipt is valid in any term",
+        wrapping(rules, "valid_receipt", lambda _, copy: copy.receipt),
+        by_schedule(f"{WRITE_LOSES_B}, a~~receipt; 1 bc: read d/x; 2 abc: heal; abc: read d/x"),
+    ),
+    Mutant(
+        "S25",
+        "a stamp does not renew the receipt",
+        returning(rules, "renewed_receipt"),
+        by_schedule(WRITE_LOSES_B),
+    ),
+    Mutant(
+        "S26",
+        "another client's recovery does not prefer the copy with the receipt",
+        returning(rules, "preferred_sources", frozenset()),
+        by_schedule("ab: create log; abc: append log, a<writev, b~receipt; 1 abc: append log"),
+    ),
+    Mutant(
+        "S27",
+        "a receipt is stored without a sync",
+        wrapping(Hold, "_receipt", receipt_without_sync),
+        by_schedule(f"{WRITE_LOSES_B}, c~xattrop/d/x#2; power a xattrs; ac: read d/x"),
+    ),
+    Mutant(
+        "S28",
+        "the receipt of an earlier hold confirms a change",
+        wrapping(Hold, "request_receipts", request_receipts_with_one_id),
+        by_schedule(f"{WRITE_LOSES_B}; {WRITE_LOSES_B}, a~receipt; 1 bc: read d/x; abc: read d/x"),
+    ),
+    Mutant(
+        "S29",
+        "a change is confirmed by the reply of a replica whose copy was overwritten",
+        wrapping(Change, "_confirm", confirm_any_success),
+        by_schedule("ab: write d/x; abc: write d/x, b$writev"),
+    ),
+    Mutant(
+        "S30",
+        "a confirmed creation leaves the new object on one replica",
+        wrapping(Change, "_confirm", confirm_without_new_object),
+        by_schedule("ab: chmod d; abc: create d/y, b<create; bc: write d/y"),
+    ),
+    Mutant(
+        "S31",
+        "a creation under its intent leaves a receipt",
+        returning(rules, "takes_receipt", True),
+        by_schedule("ab: chmod d; abc: mkdir d/f, b<mkdir"),
+    ),
+    Mutant(
+        "S32",
+        "an fsync is repeated on the disk that has failed it",
+        constant(Sent, "failed_disks", {}),
+        by_schedule("ab: write d/x; abc: sync d/x, b!fsync"),
+    ),
+    Mutant(
+        "S33",
+        "a repeated creation counts as the first with its gfid",
+        constant(Hints, "was_sent", False),
+        by_schedule("ab: chmod d; abc: create d/y, b$create"),
+    ),
+    Mutant(
+        "S34",
+        "the intent of a move is not synced",
+        without_sync_of_intent(before=False, after=True),
+        by_schedule(f"{MOVE_ON_A}; power abc entries; ab: stat e; bc: list d"),
+    ),
+    Mutant(
+        "S35",
+        "a move is not synced before its intent is cleared",
+        without_sync_of_intent(before=True, after=True),
+        by_schedule("abc: rename d/x e/x, a>clear, bc*clear; power abc xattrs; ab: stat e; bc: list d"),
+    ),
+    Mutant(
+        "S36",
+        "the clearing of an intent is not synced",
+        without_sync_of_intent(before=True, after=False),
+        by_schedule("abc: rename d/x e/x, rename e/x e/y; power abc entries; abc: list d"),
+    ),
+    Mutant(
+        "S37",
+        "a fresh file is born with a majority as its holders, although more replicas have it",
+        wrapping(Names, "_first_xattrs", lambda real, *args: real(*args[:-1], args[-1]._replace(holders=3))),
+        by_schedule("abcd: create y; bcd: write y; abc: read y"),
     ),
 )

@@ -9,9 +9,11 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
     write d/x           a step; `@d/x` reuses the gfids that the client last saw at this path
     b<writev            the link to b breaks before that request; `writev#2` is the second one, `stamp/d` is on d
     b>writev            it breaks after the request, whose reply is lost
+    b*clear             likewise, but the sync that ends the request is left out
     b~readv             b executes the request after the next line; with `~~`, after the next two
-    b!writev            the disk fails that request with EIO; with `$`, with ENOSPC
+    b!writev            the disk fails all such requests of the line with EIO; with `$`, with ENOSPC
     power ab            the bricks lose all that is not synced, and restart
+    power ab xattrs     they keep just the unsynced `xattrs` or `entries`, and no acknowledged change may be lost
     replace a           the brick gets an empty disk, which is accepted without any heal
 
 An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`, and one that stores only a
@@ -31,6 +33,7 @@ import attrs
 
 from volgraph.graph import fail
 from volgraph.graph.healing import HealReport
+from volgraph.graph.xdata import STRICT_KEY
 from volgraph.testing import afr, brick, simulate
 from volgraph.testing.runtime.loop import now
 from volgraph.testing.simulation.cluster import Cluster
@@ -41,13 +44,14 @@ from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY
+from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, Request
 from volgraph.translators.storage.memory import Faults, MemoryStore
+from volgraph.translators.storage.memory.store import Block, Names
 
 LINE_SECONDS = 4.0
 STEP_SECONDS = 0.3
 SETUP = "mkdir d, mkdir e, create d/x, write d/x, sync /, sync d, sync d/x"
-TRAP = re.compile(r"(\w+)([<>!$]|~+)(\w+)(/[\w/]*)?(?:#(\d+))?")
+TRAP = re.compile(r"(\w+)([<>*!$]|~+)(\w+)(/[\w/]*)?(?:#(\d+))?")
 REQUESTS = {
     Do.WRITE: ("writev",) * 2,
     Do.RENAME: ("rename", "rename", "intent", "intent#2", "clear", "clear#2"),
@@ -67,6 +71,7 @@ class Trap:
     request: str
     path: str | None
     countdown: int
+    is_used: bool = False
 
     def matches(self, store, fop, args):
         if self.request != request_name(store, fop, args):
@@ -108,9 +113,13 @@ class TrappedDisk(Faults):
         if "~" in trap.kind:
             return late()
         if trap.kind in "!$":
+            self.trap = attrs.evolve(trap, countdown=1, is_used=True)
             self.cluster.record(self.host.name, Go.FAIL_FOP, Go.CURED)
             raise fail(errno.EIO if trap.kind == "!" else errno.ENOSPC)
         self.cluster.disconnect(self.host.name)
+        if trap.kind == "*":
+            request = Request(args[0].xdata[STRICT_KEY]) & ~Request.SYNC_AFTER
+            return execute(name, fop, args[0].with_xdata(request.xdata), *args[1:])
         if trap.kind == ">":
             return execute(name, fop, *args)
         raise fail(errno.ENOTCONN)
@@ -139,12 +148,12 @@ class ScheduledCluster(Cluster):
             if ":" in line:
                 self._connect(*parse(line))
             else:
-                what, names = line.split()
+                what, names, *kept = line.split()
                 for name in names:
-                    await {"power": self._lose_power, "replace": self._replace}[what](self.hosts[name])
+                    await {"power": self._lose_power, "replace": self._replace}[what](self.hosts[name], *kept)
             await anyio.sleep_until(number * LINE_SECONDS)
             for host in self.hosts.values():
-                happened["unused trap"] += host.store.faults.trap is not None
+                happened["unused trap"] += host.store.faults.trap is not None and not host.store.faults.trap.is_used
                 host.store.faults.trap = None
         return happened
 
@@ -160,8 +169,12 @@ class ScheduledCluster(Cluster):
             for name in match[1]:
                 self.hosts[name].store.faults.trap = Trap(match[2], match[3], match[4], int(match[5] or 1))
 
-    async def _lose_power(self, host):
-        self.power_losses.append(anyio.current_time())
+    async def _lose_power(self, host, kept=None):
+        if kept is None:
+            self.power_losses.append(anyio.current_time())
+        for change in host.store.journal.changes:
+            if type(change) is {"xattrs": Block, "entries": Names}.get(kept):
+                change.apply()
         self.record(host.name, Go.KILL, Go.RESTART, keep="synced")
         await host.kill("synced")
         await self.restart(host.name)

@@ -36,7 +36,8 @@ ROUNDS = 12
 SILENCE_SECONDS = 30.0
 """Long enough for a client to give up a silent server, and for the server to release that client's locks."""
 LOG = b"log"
-_FOPS = {Do.WRITE: "writev", Do.APPEND: "writev", Do.CHMOD: "setattr", **{do: do.value for do in ENTRY_CHANGES}}
+_WRITES = (Do.WRITE, Do.APPEND)
+_FOPS = {**dict.fromkeys(_WRITES, "writev"), Do.CHMOD: "setattr", **{do: do.value for do in ENTRY_CHANGES}}
 
 
 def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
@@ -125,17 +126,36 @@ def failed_fops(
         down = {each.replica for each in downtimes if each.client == fop.client and each.overlaps(attempt)}
         failed = attrs.evolve(attempt, lacks_source=_lacks_source(fop, down))
         others = [each for each in attempts.values() if each is not attempt]
-        yield fop, exemption(failed, others, downtimes, replicas) or _reported_loss(fop, injected)
+        reason = exemption(failed, others, downtimes, replicas)
+        if reason is None and (_may_be_short(fop, injected) or _may_report_loss(fop, fops, injected, downtimes)):
+            reason = Exemption.LOST_WRITES
+        yield fop, reason
 
 
-def _reported_loss(fop: FopRecord, injected: Sequence[Fault]) -> Exemption | None:
-    """An fsync reports writes that several disks have dropped. The client records a short write as a failure."""
-    earlier = [fault for fault in injected if fault.when <= fop.returned]
-    if fop.do is Do.SYNC:
-        is_lost = len({fault.brick for fault in earlier if fault.loses_power or fault.what is Go.FAIL_WRITEBACK}) > 1
-    else:
-        is_lost = fop.do in (Do.WRITE, Do.APPEND) and any(fault.what is Go.SICK and not fault.code for fault in earlier)
-    return Exemption.LOST_WRITES if is_lost and fop.error == "EIO" else None
+def _may_be_short(fop: FopRecord, injected: Sequence[Fault]) -> bool:
+    """The client records a short write as a failure."""
+    return fop.do in _WRITES and any(
+        fault.what is Go.SICK and not fault.code and fault.when <= fop.returned for fault in injected
+    )
+
+
+def _may_report_loss(
+    sync: FopRecord, fops: Sequence[FopRecord], injected: Sequence[Fault], downtimes: Sequence[Downtime]
+) -> bool:
+    """An fsync may fail if, since a write that it covers, a disk has dropped its cache and a second one has failed."""
+    if sync.do is not Do.SYNC or not (writes := _covered_writes(sync, fops)):
+        return False
+    unsynced = Attempt(sync.client, writes[0].called, sync.returned)
+    losses = {(fault.brick, fault.when) for fault in injected if fault.loses_power or fault.what is Go.FAIL_WRITEBACK}
+    since = {(each.replica, each.start) for each in downtimes if each.overlaps(unsynced)}
+    return bool(losses & since) and len({replica for replica, _ in since}) > 1
+
+
+def _covered_writes(sync: FopRecord, fops: Sequence[FopRecord]) -> list[FopRecord]:
+    """Return the client's writes to the file since its last successful fsync."""
+    own = [fop for fop in fops if (fop.client, fop.gfid) == (sync.client, sync.gfid) and fop.called <= sync.returned]
+    synced = [fop.called for fop in own if fop.do is Do.SYNC and not fop.error and fop.returned <= sync.called]
+    return [fop for fop in own if fop.do in _WRITES and fop.returned > max(synced, default=0.0)]
 
 
 def _lacks_source(fop: FopRecord, down: Collection[str]) -> bool:
