@@ -103,7 +103,7 @@ def test_scratch_example_skips_only_its_declared_contract():
     assert result.left_out == names["Scratch"].changed_contracts
 
 
-@pytest.mark.parametrize("argument", ["linearizable=True", "host_faults="])
+@pytest.mark.parametrize("argument", ["linearizable=True", "progress=True", "host_faults="])
 def test_simulation_example_passes(argument):
     exec(block(argument), {"__name__": "page"})
 

@@ -1,7 +1,7 @@
-"""Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S33) and syncs (to S37).
+"""Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S35) and syncs (to S39).
 
 Each is found by the simulation's check of linearizability and progress, in a schedule of
-`tests.support.simulation.schedules`.
+`tests.support.simulation.schedules`. S25 to S27, for silent replicas, are in `fencing`.
 """
 
 from __future__ import annotations
@@ -72,11 +72,6 @@ def take_without_parent_lock():
 
     no_parent = mock.AsyncMock(return_value=CopyState(parked=True))
     return mock.patch.multiple(Copier, _take_from_parent=take, _state=no_parent)
-
-
-def store_intent_unsynced(real, hold, records, request, *args):
-    is_for_term = request in map(rules.syncs, Action) and not any(record.intent for record in records.values())
-    return real(hold, records, request if is_for_term else Request.PLAIN, *args)
 
 
 def without_sync_of_intent(*, before, after):
@@ -219,7 +214,7 @@ STRICT = (
     Mutant(
         "S15",
         "a move stores no intent",
-        returning(names, "Intent"),
+        returning(names, "store_intent"),
         by_schedule(f"{MOVE_ON_A}; ab: stat e; bc: list d"),
     ),
     Mutant(
@@ -255,9 +250,9 @@ STRICT = (
     ),
     Mutant(
         "S20",
-        "a move and its intent are not synced",
-        wrapping(Hold, "store", store_intent_unsynced),
-        by_schedule("abc: rename d/x e/x; power ac; ab: stat e; ac: list d, list e"),
+        "the intent of a move is not synced",
+        without_sync_of_intent(before=False, after=True),
+        by_schedule(f"{MOVE_ON_A}; power abc entries; ab: stat e; bc: list d"),
     ),
     Mutant(
         "S21",
@@ -284,79 +279,73 @@ STRICT = (
         by_schedule(f"{WRITE_LOSES_B}, a~~receipt; 1 bc: read d/x; 2 abc: heal; abc: read d/x"),
     ),
     Mutant(
-        "S25",
+        "S28",
         "a stamp does not renew the receipt",
         returning(rules, "renewed_receipt"),
         by_schedule(WRITE_LOSES_B),
     ),
     Mutant(
-        "S26",
+        "S29",
         "another client's recovery does not prefer the copy with the receipt",
         returning(rules, "preferred_sources", frozenset()),
         by_schedule("ab: create log; abc: append log, a<writev, b~receipt; 1 abc: append log"),
     ),
     Mutant(
-        "S27",
+        "S30",
         "a receipt is stored without a sync",
         wrapping(Hold, "_receipt", receipt_without_sync),
         by_schedule(f"{WRITE_LOSES_B}, c~xattrop/d/x#2; power a xattrs; ac: read d/x"),
     ),
     Mutant(
-        "S28",
+        "S31",
         "the receipt of an earlier hold confirms a change",
         wrapping(Hold, "request_receipts", request_receipts_with_one_id),
         by_schedule(f"{WRITE_LOSES_B}; {WRITE_LOSES_B}, a~receipt; 1 bc: read d/x; abc: read d/x"),
     ),
     Mutant(
-        "S29",
+        "S32",
         "a change is confirmed by the reply of a replica whose copy was overwritten",
         wrapping(Change, "_confirm", confirm_any_success),
         by_schedule("ab: write d/x; abc: write d/x, b$writev"),
     ),
     Mutant(
-        "S30",
+        "S33",
         "a confirmed creation leaves the new object on one replica",
         wrapping(Change, "_confirm", confirm_without_new_object),
         by_schedule("ab: chmod d; abc: create d/y, b<create; bc: write d/y"),
     ),
     Mutant(
-        "S31",
+        "S34",
         "a creation under its intent leaves a receipt",
         returning(rules, "takes_receipt", True),
         by_schedule("ab: chmod d; abc: mkdir d/f, b<mkdir"),
     ),
     Mutant(
-        "S32",
+        "S35",
         "an fsync is repeated on the disk that has failed it",
         constant(Sent, "failed_disks", {}),
         by_schedule("ab: write d/x; abc: sync d/x, b!fsync"),
     ),
     Mutant(
-        "S33",
+        "S36",
         "a repeated creation counts as the first with its gfid",
         constant(Hints, "was_sent", False),
         by_schedule("ab: chmod d; abc: create d/y, b$create"),
     ),
     Mutant(
-        "S34",
-        "the intent of a move is not synced",
-        without_sync_of_intent(before=False, after=True),
-        by_schedule(f"{MOVE_ON_A}; power abc entries; ab: stat e; bc: list d"),
-    ),
-    Mutant(
-        "S35",
+        "S37",
         "a move is not synced before its intent is cleared",
         without_sync_of_intent(before=True, after=True),
         by_schedule("abc: rename d/x e/x, a>clear, bc*clear; power abc xattrs; ab: stat e; bc: list d"),
     ),
     Mutant(
-        "S36",
+        "S38",
         "the clearing of an intent is not synced",
         without_sync_of_intent(before=True, after=False),
         by_schedule("abc: rename d/x e/x, rename e/x e/y; power abc entries; abc: list d"),
     ),
     Mutant(
-        "S37",
+        "S39",
         "a fresh file is born with a majority as its holders, although more replicas have it",
         wrapping(Names, "_first_xattrs", lambda real, *args: real(*args[:-1], args[-1]._replace(holders=3))),
         by_schedule("abcd: create y; bcd: write y; abc: read y"),

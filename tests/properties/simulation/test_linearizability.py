@@ -75,7 +75,7 @@ def test_three_clients_stay_linearizable_under_random_faults(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
     backend = "trio" if seed % 8 == 2 else "asyncio"
 
-    history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, linearizable=True)
+    history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, progress=True)
 
     assert not failure_report(history)
     assert sum(fop.is_definite for fop in history.fops) > 20  # a refusal such as ENOENT is checked too
@@ -123,7 +123,7 @@ def draw_contention(seed, replicas):
 def test_contending_clients_stay_linearizable_on_failing_disks(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
 
-    assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, linearizable=True))
+    assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, progress=True))
 
 
 @pytest.mark.parametrize("examples", [1, soak(50)])
