@@ -1,12 +1,23 @@
-"""The rules of `strict-writes` for one object are safe, and each of their clauses is needed."""
+"""The rules of `strict-writes` for one object are safe and make progress, and each of their clauses is needed."""
 
 import random
 
+import attrs
 import pytest
 
 from tests.support.cases import soak
 from tests.support.models.strict_object import UNAVAILABLE, Model
-from tests.support.models.strict_object_search import CLAUSES, counterexample, exhaust, replay, walk, without
+from tests.support.models.strict_object_calls import OUTNUMBERED, SINGLE_FAULT_FAILURE, UNLISTED_FAILURE, CallModel
+from tests.support.models.strict_object_search import (
+    CLAUSES,
+    LISTED_CASES,
+    PROGRESS_CLAUSES,
+    counterexample,
+    exhaust,
+    replay,
+    walk,
+    without,
+)
 from volgraph.translators.cluster.afr.strict import rules
 
 
@@ -22,6 +33,11 @@ def interleaved(replicas, power):
         soak(Model(reader=True), id="concurrent-read"),
         soak(Model(power=True), id="power-loss"),
         soak(Model(replicas=4), id="four-replicas"),
+        pytest.param(Model(quiet=True), id="quiet-heals"),
+        soak(Model(quiet=True, writers=2), id="quiet-heal-beside-a-writer"),
+        soak(Model(quiet=True, reader=True), id="quiet-heal-beside-a-read"),
+        soak(Model(attributes=True), id="attributes"),
+        soak(Model(fence=True), id="fenced-replicas"),
     ],
 )
 def test_no_reachable_state_has_a_violation(model):
@@ -41,12 +57,53 @@ def test_random_interleavings_have_no_violation(walks, seed, replicas, power):
     assert not result.violation, f"seed {seed}: {result}"
 
 
+@pytest.mark.parametrize("power", [False, True])
+@pytest.mark.parametrize(("replicas", "walks", "seed"), [(3, 4, 1), soak(3, 2000, None), soak(5, 1000, None)])
+def test_random_interleavings_with_quiet_heals_and_fences_have_no_violation(replicas, walks, seed, power):
+    seed = seed or random.randrange(10**6)
+    result = walk(attrs.evolve(interleaved(replicas, power), quiet=True, attributes=True, fence=True), walks, seed)
+
+    assert not result.violation, f"seed {seed}: {result}"
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        pytest.param(CallModel(changes=2, other_holds=1), id="shared-hold"),
+        pytest.param(CallModel(replicas=5), id="five-replicas"),
+        soak(CallModel(other_holds=2), id="two-other-holds"),
+        soak(CallModel(faults=2), id="two-faults"),
+    ],
+)
+def test_calls_have_the_right_outcome_or_fail_in_a_listed_case(model):
+    result = exhaust(model)
+
+    assert not result.violation, str(result)
+    assert result.states > 1000
+
+
+@pytest.mark.parametrize(("replicas", "walks", "seed"), [(3, 300, 1), soak(3, 50_000, None), soak(5, 20_000, None)])
+def test_calls_under_many_random_faults_have_no_violation(replicas, walks, seed):
+    seed = seed or random.randrange(10**6)
+    result = walk(CallModel(replicas, changes=2, faults=6, other_holds=3), walks, seed)
+
+    assert not result.violation, f"seed {seed}: {result}"
+
+
+def test_listed_case_does_not_excuse_a_failure_after_one_fault(monkeypatch):
+    monkeypatch.setattr(rules, "preferred_sources", lambda copies: frozenset())
+    monkeypatch.setattr(CallModel, "case_of_recovery", lambda self, state: OUTNUMBERED)
+
+    assert exhaust(CallModel()).violation == SINGLE_FAULT_FAILURE
+
+
 @pytest.mark.parametrize("name", CLAUSES)
 def test_removing_a_clause_gives_a_counterexample(name):
     result = counterexample(name)
     print(result)
 
     assert result.violation
+    assert (result.violation in (UNLISTED_FAILURE, SINGLE_FAULT_FAILURE)) == (name in PROGRESS_CLAUSES | LISTED_CASES)
     with without(name, CLAUSES[name].model) as model:
         assert replay(model, result.schedule).violation
     assert not replay(CLAUSES[name].model, result.schedule).violation

@@ -8,8 +8,8 @@ and contents are renamed after each step.
 Contents are histories: a string that starts with another contains all its writes. A write to other contents than the
 client expects gives `GARBAGE`, as does half an overwrite. An absent copy is a placeholder that no client has reached.
 
-Not modelled: directories, concurrent changes under one hold, and the loss of a majority of the disks. A copy has at
-most two unsynced writes and one unsynced record.
+Not modelled: directories, and the loss of a majority of the disks. A copy has at most two unsynced writes, one unsynced
+record and one late request. `strict_object_calls` has receipts, full disks and concurrent changes under one hold.
 """
 
 from bisect import bisect
@@ -33,6 +33,8 @@ DIVERGED = "a hold uses copies that differ"
 SPLIT_BRAIN = "clean copies of one term differ"
 SPOILED_MAJORITY = "a recovery blocks a majority of the replicas that it holds"
 UNAVAILABLE = "a majority cannot serve"
+UNSTABLE_ATTRIBUTES = "a recovery can contradict attributes that were returned without one"
+READER_WAITS = "a read must wait for the heal of a settled object"
 
 # --- state ------------------------------------------------------------------------------------------------------------
 
@@ -44,6 +46,7 @@ class Disk(NamedTuple):
     data: str
     old_records: tuple[Record, ...] = ()
     old_data: tuple[str, ...] = ()
+    late: tuple["Disk", ...] = ()  # if the replica is fenced, its state after the request that it has yet to run
 
 
 class Link(NamedTuple):
@@ -53,6 +56,7 @@ class Link(NamedTuple):
     locked: bool = False  # it has the lock; no decision may depend on this
     seen: Copy = Copy()
     left_out: bool = False
+    unflagged: bool = False  # a heal has set no dirty flag here
     stored: bool = False  # the writer has sent a record or a change
     due: tuple[bool, ...] = ()  # for each of the writer's rounds, whether the replica has yet to reply
 
@@ -66,6 +70,7 @@ class Writer(NamedTuple):
     stamp: tuple[Record, ...] = ()  # the record of the term that is beginning, if any
     value: str = ""
     base: str = ""  # the contents that a write is meant for, or `State.known` when a read began
+    quiet: bool = False  # the hold is that of a heal, which leaves the current copies clean
 
     def members(self):
         return {at: link.seen for at, link in enumerate(self.links) if link.live and not link.left_out}
@@ -109,6 +114,7 @@ class State(NamedTuple):
     def terms(self):
         """Return all terms that are in use."""
         terms = {record.term for disk in self.disks for record in (disk.copy.record, *disk.old_records)}
+        terms.update([late.copy.record.term for disk in self.disks for late in disk.late])
         for writer in self.writers:
             terms.update([link.seen.record.term for link in writer.links if link.live])
             terms.update([record.term for record in writer.stamp])
@@ -150,6 +156,12 @@ class Model:
     Otherwise, other writers and faults of bricks wait while a writer locks or sends, the requests of a round arrive in
     one order, and the reader asks all replicas in one step.
     """
+    quiet: bool = False
+    """Heals set no dirty flag on current copies."""
+    attributes: bool = False
+    """Copies that are not clean may answer a lookup if they agree. The attributes stand for the whole contents."""
+    fence: bool = False
+    """A writer may stop waiting for a replica, which keeps the lock and runs the request later."""
     without: str = ""
     """A clause to omit, of those that are not a function in `rules`."""
 
@@ -160,6 +172,12 @@ class Model:
     @property
     def idle(self):
         return Writer((Link(),) * self.replicas)
+
+    def renamed(self, state):
+        return renamed(state, self.attributes)
+
+    def canonical(self, state):
+        return canonical(state, self.attributes)
 
     def groups(self, smallest):
         for size in range(smallest, self.replicas + 1):
@@ -189,6 +207,7 @@ class Model:
                 yield f"{READER} {label}", after
         if not exclusive:
             yield from self.brick_faults(state)
+            yield from self.late_requests(state)
 
     # --- holds --------------------------------------------------------------------------------------------------------
 
@@ -205,15 +224,20 @@ class Model:
                 yield from self.settle(state, who)
             elif writer.phase == "inspecting":
                 yield from self.read_without_pre_op(state, who)
+                yield from self.begin_quiet_heal(state, who)
+            may_inspect = self.writers > 1 or self.quiet  # otherwise it is like a lookup
             for at, link in enumerate(writer.links):
                 if not link.live and writer.phase != "inspecting":
                     yield f"locks {REPLICAS[at]}", self.lock(state, who, at)
-                if not link.live and writer.phase != "locking" and self.writers > 1:  # alone, it is like a lookup
+                if not link.live and writer.phase != "locking" and may_inspect:
                     yield f"locks {REPLICAS[at]} to read", self.lock(state, who, at, read_only=True)
         if writer.phase != "idle":
             yield "dies", state.with_writer(who, self.idle)
 
     def break_lock(self, state, at):
+        """The holder disconnects, so a request that it has left behind never runs."""
+        if state.disks[at].late and self.without != "kept-lock":
+            state = state.with_disk(at, state.disks[at]._replace(late=()))
         for who, writer in enumerate(state.writers):
             if writer.links[at].locked:
                 writer = writer.with_links([at], locked=False)
@@ -223,7 +247,8 @@ class Model:
 
     def lock(self, state, who, at, read_only=False):
         """Lock, pre-op and lookup, in one message. A hold that only reads has no pre-op."""
-        state, disk = self.break_lock(state, at), state.disks[at]
+        state = self.break_lock(state, at)
+        disk = state.disks[at]
         if not read_only and self.without != "pre-op":
             state = state.with_disk(at, disk._replace(copy=disk.copy._replace(dirty=True)))
         link = Link(live=True, locked=True, seen=disk.copy)
@@ -257,6 +282,20 @@ class Model:
         if rules.is_majority(len(writer.members()), self.replicas):
             yield "unlocks", state.with_writer(who, self.idle)
 
+    def begin_quiet_heal(self, state, who):
+        """If the object is settled, flag only the copies that are not current."""
+        writer = state.writers[who]
+        current = rules.current(writer.members())
+        held = [at for at in current if writer.links[at].locked]
+        if self.quiet and held and rules.is_majority(len(current), self.replicas):
+            others = writer.members().keys() - current
+            writer = writer.with_links(others, left_out=True).with_links(current, unflagged=True)
+            writer = writer._replace(value=state.disks[held[0]].data, quiet=True)
+            if flagged := others | current if self.without == "quiet-heal" else others:
+                yield "heals", self.send(state, who, writer, [("pre-op", flagged)])
+            else:
+                yield "heals", self.open(state, who, writer)
+
     def recover(self, state, who, left_out=()):
         """Bring the locked copies into a new term, from any source that the rules allow."""
         writer = state.writers[who].with_links(range(self.replicas), left_out=False).with_links(left_out, left_out=True)
@@ -274,7 +313,8 @@ class Model:
         """Renaming forgets the gaps between terms, so the new one takes every place from `next_term` upwards."""
         copies = writer.members()
         lowest = rules.next_term(copies)
-        for plan in dict.fromkeys(tuple(rules.plan_term(copies, order)) for order in permutations(sinks)):
+        unflagged = [at for at in copies if writer.links[at].unflagged]
+        for plan in dict.fromkeys(tuple(rules.plan_term(copies, order, unflagged)) for order in permutations(sinks)):
             rounds = []
             for action, replicas in plan:
                 requests = ("half-overwrite", "overwrite") if action is Action.OVERWRITE else (action.name.lower(),)
@@ -289,18 +329,19 @@ class Model:
     def open(self, state, who, writer):
         if any(writer.links[at].locked and state.disks[at].data != writer.value for at in writer.members()):
             return state._replace(error=DIVERGED)
-        return state.with_writer(who, Writer(writer.links, "open", value=writer.value))
+        return state.with_writer(who, Writer(writer.links, "open", value=writer.value, quiet=writer.quiet))
 
     def use_hold(self, state, who):
         """An open hold takes any number of changes and reads under one dirty flag."""
         writer = state.writers[who]
         members, lacks_holder = writer.members(), self.lacks_holder(writer)
+        may_change = not writer.quiet or self.without == "quiet-unchanged"
         if lacks_holder:
             yield from (("begins a term", after) for after in self.begin_term(state, who, writer))
-        elif all(len(state.disks[at].old_data) < 2 for at in members):
+        elif may_change and all(len(state.disks[at].old_data) < 2 for at in members):
             writing = writer._replace(base=writer.value, value=writer.value + "z")
             yield "writes", self.send(state, who, writing, [("write", members)])
-        if self.power and (not lacks_holder or self.without == "fsync-holders"):
+        if self.power and may_change and (not lacks_holder or self.without == "fsync-holders"):
             yield "syncs", self.send(state, who, writer, [("fdatasync", members)])
         if self.without == "confirm-locked-read":
             yield "reads", self.return_read(state, writer.value, state.known)
@@ -314,7 +355,9 @@ class Model:
         """Withdraw the pre-op where nothing was stored. A post-op also clears the dirty flags of the other copies."""
         links = []
         for link in writer.links:
-            if link.stored:
+            if link.unflagged:
+                becomes_clean = False  # it has nothing to clear
+            elif link.stored:
                 becomes_clean = request == "post-op" or self.without == "withdraw-unchanged"
             else:
                 becomes_clean = not link.seen.dirty or self.without == "withdraw-own"
@@ -342,6 +385,9 @@ class Model:
         if link.locked:
             fates += [("", done, self.after_reply(link, request, writer)), (" (reply lost)", done, Link())]
             fates += [(" (interrupted)", each, Link()) for each in unfinished]
+            if self.fence and done != disk and not disk.late:
+                late = done._replace(copy=done.copy._replace(dirty=False)) if self.without == "fenced-dirty" else done
+                fates.append((" (fenced)", disk._replace(late=(late,)), Link()))
         elif self.without == "fencing":
             fates.append((" after its lock is gone", done, Link()))
         fates.append((" (lost)" if link.locked else " is refused", disk, Link()))
@@ -362,8 +408,8 @@ class Model:
             yield self.store_data(disk, writer.value if disk.data == writer.base else GARBAGE)
         elif request in ("half-overwrite", "overwrite"):
             yield self.store_data(disk, writer.value if request == "overwrite" else GARBAGE)
-        elif request in ("post-op", "withdraw"):
-            yield disk._replace(copy=disk.copy._replace(dirty=False))
+        elif request in ("pre-op", "post-op", "withdraw"):
+            yield disk._replace(copy=disk.copy._replace(dirty=request == "pre-op"))
         else:
             yield disk._replace(old_data=()) if request == "fdatasync" else disk
 
@@ -380,7 +426,7 @@ class Model:
         if self.power:
             yield Disk(copy, disk.data, (disk.copy.record,), () if Request.SYNC_BEFORE in syncs else disk.old_data)
         if Request.SYNC_AFTER in syncs or not self.power:
-            yield Disk(copy, disk.data)
+            yield Disk(copy, disk.data, late=disk.late)
 
     def after_reply(self, link, request, writer):
         if request in ("post-op", "withdraw"):
@@ -388,7 +434,8 @@ class Model:
         if request in ("reserve", "flag", "stamp"):
             record = rules.record_after(Action[request.upper()], link.seen.record, *writer.stamp)
             link = link._replace(seen=Copy(record, dirty=request != "stamp", replaced=link.seen.replaced))
-        return link._replace(stored=link.stored or request not in ("confirm", "fdatasync"), due=(False, *link.due[1:]))
+        stored = link.stored or request not in ("pre-op", "confirm", "fdatasync")
+        return link._replace(stored=stored, due=(False, *link.due[1:]))
 
     def advance(self, state, who, writer):
         """Return the states after a reply: the writer waits for others, starts the next round, or finishes."""
@@ -408,7 +455,7 @@ class Model:
             return self.begin_term(state, who, writer)
         if request == "confirm":
             state = self.return_read(state, writer.value, writer.base)
-        elif request != "write" or not self.power:
+        elif request not in ("write", "pre-op") or not self.power:
             state = state.observe(writer.value)
         return [self.open(state, who, writer)]
 
@@ -481,8 +528,17 @@ class Model:
             if may_replace:
                 blank = Disk(Copy(rules.PLACEHOLDER, dirty=True, replaced=True), GARBAGE)
                 yield f"{name} is replaced", self.break_lock(state, at).with_disk(at, blank)
-            if copy.replaced and not any(record.partial for record in records):
+            if copy.replaced and not disk.late and not any(record.partial for record in records):
                 yield f"{name} ends its resync", state.with_disk(at, disk._replace(copy=copy._replace(replaced=False)))
+
+    def late_requests(self, state):
+        """A fenced replica runs its request. A lock that a client has bypassed may be granted, with its pre-op."""
+        for at, disk in enumerate(state.disks) if self.fence else ():
+            if disk.late:
+                yield f"{REPLICAS[at]} runs a late request", state.with_disk(at, *disk.late)
+            elif not disk.copy.dirty and not any(writer.links[at].locked for writer in state.writers):
+                flagged = disk._replace(copy=disk.copy._replace(dirty=True))
+                yield f"{REPLICAS[at]} grants a lock (bypassed)", state.with_disk(at, flagged)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
@@ -497,6 +553,10 @@ class Model:
         }
         if len(clean) > len(dict(clean)):
             return SPLIT_BRAIN
+        if self.attributes and not self.are_attributes_stable(state):
+            return UNSTABLE_ATTRIBUTES
+        if self.quiet and self.heal_blocks_reads(state):
+            return READER_WAITS
         at_rest = all(writer.phase == "idle" for writer in state.writers) and not any(map(any, state.probes))
         for group in self.groups(self.majority) if at_rest else ():
             intact = sum(not state.disks[at].copy.replaced for at in group)
@@ -504,6 +564,25 @@ class Model:
             if must_serve and not self.serves(state, group):
                 return UNAVAILABLE
         return ""
+
+    def are_attributes_stable(self, state):
+        """Return whether every source that any majority allows contains what a lookup would return now."""
+        answers, sources = set(), set()
+        for group in self.groups(self.majority):
+            copies = {at: state.disks[at].copy for at in group}
+            values = {state.disks[at].data for at in rules.attribute_witnesses(copies, self.replicas)}
+            if len(values) == 1 or self.without == "attributes-agree":
+                answers |= values
+            if rules.has_quorum(copies, self.replicas):
+                sources.update(state.disks[at].data for at in rules.sources(copies))
+        is_recent = all(answer.startswith(state.known) for answer in answers)
+        return is_recent and all(source.startswith(answer) for source, answer in product(sources, answers))
+
+    def heal_blocks_reads(self, state):
+        """Return whether a quiet heal holds every replica, and a reader of all finds no copy to read."""
+        is_healing = any(each.quiet and all(link.locked for link in each.links) for each in state.writers)
+        copies = {at: disk.copy for at, disk in enumerate(state.disks)}
+        return is_healing and not rules.readable(copies, self.replicas, is_dir=False)
 
     def serves(self, state, group):
         """Return whether a writer that reaches these replicas, and meets no fault, opens a hold."""
@@ -525,7 +604,8 @@ class Model:
 class Renaming:
     """Maps terms to even ranks, and contents to the shortest histories that contain each other in the same way."""
 
-    def __init__(self, terms, values):
+    def __init__(self, terms, values, all_holders):
+        self.all_holders = all_holders
         self.terms, self.values = sorted(terms), {"": "", GARBAGE: GARBAGE}
         children = Counter()
         for value in sorted(values - self.values.keys()):
@@ -539,7 +619,7 @@ class Renaming:
         return max(2 * bisect(self.terms, number) - 2, 0)
 
     def record(self, record, keep_holders=True):
-        holders = record.holders if keep_holders else 0
+        holders = record.holders if keep_holders or (self.all_holders and not record.partial) else 0
         return Record(self.term(record.ballot), self.term(record.term), holders, record.partial)
 
     def copy(self, copy, held=False):
@@ -551,14 +631,15 @@ class Renaming:
         data = self.values.get(disk.data, GARBAGE)
         old_data = {self.values.get(each, GARBAGE) for each in disk.old_data} - {data}
         old_records = {self.record(each, False) for each in disk.old_records} - {self.record(disk.copy.record, False)}
-        return Disk(self.copy(disk.copy, held), data, tuple(old_records), tuple(sorted(old_data)))
+        late = tuple([self.disk(each, False) for each in disk.late])
+        return Disk(self.copy(disk.copy, held), data, tuple(old_records), tuple(sorted(old_data)), late)
 
     def link(self, link):
         return link._replace(seen=self.copy(link.seen))
 
     def writer(self, writer):
         links, stamp = tuple(map(self.link, writer.links)), tuple(map(self.record, writer.stamp))
-        return Writer(links, writer.phase, writer.rounds, stamp, self.values[writer.value], self.values[writer.base])
+        return writer._replace(links=links, stamp=stamp, value=self.values[writer.value], base=self.values[writer.base])
 
     def probe(self, probe):
         data = self.values.get(probe.data, GARBAGE)
@@ -568,7 +649,7 @@ class Renaming:
 cached_renaming = lru_cache(maxsize=2048)(Renaming)
 
 
-def renamed(state):
+def renamed(state, all_holders):
     """Keep only the order of terms and of contents. Contents that no correct step can use become `GARBAGE`."""
     disks, held = list(state.disks), [False] * len(state.disks)
     values = {state.known, state.known_at_read}
@@ -578,18 +659,19 @@ def renamed(state):
     oldest = state.known_at_read or state.known
     for at, (disk, probe) in enumerate(zip(state.disks, state.probes, strict=True)):
         if disk.copy.record.partial and not disk.old_records and not held[at]:
-            disk = disks[at] = Disk(disk.copy._replace(dirty=True, unverified=False), GARBAGE)
-        values.update([each for each in (probe.data, disk.data, *disk.old_data) if each.startswith(oldest)])
-    new = cached_renaming(frozenset(state.terms()), frozenset(values))
+            disk = disks[at] = Disk(disk.copy._replace(dirty=True, unverified=False), GARBAGE, late=disk.late)
+        contents = probe.data, disk.data, *disk.old_data, *[late.data for late in disk.late]
+        values.update([each for each in contents if each.startswith(oldest)])
+    new = cached_renaming(frozenset(state.terms()), frozenset(values), all_holders)
     writers, probes = tuple(map(new.writer, state.writers)), tuple(map(new.probe, state.probes))
     known = new.values[state.known], new.values[state.known_at_read]
     return State(tuple(map(new.disk, disks, held)), writers, probes, *known, state.error)
 
 
 @lru_cache(maxsize=20_000)
-def canonical(state):
+def canonical(state, all_holders):
     """Rename, and sort the writers and the replicas, which are interchangeable."""
-    state = renamed(state)
+    state = renamed(state, all_holders)
     candidates = []
     for writers in permutations(state.writers):
         by_replica = sorted(zip(state.disks, state.probes, *[writer.links for writer in writers], strict=True))

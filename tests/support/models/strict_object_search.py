@@ -3,6 +3,7 @@
 import argparse
 import gc
 import random
+import re
 import sys
 from collections import deque
 from contextlib import contextmanager, nullcontext
@@ -11,7 +12,9 @@ from unittest import mock
 
 import attrs
 
-from tests.support.models.strict_object import WRITERS, Model, canonical, renamed
+from tests.support.models import strict_object_calls as calls
+from tests.support.models.strict_object import WRITERS, Model
+from tests.support.models.strict_object_calls import CallModel
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Step, is_clean, next_term, plan_term, sources, syncs
 from volgraph.translators.common.parking import Request
@@ -36,12 +39,12 @@ class Result(NamedTuple):
 
 def exhaust(model, allows=None):
     """Visit all states breadth first, so that a counterexample is short. `allows(label, state)` selects the steps."""
-    parents = {canonical(state): None for _, state in model.births()}
+    parents = {model.canonical(state): None for _, state in model.births()}
     queue = deque(parents)
     while queue:
         state = queue.popleft()
         for label, after in model.steps(state):
-            if (allows is None or allows(label, after)) and (after := canonical(after)) not in parents:
+            if (allows is None or allows(label, after)) and (after := model.canonical(after)) not in parents:
                 parents[after] = state
                 queue.append(after)
                 if violation := model.violation(after):
@@ -56,9 +59,9 @@ def labels_of(model, path):
     """Yield the steps along a path of canonical states, with fixed names for replicas and writers."""
     steps = model.births()
     for goal in path:
-        label, state = next(step for step in steps if canonical(step[1]) == goal)
+        label, state = next(step for step in steps if model.canonical(step[1]) == goal)
         yield label
-        steps = model.steps(renamed(state), any_order=True)
+        steps = model.steps(model.renamed(state), any_order=True)
 
 
 def walk(model, walks, seed):
@@ -75,11 +78,12 @@ def walk(model, walks, seed):
             ]
             label, state = rng.choices(steps, weights)[0]
             client = label[0] if label[0] in WRITERS else client
-            state, visited = renamed(state), visited + 1
+            state, visited = model.renamed(state), visited + 1
             schedule.append(label)
             if violation := model.violation(state):
                 return Result(visited, violation, tuple(schedule))
-            steps = list(model.steps(state))
+            if not (steps := list(model.steps(state))):
+                break
     return Result(visited)
 
 
@@ -87,7 +91,7 @@ def replay(model, schedule):
     """Follow a schedule, with every choice that its labels leave open, for as long as the model allows it."""
     steps, visited = model.births(), 0
     for done, wanted in enumerate(schedule, 1):
-        states = dict.fromkeys(renamed(state) for label, state in steps if label == wanted)
+        states = dict.fromkeys(model.renamed(state) for label, state in steps if label == wanted)
         visited += len(states)
         if violation := max(map(model.violation, states), default=""):
             return Result(visited, violation, tuple(schedule[:done]))
@@ -100,6 +104,11 @@ def replay(model, schedule):
 
 def no_loss(label, state):
     return "(" not in label
+
+
+def only(*faults):
+    """Allow a request to fail only if its label matches one of these patterns."""
+    return lambda label, state: "(" not in label or any(re.search(fault, label) for fault in faults)
 
 
 def one_power_loss(label, state):
@@ -130,10 +139,10 @@ def highest_term(copies):
 
 
 def plan_without(action):
-    return lambda copies, sinks: [step for step in plan_term(copies, sinks) if step.action is not action]
+    return lambda *args: [step for step in plan_term(*args) if step.action is not action]
 
 
-def plan_all_sinks_together(copies, sinks):
+def plan_all_sinks_together(copies, sinks, unflagged):
     together = [Step(action, frozenset(sinks)) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
     return plan_term(copies, sinks)[:2] + together
 
@@ -146,7 +155,11 @@ def readable_if(has_quorum, current):
     return lambda copies, replicas, is_dir: current(copies) if has_quorum(copies, replicas) else ()
 
 
-POWER = Model(power=True)
+def complete_copies(copies):
+    return [at for at, copy in rules.newest(copies).items() if not copy.record.partial]
+
+
+POWER, QUIET, FENCE = Model(power=True), Model(quiet=True), Model(fence=True)
 FSYNC_MISSES_A_HOLDER = (
     "born on abc of abc; X locks a; X locks b; X locks c; X uses abc; X writes; X write a; X write b; X write c; "
     "c loses power; X syncs; X fdatasync a; X fdatasync b; X fdatasync c is refused; X dies; a loses power; "
@@ -170,6 +183,14 @@ TWO_REPLACEMENTS_DURING_A_LOOKUP = (
     "X stamp b; X writes; X write a; X write b; X dies; a is replaced; R asks a; R asks c; X locks a; X locks b; "
     "X locks c; X recovers from b; X reserve a; X reserve b; X reserve c; X stamp b; X flag a; X half-overwrite a; "
     "X overwrite a; X stamp a; a ends its resync; b is replaced; R asks b; R returns c"
+)
+STALE_COPY_IS_STAMPED_FIRST = (
+    "born on abc of abc; X locks a; X locks b; X uses ab; X begins a term; X reserve a; X reserve b; X stamp a; "
+    "X stamp b; X releases; X post-op a; X post-op b; X locks a to read; X locks b to read; X locks c to read; "
+    "X heals; X pre-op c; X recovers from a; X reserve a; X reserve b; X reserve c; X stamp a (lost); X stamp c; "
+    "X dies; X locks a; X locks b; X uses ab; X writes; X write a; X write b; X dies; X locks a; X locks c; "
+    "X recovers from c; X reserve a; X reserve c; X stamp c; X flag a; X half-overwrite a; X overwrite a; X stamp a; "
+    "X reads; X confirm a; X confirm c"
 )
 
 CLAUSES = {
@@ -198,7 +219,7 @@ CLAUSES = {
     "worst-first": Clause(
         "the worst sink is overwritten first",
         allows=None,
-        plan_term=lambda copies, sinks: plan_term(dict.fromkeys(copies, rules.Copy()), sinks),
+        plan_term=lambda copies, sinks, unflagged: plan_term(dict.fromkeys(copies, rules.Copy()), sinks),
     ),
     "stale-first": Clause("a recovery that overwrites a copy leaves no stale one out"),
     "stay-dirty": Clause("a stamped copy is dirty until the post-op"),
@@ -238,7 +259,76 @@ CLAUSES = {
         "no copy is clean after a power loss", POWER, is_clean=lambda copy: is_clean(copy._replace(unverified=False))
     ),
     "replaced": Clause("a replaced disk votes only once it is stamped", Model(replace=True), votes=lambda copy: True),
+    "quiet-heal": Clause("a heal leaves the current copies clean", QUIET),
+    "quiet-unchanged": Clause("no change is sent under the hold of such a heal", QUIET),
+    "current-first": Clause(
+        "copies without a dirty flag are stamped before the others",
+        QUIET,
+        schedule=STALE_COPY_IS_STAMPED_FIRST,
+        plan_term=lambda copies, sinks, unflagged: plan_term(copies, sinks),
+    ),
+    "attributes-agree": Clause("copies that are not clean answer a lookup only if they agree", Model(attributes=True)),
+    "attributes-holders": Clause(
+        "those copies are all holders of their term",
+        Model(attributes=True),
+        attribute_witnesses=lambda copies, replicas: complete_copies(copies),
+    ),
+    "kept-lock": Clause("a fenced replica keeps its lock until it has replied", FENCE, only("write.*fenced")),
+    "fenced-dirty": Clause("a fenced replica gets no post-op", FENCE, only("write.*fenced")),
 }
+
+TWO_FAULTS, OTHER_CLIENT = CallModel(faults=2), CallModel(other_holds=1)
+CHANGE_IS_LOST = "[PQ] .*link lost"
+SINK_IS_LOST = (
+    "current on ab; X reaches abc and uses ab; X sends; X P a; X P b (link lost, not done); X receipt a; "
+    "X reaches ab and recovers from a; X reserve a; X reserve b; X stamp a; X flag b (link lost, done); "
+    "X reaches bc and gives up"
+)
+
+OUTCOME_CLAUSES = {
+    "no-resend": Clause("a change of unknown outcome is not sent again", OTHER_CLIENT, only(CHANGE_IS_LOST)),
+    "check-receipt": Clause("a recovery alone confirms no change", OTHER_CLIENT, only(CHANGE_IS_LOST)),
+    "unique-id": Clause("each hold has its own id", OTHER_CLIENT, only(CHANGE_IS_LOST)),
+    "origin": Clause("the outcome is the reply of the receipt's origin", CallModel(), None),
+    "receipt-term": Clause(
+        "a receipt is valid in one term", OTHER_CLIENT, only(CHANGE_IS_LOST), valid_receipt=lambda copy: copy.receipt
+    ),
+    "renew-valid": Clause(
+        "only a valid receipt is renewed",
+        OTHER_CLIENT,
+        only(CHANGE_IS_LOST),
+        renewed_receipt=lambda source, term: source.receipt and source.receipt._replace(term=term, preferred=False),
+    ),
+    "sync-receipt": Clause("contents are synced before a receipt", TWO_FAULTS, only(CHANGE_IS_LOST)),
+    "receipt-last": Clause(
+        "a receipt follows all changes of its hold", CallModel(changes=2, faults=2), only("P b.*link")
+    ),
+    "shared-fate": Clause(
+        "once a hold is abandoned, its other changes need the receipt even if a majority agrees",
+        CallModel(changes=2, faults=2),
+        only("P b.*link", "[PQ] c.*ENOSPC"),
+    ),
+}
+PROGRESS_CLAUSES = {
+    "receipt": Clause("survivors store a receipt", CallModel(), None, takes_receipt=lambda record: False),
+    "renew": Clause("a stamp renews the receipt", CallModel(), None, renewed_receipt=lambda source, term: None),
+    "prefer": Clause("a recovery prefers the survivors", CallModel(), None, preferred_sources=lambda copies: ()),
+    "avoid-failed": Clause("the next attempt leaves out a disk that has failed", CallModel(), only("b .EIO")),
+}
+LISTED_CASES = {
+    case: Clause("a call may fail in this case", model, only(CHANGE_IS_LOST, *faults))
+    for case, model, *faults in (
+        (calls.NO_SURVIVOR, TWO_FAULTS),
+        (calls.OUTNUMBERED, TWO_FAULTS),
+        (calls.TORN_STAMP, TWO_FAULTS, "record only"),
+        (calls.KEEP_FAILING, TWO_FAULTS, "P .*EIO"),
+        (calls.OTHER_MAJORITY, OTHER_CLIENT),
+        (calls.OLD_CLIENT, OTHER_CLIENT),
+        (calls.LATER_RECEIPT, OTHER_CLIENT),
+    )
+}
+LISTED_CASES[calls.ONLY_PARTIAL] = Clause("a call may fail in this case", CallModel(faults=4), schedule=SINK_IS_LOST)
+CLAUSES |= OUTCOME_CLAUSES | PROGRESS_CLAUSES | LISTED_CASES
 
 
 @contextmanager
@@ -262,6 +352,13 @@ def main():
     parser.add_argument("--reader", action="store_true", help="let a read without a lock overlap with them")
     parser.add_argument("--power", action="store_true", help="let bricks lose power")
     parser.add_argument("--replace", action="store_true", help="replace disks")
+    parser.add_argument("--quiet", action="store_true", help="let heals leave the current copies clean")
+    parser.add_argument("--attributes", action="store_true", help="answer lookups from copies that are not clean")
+    parser.add_argument("--fence", action="store_true", help="let fenced replicas run late requests")
+    group = parser.add_argument_group("the model of calls, which also takes --replicas, --walks and --seed")
+    group.add_argument("--changes", type=int, choices=(1, 2), help="search it, with this number of concurrent changes")
+    group.add_argument("--faults", type=int, default=1)
+    group.add_argument("--other-holds", type=int, default=0, help="the number of holds of other clients")
     parser.add_argument("--walks", type=int, help=f"take random walks of {WALK_STEPS} steps, in any interleaving")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--without", nargs="*", metavar="CLAUSE", help="print a counterexample for each (default: all)")
@@ -269,7 +366,11 @@ def main():
     if args.without is None:
         if not args.walks:
             gc.disable()  # states have no cycles
-        model = Model(args.replicas, args.writers, args.reader, args.power, args.replace, interleave=bool(args.walks))
+        kind, options = (
+            CallModel if args.changes else Model,
+            vars(args) | {"interleave": bool(args.walks), "without": ""},
+        )
+        model = kind(**{name: options[name] for name in attrs.fields_dict(kind)})
         print(result := walk(model, args.walks, args.seed) if args.walks else exhaust(model))
         return bool(result.violation)
     if not CLAUSES.keys() >= set(args.without):
