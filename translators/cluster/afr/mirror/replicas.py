@@ -72,6 +72,8 @@ class InodeState:
     """The arbiters that have missed nothing."""
     incomplete: frozenset[int] = frozenset()
     """The replicas with a partial copy."""
+    attributes: Iatt | None = None
+    """With `strict-writes`, those that were last seen. An open fd reports them once the copies are gone."""
     missed_removal: frozenset[int] = NO_REPLICAS
     """The replicas that are known to have missed the removal or replacement of a name of the object."""
     named_in: int = NO_EPOCH

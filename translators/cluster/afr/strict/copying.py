@@ -595,6 +595,7 @@ class Copier:
         state = await self._state(replica, directory)
         if not state.parked:
             parent = self._transaction[state.parent]
+            await parent.set_dirty([replica])
             parent.keep_dirty(replica)
             await park(parent, replica, state.name, is_dir=True)
 
@@ -609,6 +610,7 @@ class Copier:
         self._transaction.require(path)
         for above, child in pairwise(path):
             parent = self._transaction[above]
+            await parent.set_dirty(parent.live)
             await add_placeholders(parent)
             parent.require_quorum(parent.live)
             stamp = Record(term=rules.next_term(parent.copies))

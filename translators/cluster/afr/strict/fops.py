@@ -52,7 +52,7 @@ from ..mirror.unsynced import lost_writes_error
 from .changes import Change
 from .holds import Hold, Outcomes
 from .names import Names
-from .reads import LOOKUPS_MAX, Reader
+from .reads import LOOKUPS_MAX, METADATA_READS, Reader, may_skip_recovery
 from .recovery import Recovery, needs_name
 from .rules import ERA_TERMS
 from .sweep import Sweeper
@@ -104,7 +104,10 @@ class StrictFops(ProtocolFops):
 
     async def read(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
         there, children = await self._object(call, target), self._afr.children
-        return await self._reader.read(there, lambda each: getattr(children[each], fop.__name__)(call, there, *args))
+        is_metadata = fop.__name__ in METADATA_READS and may_skip_recovery(call)
+        return await self._reader.read(
+            there, lambda each: getattr(children[each], fop.__name__)(call, there, *args), is_metadata=is_metadata
+        )
 
     async def stat(self, call: Call, target: T) -> Attributes:
         fop: Any = Translator.fstat if isinstance(target, Fd) else Translator.stat
@@ -113,9 +116,15 @@ class StrictFops(ProtocolFops):
         is_anonymous = isinstance(target, Fd) and self._afr not in target.slots
         # Shard keeps the blocks of a removed file while this succeeds. Only the bricks know if any client has it open.
         there: Any = Fd(target.gfid, slots={self._afr: ANONYMOUS}) if is_anonymous else target
-        reply: Attributes = await self.read(fop, call, there)
+        try:
+            reply: Attributes = await self.read(fop, call, there)
+        except OSError as error:
+            if not isinstance(target, Fd) or is_anonymous or error.errno not in ABSENT:
+                raise
+            return self._reader.stat_removed(call, target)
         if is_anonymous and not reply.iatt.nlink and await self._sweeper.catch_up():
             reply = await self.read(fop, call, there)
+        self._reader.remember(reply.iatt)
         reply.iatt = await self._reader.with_links(reply.iatt)
         if reply.xdata and DRIFT_KEY in reply.xdata:
             outcomes = await self._afr.fencing.fan_out(fop, call, target)
@@ -190,7 +199,8 @@ class StrictFops(ProtocolFops):
         self._holds.close_soon(fd.gfid)
         afr.application_locks.flushed(call, fd)
         outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
-        await self._holds.close(fd.gfid)
+        if fd.slots.get(afr, ANONYMOUS).flags & os.O_ACCMODE != os.O_RDONLY:
+            await self._holds.close(fd.gfid)  # a reader must not wait for a heal
         afr.files.refuse_lost(fd)
         if not any(outcome.ok or outcome.errno in ABSENT for outcome in outcomes):  # a removed file, after restarts
             raise combined_error(outcomes)
@@ -222,6 +232,7 @@ class StrictFops(ProtocolFops):
         if isinstance(target, Fd) and (len(outcomes) < len(members) or self._afr.fencing.fences):
             self._afr.application_locks.failed_on(target, members.difference(outcomes))
         reply = outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
+        self._reader.remember_change(hold.gfid, fop, args, reply)
         resizes = fop in ("setattr", "fsetattr") and args[0].size is not None
         if fop == "fsync":
             self._afr.replicas.unsynced.synced(hold.gfid, era)
@@ -330,6 +341,7 @@ class StrictFops(ProtocolFops):
     async def _make(self, fop: str, call: Call, loc: Loc, *args: Any) -> tuple[Made, Missing]:
         refuse_own(self._afr.replicas.keys, call.xdata or (), errno.EPERM)
         made, holders = await self._with_space(partial(self._names.make, fop, call, loc, args))
+        self._reader.remember(made.iatt)
         return made, frozenset(range(len(self._afr.children))).difference(holders)
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:

@@ -168,7 +168,7 @@ class Hold:
     Assertions concern only this client's logic. No reply, stored record or loss of a replica can make one fail.
     """
 
-    def __init__(self, afr: ReplicaSet, gfid: Gfid, read_only: bool = False) -> None:
+    def __init__(self, afr: ReplicaSet, gfid: Gfid, read_only: bool = False, healing: bool = False) -> None:
         self.afr, self.gfid, self.loc = afr, gfid, Loc(gfid)
         self.call = afr.replicas.own_call()
         self.replicas = len(afr.children)
@@ -186,6 +186,10 @@ class Hold:
         """The size of the file, if known."""
         self.read_only = read_only
         """It serves one read, and sets no dirty flag, which would make the readers of other clients lock too."""
+        self.healing = healing
+        """It serves only heals, and so sets no dirty flag on the current copies of a settled object."""
+        self.unflagged: set[int] = set()
+        """The replicas on which such a hold has omitted the flag."""
         self.expired = read_only
         """Whether the next transaction must take a new hold."""
         self.in_flight: set[ReplyFuture[None]] = set()
@@ -261,6 +265,7 @@ class Hold:
 
     def keep_dirty(self, replica: int) -> None:
         """Leave a copy dirty until a recovery stamps it."""
+        assert replica not in self.unflagged & self.live, "`set_dirty` comes first"
         if (seen := self.seen.get(replica)) is not None:
             seen.copy, seen.withdraw = seen.copy._replace(dirty=True), 0
             self.members.discard(replica)
@@ -309,6 +314,20 @@ class Hold:
             self.seen[replica].copy = self.seen[replica].copy._replace(record=records[replica])
             self.seen[replica].damage = None
 
+    async def set_dirty(self, replicas: Collection[int]) -> None:
+        """Set the dirty flags that a heal has omitted on these replicas."""
+        args = self.call.with_xdata(Request.PLAIN.xdata), self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE}
+        if omitted := self.unflagged.intersection(replicas, self.live):
+            self.unflagged -= omitted
+            for replica in await self.round(omitted, lambda each: self.node(each).xattrop(*args)):
+                seen = self.seen[replica]
+                count = unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA] + 1
+                seen.xdata, seen.withdraw = {**seen.xdata, DIRTY_KEY: packed(Kind.DATA, count)}, int(not seen.damage)
+
+    async def set_dirty_except(self, current: Collection[int]) -> None:
+        """Rule 28: the only copies without a flag are current ones, and they are a majority."""
+        await self.set_dirty(self.live.difference(current) if self.is_majority(current) else self.live)
+
     async def file_size(self) -> int:
         if self.size is None:
             if not self.settled:
@@ -347,6 +366,12 @@ class Hold:
             self.afr.replicas.invalidate(self.gfid)
         if self.settled:
             self.size = self.seen[min(self.members)].iatt.size
+        await self._flag_for_heal()
+
+    async def _flag_for_heal(self) -> None:
+        if self.healing:
+            self.unflagged = {*self.seen, *self.errors}
+            await self.set_dirty_except(self.members)
 
     async def _lock(self, replicas: Collection[int], command: LockCommand | None) -> list[int]:
         """Lock, set the dirty flag and read the record. Return the replicas on which another client has the lock.
@@ -355,7 +380,7 @@ class Hold:
         """
         afr, call, busy = self.afr, self.call.with_xdata(Request.PLAIN.xdata), []
         pre_op: Step = "xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})
-        count = 0 if self.read_only else 1
+        count = 0 if self.read_only or self.healing else 1
         steps: list[Step] = [
             ("inodelk", (call, DOMAIN, self.loc, command, Flock(owner=call.lk_owner))),
             *[pre_op] * count,
@@ -398,7 +423,10 @@ class Hold:
     def _post_op(self, call: Call, replica: int) -> list[Step]:
         """Clear the dirty flag. The pending counters name the replicas outside the term, for the heal index only."""
         seen = self.seen.get(replica)
-        if seen is None or not seen.withdraw or seen.copy.record.intent:
+        is_unflagged, error = replica in self.unflagged, self.errors.get(replica)
+        if is_unflagged and error is not None and error.errno != errno.ENOTCONN:  # the next heal must try it again
+            return [("xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE}))]
+        if seen is None or not (seen.withdraw or is_unflagged) or seen.copy.record.intent:
             return []
         assert not self.read_only, "rule 7: a hold that has set no dirty flag clears none"
         values = {DIRTY_KEY: packed(Kind.DATA, -seen.withdraw)}
@@ -517,7 +545,7 @@ class Hold:
             term = max(rules.next_term(self.copies), above + 1)
             stamp = Record(term, term, len(copies), intent=intent)
             receipt = rules.renewed_receipt(source or copies[min(copies)], term)
-            for step in rules.plan_term(copies, copies.keys() & sinks):
+            for step in rules.plan_term(copies, copies.keys() & sinks, self.unflagged):
                 if before_step is not None:
                     await before_step(step)
                 if step.action is not Action.OVERWRITE:

@@ -1,5 +1,7 @@
 """Lookups, reads and listings. They take no lock if a clean copy of the newest term can answer.
 
+A heal leaves those copies clean, so reads run beside it.
+
 With `strict-reads`, a quorum confirms every read afterwards. Without it, a copy that was current is trusted until it
 changes, and so is an answer that all replicas share.
 """
@@ -7,14 +9,16 @@ changes, and so is an answer that all replicas share.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 import attrs
 
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
+    Attributes,
     Call,
     Entries,
     Entry,
@@ -25,6 +29,7 @@ from volgraph.graph import (
     LookedUp,
     Outcome,
     ReadyReply,
+    Xattrs,
     Xdata,
     fail,
 )
@@ -34,19 +39,20 @@ from volgraph.graph.features import HintedLoc, lookup_components
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
-from volgraph.graph.xdata import SETTLE_KEY
+from volgraph.graph.xdata import SETTLE_KEY, STRICT_KEY
 
-from ..mirror.changelog import without_own
+from ..mirror.changelog import hide_own, without_own
 from ..mirror.locks.open_fds import ANONYMOUS
 from ..mirror.query import Lookups, nothing_is_pending, query, unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import version_of
 from ..mirror.resolve import alike
 from . import rules
-from .holds import Seen, copies_in, inspecting, seen_in
-from .recovery import Recovery, is_named, needs_name
+from .holds import Hold, Seen, ask_each, copies_in, inspecting, seen_in
+from .recovery import Recovery, despite_outages, is_named, needs_name
+from .survey import Need, survey
 from .sweep import Sweeper
-from .transaction import Claim, Holds, Transaction
+from .transaction import ATTEMPTS_MAX, Claim, Holds, Transaction
 
 log = get_logger("afr")
 
@@ -57,6 +63,17 @@ FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, errno.EBADFD, err
 LOOKUPS_MAX = 16
 """How often a name is looked up while other clients keep replacing its object."""
 ENTRY_BYTES = 64
+METADATA_READS = frozenset(("stat", "fstat", "getxattr", "fgetxattr", "access"))
+RECHECK_SECONDS = 0.1
+"""When a read that waits for the lock first checks whether it still needs it. The interval then doubles."""
+RECHECK_SECONDS_MAX = 2.0
+SURVEYED_MAX = 64
+"""The largest heal backlog that is examined for one link count. Beyond it, healing the directories once costs less."""
+
+
+def may_skip_recovery(call: Call) -> bool:
+    """Return whether witnesses may answer. A healer above, or an append, relies on the data as well."""
+    return not call.internal and call.asked(SETTLE_KEY) is None
 
 
 @define(eq=False)
@@ -98,23 +115,49 @@ class Reader:
     # --- any read of one object ---------------------------------------------------------------------------------------
 
     async def read(
-        self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
+        self,
+        target: Loc | Fd,
+        ask: Callable[[int], Awaitable[R]],
+        claim: Claim = None,
+        prefer: int | None = None,
+        is_metadata: bool = False,
     ) -> R:
-        """Return the answer of a replica with a current copy."""
+        """Return the answer of a replica with a current copy. With `is_metadata`, the witnesses suffice."""
         afr, gfid = self._afr, target.gfid
-        if (hold := self._holds.held(gfid)) is not None:
-            if not afr.strict_reads and (not needs_name(afr, target) or is_named(hold.seen, self._replicas)):
+        for _ in range(ATTEMPTS_MAX):
+            if (hold := self._holds.held(gfid)) is None:
+                if (unlocked := await self._read_unlocked(target, ask, prefer, is_metadata)) is not None:
+                    return unlocked.reply
+            elif not afr.strict_reads and (not needs_name(afr, target) or is_named(hold.seen, self._replicas)):
                 replica, outcome = await self._ask_one(gfid, hold.members, prefer, ask)
                 if outcome.errno not in FAILURES and replica in hold.members:
                     return outcome.reply
-        elif readable := afr.replicas.known_readable(gfid) or await self._inspect(target):
-            term = self._recovery.hints[gfid].term
-            replica, outcome = await self._ask_one(gfid, readable, prefer, ask)
-            if outcome.errno not in FAILURES and (
-                self._is_unchanged(gfid, replica, outcome.value) or await self._confirm(target, replica, term)
-            ):
-                return outcome.reply
+            if (locked := await self._read_while_lock_is_needed(target, ask, claim, prefer)) is not None:
+                return await locked
         return await self._read_locked(target, ask, claim, prefer)
+
+    async def _read_unlocked(
+        self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], prefer: int | None, is_metadata: bool
+    ) -> Outcome[R] | None:
+        """Return None if the lock is needed. A failing replica, or a heal's new term, only causes another attempt."""
+        gfid, failed = target.gfid, set[int]()
+        for _ in range(ATTEMPTS_MAX):
+            if not (readable := self._afr.replicas.known_readable(gfid)):
+                since = self._now()
+                seen, _errors = await self._holds.inspect(gfid)
+                if not (readable := self._learn(target, seen, since)):
+                    return await self._ask_witnesses(gfid, seen, ask) if is_metadata else None
+            if readable <= failed:
+                break
+            term = self._recovery.hints[gfid].term
+            replica, outcome = await self._ask_one(gfid, readable - failed, prefer, ask)
+            if outcome.errno in FAILURES:
+                failed.add(replica)
+            elif self._is_unchanged(gfid, replica, outcome.value) or await self._confirm(target, replica, term):
+                return outcome
+            elif not is_metadata and not self._afr.replicas.known_readable(gfid) and not self._holds.is_open(gfid):
+                break  # another client is changing it; a heal of this client only empties the cache
+        return None
 
     async def _ask_one(
         self, gfid: Gfid, replicas: Collection[int], prefer: int | None, ask: Callable[[int], Awaitable[R]]
@@ -166,14 +209,42 @@ class Reader:
         if named and state.changed_at <= since[1]:
             versions = [version_of(replica, seen[replica].iatt) for replica in readable]
             state.cache_all_good(*since, readable, versions[0])
-            state.versions = versions
+            state.versions, state.attributes = versions, seen[min(readable)].iatt
         return readable
+
+    async def _read_while_lock_is_needed(
+        self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim, prefer: int | None
+    ) -> Awaitable[R] | None:
+        """Start a locked read, and return its reply. Return None if a copy becomes readable before it has the lock.
+
+        That happens if the lock passes from a writer to a heal, which may keep it for hours.
+        """
+        afr, delay = self._afr, RECHECK_SECONDS
+        has_asked = is_withdrawn = False
+
+        def ask_unless_withdrawn(replica: int) -> Awaitable[R]:
+            nonlocal has_asked
+            if is_withdrawn:
+                raise fail(errno.ECANCELED)
+            has_asked = True
+            return ask(replica)
+
+        work = afr.tasks.start(self._read_locked(target, ask_unless_withdrawn, claim, prefer))
+        try:
+            while not await afr.seams.clock.within(delay, work):
+                if not has_asked and await self._inspect(target) and not has_asked:
+                    return None
+                delay = min(2 * delay, RECHECK_SECONDS_MAX)
+        finally:
+            is_withdrawn = True
+        return work
 
     async def _read_locked(
         self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
     ) -> R:
         async def operation(transaction: Transaction) -> R:
             hold = await self._recovery.settle(transaction, target.gfid, by_name=needs_name(self._afr, target))
+            self._remember_held(hold)
             failed: dict[int, Outcome[R]] = {}
             while untried := hold.members - failed.keys():
                 replica, outcome = await self._ask_one(hold.gfid, untried, prefer, ask)
@@ -203,10 +274,80 @@ class Reader:
             hold = self._holds.held(loc.gfid)
             return ReadyReply(frozenset([replica] if hold is None else hold.members))
 
-        if self._holds.held(loc.gfid) is not None:
+        if (held := self._holds.held(loc.gfid)) is not None:
+            self._remember_held(held)
             return await self.read(loc, any_member)
         known = self._afr.replicas.known_readable(loc.gfid)
-        return known or await self._inspect(loc) or await self._read_locked(loc, any_member)
+        while not (known := known or await self._inspect(loc)):
+            if (locked := await self._read_while_lock_is_needed(loc, any_member, None, None)) is not None:
+                return await locked
+        return known
+
+    # --- attributes without a current copy ----------------------------------------------------------------------------
+
+    def _witnesses(self, seen: Mapping[int, Seen]) -> dict[int, int]:
+        """Return the `rules.attribute_witnesses` of a file that has a name, each with its term."""
+        if not is_named(seen, self._replicas) or not all(each.iatt.is_file for each in seen.values()):
+            return {}
+        found = rules.attribute_witnesses(copies_in(seen), self._replicas, self._afr.strict_reads)
+        return {replica: seen[replica].copy.record.term for replica in found}
+
+    def _agreeing(self, seen: Mapping[int, Seen], outcomes: Mapping[int, Outcome[Any]]) -> frozenset[int]:
+        """Return the possible sources of a file if all its witnesses have given the same reply, or else none."""
+        digests = [self._digest(outcomes[replica]) for replica in self._witnesses(seen)]
+        is_agreed = digests and all(each == digests[0] for each in digests)
+        return rules.sources(copies_in(seen)) if is_agreed else frozenset()
+
+    def _digest(self, outcome: Outcome[Any]) -> object:
+        """Return what equal copies have in common. Times are excluded, because each brick has its own clock."""
+        keys, reply = self._afr.replicas.keys, outcome.value
+        if isinstance(reply, Xattrs):
+            return hide_own(keys, reply).values
+        if not isinstance(reply, Attributes | LookedUp):
+            return outcome.errno
+        iatt, xdata = reply.iatt, {**(without_own(keys, reply.xdata) or {}), STRICT_KEY: b""}
+        return iatt.mode, iatt.uid, iatt.gid, iatt.size, xdata
+
+    async def _ask_witnesses(
+        self, gfid: Gfid, before: Mapping[int, Seen], ask: Callable[[int], Awaitable[R]]
+    ) -> Outcome[R] | None:
+        """Return the reply that all witnesses share, if they have stayed in their term meanwhile."""
+        outcomes = await ask_each(self._afr, self._witnesses(before), ask)
+        if sources := self._agreeing(before, outcomes):
+            after, _ = await self._holds.inspect(gfid)
+            outcome = outcomes[self._afr.read_child(sources, gfid)]
+            if outcome.errno not in FAILURES and self._witnesses(after) == self._witnesses(before):
+                return outcome
+        return None
+
+    def remember(self, iatt: Iatt) -> None:
+        self._afr.replicas.inodes[iatt.gfid].attributes = iatt
+
+    def _remember_held(self, hold: Hold) -> None:
+        """An object may be opened by gfid, without a lookup."""
+        if hold.members and self._afr.replicas.inodes[hold.gfid].attributes is None:
+            self.remember(hold.seen[min(hold.members)].iatt)
+
+    def remember_change(self, gfid: Gfid, fop: str, args: Sequence[Any], reply: Any) -> None:
+        """Update the remembered attributes. If the reply has none, only the size follows the change."""
+        known = self._afr.replicas.inodes[gfid].attributes
+        if (post := getattr(reply, "post", None)) is not None:
+            self.remember(post)
+        elif known is not None and fop in ("truncate", "ftruncate"):
+            self.remember(known.replaced(size=args[0]))
+        elif known is not None and fop == "writev" and reply.count and args[1] + reply.count > known.size:
+            self.remember(known.replaced(size=args[1] + reply.count))
+
+    def stat_removed(self, call: Call, fd: Fd) -> Attributes:
+        """Return the last known attributes of an open object that is removed, and that no recovery can settle.
+
+        Xattrs are not remembered, and a translator above may derive the size of a file from them.
+        """
+        known = self._afr.replicas.inodes[fd.gfid].attributes
+        wants_xattrs = any(key.startswith("trusted.") for key in call.xdata or ())
+        if known is None or not may_skip_recovery(call) or (wants_xattrs and not known.is_dir):
+            raise fail(errno.ESTALE, fd.gfid)
+        return Attributes(known.replaced(nlink=0))
 
     # --- link counts --------------------------------------------------------------------------------------------------
 
@@ -223,6 +364,26 @@ class Reader:
             raise unchecked_error(self._afr, unknown)
         return self._learn_links(gfid, seen)
 
+    async def _current_link_count(self, gfid: Gfid) -> int | None:
+        """Return the link count of the replicas that are current in every directory, if there are any."""
+        afr = self._afr
+        current, indexed = afr.replicas.up - afr.replicas.resyncing - afr.suspects.children, await afr.healer.marked()
+
+        async def check(each: Gfid) -> None:
+            found = await survey(afr, each)
+            current.difference_update(found.unknown)
+            if found.is_dir and found.need is Need.REMOVED:  # it may still have entries
+                current.difference_update(found.copies)
+            elif found.is_dir:
+                current.intersection_update(rules.readable(found.copies, self._replicas, is_dir=True))
+
+        if indexed is None or len(indexed) > SURVEYED_MAX:
+            return None
+        await run_concurrently(check, sorted(indexed))
+        seen, _ = await self._holds.inspect(gfid)
+        counts = [seen[replica].iatt.nlink for replica in current & seen.keys()]
+        return counts[0] if len(set(counts)) == 1 and rules.is_majority(len(seen), self._replicas) else None
+
     async def with_links(self, iatt: Iatt) -> Iatt:
         """Correct the link count of a file, which depends on the replica's directories and not on the file's term.
 
@@ -231,13 +392,16 @@ class Reader:
         gfid, epoch = iatt.gfid, self._afr.replicas.epoch
         if iatt.is_dir or iatt.nlink == self._recovery.hints[gfid].links:
             return iatt
-        counts = await self._link_counts(gfid)
+        counts = await despite_outages(self._afr, partial(self._link_counts, gfid))
         if len(counts) > 1 and self._links_healed_in != epoch:
+            with best_effort(log):
+                if (count := await self._current_link_count(gfid)) is not None:
+                    return iatt.replaced(nlink=count)
             self._links_healed_in = epoch
             with best_effort(log):  # the healer reports it, and it may not concern this file
                 await self._recovery.heal_directories()
                 await self._sweeper.sweep()  # a removed directory may still have entries
-            counts = await self._link_counts(gfid)
+            counts = await despite_outages(self._afr, partial(self._link_counts, gfid))
         return iatt.replaced(nlink=max(counts, default=iatt.nlink))
 
     # --- lookups ------------------------------------------------------------------------------------------------------
@@ -310,7 +474,7 @@ class Reader:
         """Return the reply of a current copy, from `outcomes` if possible. Return None if the object is removed."""
         afr, loc = self._afr, Loc(gfid)
         seen = seen_in(afr, outcomes, gfid)
-        if readable := self._learn(loc, seen, since) or self._alike_while_changing(call, seen):
+        if readable := self._answering(call, loc, outcomes, seen, since) or self._alike_while_changing(call, seen):
             reply: LookedUp = outcomes[afr.read_child(readable, gfid)].reply
         else:
             try:
@@ -325,7 +489,15 @@ class Reader:
                     raise
                 reply = outcomes[min(rules.sources(copies))].reply
         xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+        self.remember(reply.iatt)
         return LookedUp(await self.with_links(reply.iatt), None, without_own(afr.replicas.keys, xdata))
+
+    def _answering(
+        self, call: Call, loc: Loc, outcomes: Lookups, seen: Mapping[int, Seen], since: tuple[int, int]
+    ) -> frozenset[int]:
+        """Return the replicas whose reply to a lookup is valid without a lock or a recovery."""
+        readable = self._learn(loc, seen, since)
+        return readable if readable or not may_skip_recovery(call) else self._agreeing(seen, outcomes)
 
     def _alike_while_changing(self, call: Call, seen: Mapping[int, Seen]) -> Collection[int]:
         """Return all replicas if an ordinary lookup may ignore their dirty flags, and so need not recall a lock."""
@@ -384,7 +556,9 @@ class Reader:
         async def look_up(entry: Entry, loc: Loc) -> None:
             since = self._now()
             outcomes = await query(afr, call, loc, afr.replicas.up)
-            if self._holds.held(loc.gfid) or self._learn(loc, seen_in(afr, outcomes, loc.gfid), since):
+            if self._holds.held(loc.gfid) or self._answering(
+                call, loc, outcomes, seen_in(afr, outcomes, loc.gfid), since
+            ):
                 found = await self._attributes(call, loc.gfid, outcomes, since)
                 entry.iatt, entry.xdata = (None, None) if found is None else (found.iatt, found.xdata)
 

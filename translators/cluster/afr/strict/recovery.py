@@ -25,7 +25,7 @@ from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, Seen, abandoning, unknown_among
 from .rules import Action, Intent
-from .transaction import Claim, Holds, Restart, Transaction, common_members
+from .transaction import ATTEMPTS_MAX, Claim, Holds, Restart, Transaction, common_members
 
 R = TypeVar("R")
 
@@ -102,6 +102,18 @@ def levels(parents: Mapping[Gfid, Collection[Gfid]]) -> Iterator[list[Gfid]]:
         yield level
 
 
+async def despite_outages(afr: ReplicaSet, work: Callable[[], Awaitable[R]]) -> R:
+    """Run work that needs all online replicas, and repeat it if it fails while one comes or goes."""
+    for _ in range(ATTEMPTS_MAX - 1):
+        epoch = afr.replicas.epoch
+        try:
+            return await work()
+        except OSError as error:
+            if error.errno != errno.ENOTCONN and epoch == afr.replicas.epoch:
+                raise
+    return await work()
+
+
 class Recovery:
     def __init__(self, afr: ReplicaSet, holds: Holds) -> None:
         self._afr, self._holds = afr, holds
@@ -124,7 +136,7 @@ class Recovery:
 
     async def heal_directories(self, gfids: Collection[Gfid] | None = None) -> None:
         """Heal the directories among these objects. By default, heal all that the indices list or lead to."""
-        waiting = sorted(await self._indexed() if gfids is None else gfids)
+        waiting = sorted(await despite_outages(self._afr, self._indexed) if gfids is None else gfids)
         created: list[Gfid] = []
 
         async def heal(gfid: Gfid, removed: Collection[Gfid]) -> None:
@@ -193,7 +205,7 @@ class Recovery:
             return healed
 
         self._holds.expire(gfid)
-        healed = await self._holds.run({gfid: None}, operation)
+        healed = await self._holds.run({gfid: None}, operation, healing=True)
         await self._holds.close(gfid)
         return healed
 
@@ -376,6 +388,7 @@ class Recovery:
                 await report_data_loss(self._afr)
                 await copier.overwrite(replica)
 
+        await hold.set_dirty_except(trusted)
         hold.size = None
         source = copies.get(copier.source, rules.Copy())
         await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor, source)

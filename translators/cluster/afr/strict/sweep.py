@@ -20,8 +20,8 @@ from ..mirror.scan import UNDER_CHANGE
 from . import rules
 from .copying import find, own_entries, park, set_aside
 from .holds import Seen, ask_each, inspecting
-from .recovery import Recovery
-from .transaction import ATTEMPTS_MAX, Holds, Transaction
+from .recovery import Recovery, despite_outages
+from .transaction import Holds, Transaction
 
 log = get_logger("afr")
 
@@ -91,15 +91,7 @@ class Sweeper:
 
     async def sweep(self) -> int:
         """Destroy what no online replica names, and return the number of objects."""
-        attempts = 0
-        while True:
-            epoch, attempts = self._afr.replicas.epoch, attempts + 1
-            try:
-                return await self._sweep()
-            except OSError as error:  # a call may be waiting for it, and must survive a replica that comes or goes
-                is_outage = error.errno == errno.ENOTCONN or epoch != self._afr.replicas.epoch
-                if not is_outage or attempts == ATTEMPTS_MAX:
-                    raise
+        return await despite_outages(self._afr, self._sweep)
 
     async def _sweep(self) -> int:
         destroyed, kept, has_more = set[Gfid](), set[Gfid](), True

@@ -124,6 +124,7 @@ class Transaction:
     holds: dict[Gfid, Hold] = field(factory=dict)
     is_shared: bool = False
     read_only: bool = False
+    healing: bool = False
     sent: Sent | None = None
     awaiting_path: frozenset[Gfid] = frozenset()
     """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
@@ -135,6 +136,10 @@ class Transaction:
         if gfid not in self.holds:
             raise Restart([gfid])
         return self.holds[gfid]
+
+    def can_reuse(self, hold: Hold) -> bool:
+        """A change needs the dirty flags, and a heal must not keep them, since readers would wait for it."""
+        return hold.reusable and hold.healing == self.healing
 
     def require(self, gfids: Collection[Gfid] = ()) -> None:
         """Raise `Restart` unless the transaction may write, has holds on these objects, and shares no hold."""
@@ -177,6 +182,7 @@ class Transaction:
         Return those outcomes, which may be refusals. After an exception, the change may still take effect, and the
         first of the `changed` objects decides whether it does.
         """
+        assert not self.healing, "rule 28: a heal sends no change"
         assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         afr, members = self.afr, await self.commit(changed, unchanged)
         is_repeatable = fop in ("fsync", "fsyncdir") or not rules.takes_receipt(changed[0].record)
@@ -236,7 +242,7 @@ class Queue:
     def grant(self) -> None:
         while self.waiting:
             ticket = self.waiting[0]
-            is_reusable = self.hold is not None and self.hold.reusable
+            is_reusable = self.hold is not None and self.hold.reusable and not self.hold.healing
             if self.running and (not is_reusable or any(map(ticket.conflicts, self.running))):
                 return
             if not is_reusable:
@@ -256,9 +262,10 @@ class Holds:
         self._has_timer = False
 
     def held(self, gfid: Gfid) -> Hold | None:
-        """Return this client's hold on an object, if it is settled."""
+        """Return this client's hold on an object, if it is settled and not that of a heal."""
         queue = self._queues.get(gfid)
-        return queue.hold if queue is not None and queue.hold is not None and queue.hold.reusable else None
+        hold = None if queue is None else queue.hold
+        return hold if hold is not None and hold.reusable and not hold.healing else None
 
     async def inspect(self, gfid: Gfid) -> tuple[dict[int, Seen], Mapping[int, OSError]]:
         """Return the copies of an object on the online replicas, and the errors of the unknown ones. Take no lock."""
@@ -268,7 +275,11 @@ class Holds:
         return seen, {} if len(seen) == len(lookups) else unknown_among(lookups.partition().unknown)
 
     async def run(
-        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
+        self,
+        claims: Mapping[Gfid, Claim],
+        operation: Callable[[Transaction], Awaitable[R]],
+        read_only: bool = False,
+        healing: bool = False,
     ) -> R:
         """Run an operation in a transaction, again after each `Restart`. The first one ends `read_only`."""
         is_cancelled = False
@@ -278,7 +289,7 @@ class Holds:
                 raise fail(errno.ECANCELED)
             return operation(transaction)
 
-        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, unless_cancelled, read_only))
+        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, unless_cancelled, read_only, healing))
         try:
             result: R = await work
         finally:
@@ -299,11 +310,15 @@ class Holds:
             self._afr.tasks.start(self._run({gfid: None}, operation))
 
     async def _run(
-        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
+        self,
+        claims: Mapping[Gfid, Claim],
+        operation: Callable[[Transaction], Awaitable[R]],
+        read_only: bool = False,
+        healing: bool = False,
     ) -> R:
         failed, attempts = set[int](), 0
         while True:
-            transaction = Transaction(self._afr, failed, read_only=read_only)
+            transaction = Transaction(self._afr, failed, read_only=read_only, healing=healing)
             had_fences = bool(self._afr.fencing.fences)
             try:
                 return await self._attempt(transaction, claims, operation)
@@ -342,9 +357,9 @@ class Holds:
                 ticket = tickets[gfid] = self._enqueue(gfid, claims[gfid])
                 await ticket.granted
                 queue = self._queues[gfid]
-                if queue.hold is None or (ticket.claim is None and not queue.hold.reusable):
+                if queue.hold is None or (ticket.claim is None and not transaction.can_reuse(queue.hold)):
                     assert queue.running == [ticket], "no other transaction uses a hold that is replaced"
-                    await self._renew(gfid, queue, transaction.read_only)
+                    await self._renew(gfid, queue, transaction)
                 assert queue.hold is not None
                 assert transaction.read_only or not queue.hold.read_only, "a hold without a dirty flag is not reused"
                 transaction.holds[gfid], queue.used = queue.hold, True
@@ -360,15 +375,15 @@ class Holds:
                 await all_settled(closing)
 
     def _may_keep(self, gfid: Gfid) -> bool:
-        hold = self.held(gfid)
-        if hold is None or not self._is_eager or len(self._queues) > OPEN_MAX:
+        hold = self._queues[gfid].hold
+        if hold is None or not hold.reusable or not self._is_eager or len(self._queues) > OPEN_MAX:
             return False
         return self._afr.eager_entry_lock != "off" or not hold.is_dir
 
-    async def _renew(self, gfid: Gfid, queue: Queue, read_only: bool) -> None:
+    async def _renew(self, gfid: Gfid, queue: Queue, transaction: Transaction) -> None:
         if queue.hold is not None:
             await queue.hold.release()
-        hold = queue.hold = Hold(self._afr, gfid, read_only)
+        hold = queue.hold = Hold(self._afr, gfid, transaction.read_only, transaction.healing)
         if not hold.is_majority(hold.live):
             raise hold.lost()
         if self._is_eager and not self._has_timer:
