@@ -11,6 +11,7 @@ import anyio
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep, fails, require, with_fencing
+from tests.support.simulation import silence
 from volgraph.graph import Answers, Call, Fd, Flock, LockCommand, LockType
 from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
 from volgraph.testing.sweeps.sweep import LATE_TOO
@@ -18,6 +19,8 @@ from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
+from volgraph.translators.cluster.afr.strict.holds import Hold
+from volgraph.translators.cluster.afr.strict.silence import SilenceFencing
 
 LATE_SECONDS = 30.0
 
@@ -108,7 +111,40 @@ async def unresponsive_replica_restarts() -> None:
         await two.write(theirs, b"text")
 
 
+def fence_awaits_only_probe():
+    fence = SilenceFencing._fence
+    return mock.patch.object(SilenceFencing, "_fence", lambda self, replica, sent: fence(self, replica, sent[-1:]))
+
+
+def by_assertion(invariant, scenario):
+    async def checked() -> None:
+        try:
+            await scenario()
+        except AssertionError as error:
+            require(False, invariant, str(error))
+
+    return by_scenario(checked)
+
+
 FENCING = (
+    Mutant(
+        "S25",
+        "the grace of a replica ignores its distance",
+        lambda: mock.patch.object(SilenceFencing, "reply_time", return_value=0.0),
+        by_assertion("heal-converges", silence.distant_replica_causes_no_term),
+    ),
+    Mutant(
+        "S26",
+        "a fence ends, and releases its locks, before all requests have their replies",
+        fence_awaits_only_probe,
+        by_assertion("acked-writes-kept", silence.late_write_runs_under_its_lock),
+    ),
+    Mutant(
+        "S27",
+        "a lock that another client's fence keeps is not bypassed",
+        lambda: mock.patch.object(Hold, "_suffices_without", return_value=False),
+        by_assertion("bounded-time", silence.kept_lock_is_bypassed),
+    ),
     Mutant(
         "L15",
         "an unresponsive replica counts as holding a lock",
