@@ -7,6 +7,7 @@ from volgraph.translators.cluster.afr.default import fops
 from volgraph.translators.cluster.afr.default.read.inode_read import read
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.locks.forwarded import CallerLocks
+from volgraph.translators.cluster.afr.strict.holds import Hold
 
 
 @contextmanager
@@ -26,3 +27,8 @@ def lock_keeps_cached_state():
 def write_ignores_abandoned_change():
     """An append builds on copies that an interrupted append has left with different sizes."""
     return mock.patch.object(Transaction, "_unsettled_copies", return_value=frozenset())
+
+
+def interrupted_change_leaves_no_receipt():
+    """A change that loses one of its two replicas fails, although the third is online."""
+    return mock.patch.object(Hold, "request_receipts")

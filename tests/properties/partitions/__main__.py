@@ -23,10 +23,13 @@ def main():
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=tuple(WORKLOADS), help="run only these")
     parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
     parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
+    parser.add_argument("--progress", action="store_true", help="check that calls with a majority succeed")
     parser.add_argument("--options", nargs="+", default=(), metavar="'KEY VALUE'", help="further afr options")
     parser.add_argument("--no-heal-wait", dest="wait_for_heal", action="store_false", help="let outages overlap")
     parser.add_argument("--keep", action="store_true", help="keep the files after a success too")
     arguments = vars(parser.parse_args())
+    if arguments["progress"] and not arguments["strict_writes"]:
+        parser.error("--progress needs --strict-writes")
     if arguments["seconds"] is None:
         arguments["seconds"] = 0 if arguments["min_faults"] > 1 else 1200
     if arguments["faults"] is None:
@@ -38,7 +41,7 @@ def main():
     print(f"seed {plan.seed}, in {directory}", flush=True)
     logging.basicConfig(filename=directory / "operator.log", level=logging.INFO)
     try:
-        faults, counts, availability = run_plan(plan, directory)
+        faults, counts, availability, exemptions = run_plan(plan, directory)
     except Violation as violation:
         sys.exit("\n".join([str(violation), *violation.__notes__]))
     if not keep:
@@ -48,6 +51,8 @@ def main():
         print(f"{kind}: {', '.join(outcomes)}")
     errors = (f"{count} {error} in {kind}" for (kind, error), count in availability.errors.most_common())
     print(f"errors with a majority: {', '.join(errors) or 'none'}")
+    for exemption, count in exemptions.most_common():
+        print(f"{count} calls were allowed to fail: {exemption.value}")
     print(f"time failing with a majority: {availability.failing:.2%}")
     print(f"time waiting beyond {SLOW_SECONDS} s with a majority: {availability.waiting:.2%}")
     print(f"{faults} faults, no anomalies")

@@ -2,10 +2,11 @@
 
 import pytest
 
-from tests.support.partitions.availability import measure
+from tests.support.partitions.availability import judge_failures, measure
 from tests.support.partitions.checks import check, check_bricks
 from tests.support.partitions.history import OK, History, Op, Recorder
 from tests.support.partitions.workloads import INITIAL_FILES, counter_value
+from volgraph.testing.simulation.progress import Downtime, Exemption
 
 OLD = INITIAL_FILES["/register"]
 
@@ -136,6 +137,26 @@ def test_failure_during_majority_loss_does_not_count_as_unavailability():
     ops = [Op("x", "write", None, 9.5, 10.5, "ENOTCONN"), Op("x", "write", None, 19.5, 20.5, "ENOTCONN")]
 
     assert measure(ops, {"x": [(0, 10), (20, 30)]}) == (0, 0, {})
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "other", "expected"),
+    [
+        ("write", "ENOTCONN", Op("x", "offline", "a", 1, 9, OK), None),
+        ("write", "ENOTCONN", Op("x", "offline", "a", 1, 10.5, OK), Exemption.NO_MAJORITY),
+        ("write", "ENOTCONN", Op("y", "offline", "a", 1, 20, OK), Exemption.OTHER_MAJORITY),
+        ("write", "ENOTCONN", Op("killed", "offline", "a", 1), None),
+        ("read", "ENOTCONN", Op("y", "offline", "a", 1, 20, OK), None),
+        ("read", "EIO", Op("x", "offline", "a", 1, 9, OK), Exemption.NO_SOURCE),
+        ("increment", "EBADFD", Op("x", "offline", "a", 1, 7, OK), None),
+        ("increment", "EBADFD", Op("x", "offline", "a", 1, 9, OK), Exemption.NO_MAJORITY),
+    ],
+)
+def test_call_that_loses_one_replica_may_fail_only_with_an_exemption(kind, error, other, expected):
+    call = Op("x", kind, None, 10, 12, error)
+    ops = [other, Op("x", "locked-read", None, 8, 9.5, OK), call]
+
+    assert list(judge_failures(ops, [Downtime("x", "b", 11, 20)], strict_reads=True)) == [(call, expected)]
 
 
 def test_call_is_recorded_before_it_returns(tmp_path):

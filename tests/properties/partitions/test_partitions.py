@@ -13,9 +13,12 @@ from tests.support.partitions.history import OK
 from tests.support.partitions.runner import Plan, Violation, run_plan
 from tests.support.partitions.workloads import WORKLOADS
 
+STRICT = {"strict_writes": True, "progress": True, "wait_for_heal": False}
+FENCING = ("laggard-timeout 0.5",)
+
 
 def run_and_check_coverage(plan, directory):
-    _, counts, availability = run_plan(plan, directory)
+    _, counts, availability, _ = run_plan(plan, directory)
 
     assert all(counts[fault, OK] for fault in plan.faults), counts
     for kind in (*WORKLOADS.values(), "read", "tail", "release", "claim", "delete"):
@@ -37,14 +40,14 @@ def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
 @pytest.mark.parametrize("strict_reads", [soak(False), True])
 def test_overlapping_outages_with_strict_writes_meet_the_guarantees(strict_reads, tmp_path):
     faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
-    plan = Plan(3, faults=faults, strict_reads=strict_reads, strict_writes=True, wait_for_heal=False)
-    run_and_check_coverage(plan, tmp_path)
+    run_and_check_coverage(Plan(3, faults=faults, strict_reads=strict_reads, **STRICT), tmp_path)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("strict_reads", [False, True])
-def test_long_history_with_strict_writes_meets_the_guarantees(strict_reads, tmp_path, record_property):
-    rules = {"strict_reads": strict_reads, "strict_writes": True, "wait_for_heal": False}
+@pytest.mark.parametrize("options", [(), FENCING], ids=["waiting", "fencing"])
+def test_long_history_with_strict_writes_meets_the_guarantees(strict_reads, options, tmp_path, record_property):
+    rules = {"strict_reads": strict_reads, "options": options, **STRICT}
     plan = Plan(random.randrange(10**6), min_faults=300, faults=tuple(FAULTS), **rules)
 
     availability = run_and_check_coverage(plan, tmp_path)
@@ -80,3 +83,21 @@ def test_partition_run_detects_planted_bug(bug, workload, fault, codes, tmp_path
         run_plan(plan, tmp_path)
 
     assert caught.value.codes & codes, caught.value
+
+
+def swapping_links(repetitions, **fields):
+    """Return a plan in which appends lose one of their two current copies, since no healer repairs the third."""
+    faults, options = ("swap-links",), ("self-heal-daemon off",)
+    return Plan(11, min_faults=repetitions, faults=faults, workloads=("log",), options=options, **STRICT, **fields)
+
+
+def test_appends_survive_the_loss_of_one_of_two_current_copies(tmp_path):
+    assert run_plan(swapping_links(3), tmp_path).counts["stall", OK] == 3
+
+
+def test_partition_run_detects_a_failure_despite_a_majority(tmp_path):
+    plan = swapping_links(60, planted_bug="tests.proofs.partitions:interrupted_change_leaves_no_receipt")
+    with pytest.raises(Violation) as caught:
+        run_plan(plan, tmp_path)
+
+    assert caught.value.codes == {"majority-progress"}, caught.value

@@ -1,13 +1,16 @@
-"""Measure how well the clients that reach a majority are served during faults. Nothing here does I/O."""
+"""Measure and check how well the clients that reach a majority are served during faults. Nothing here does I/O."""
 
 from collections import Counter
 from typing import NamedTuple
 
 from tests.support.partitions.checks import grouped
+from tests.support.partitions.cluster import REPLICAS
 from tests.support.partitions.workloads import is_served, shows_progress, workload_of
 from volgraph.testing.linearizable import NEVER
+from volgraph.testing.simulation.progress import Attempt, Downtime, exemption
 
 SLOW_SECONDS = 1
+READS = "open", "read", "locked-read", "tail", "list", "fetch"
 
 
 class Availability(NamedTuple):
@@ -36,6 +39,44 @@ def measure(ops, periods):
         failing += overlap(merged(outages), own_periods)
         waiting += overlap(merged(waits), own_periods)
     return Availability(failing / total, waiting / total, errors)
+
+
+def judge_failures(ops, injected, strict_reads):
+    """Yield each failed call with its `Exemption`, or with None if strict-writes promises that it succeeds.
+
+    No disk fails here, so EIO is taken to mean that only partial copies are reachable. The bricks cannot confirm that,
+    because another client may have healed them since.
+    """
+    ops = sorted(ops, key=lambda op: op.called)
+    last_seen = {}  # what a killed client has left unfinished ends here
+    for op in ops:
+        last_seen[op.client] = max(last_seen.get(op.client, 0), op.returned if op.outcome else op.called)
+    for each in injected:
+        last_seen[each.client] = max(last_seen.get(each.client, 0), each.end)
+
+    downtimes, calls, attempts, locked_since = list(injected), [], [], {}
+    for op in ops:
+        end = min(op.returned, last_seen[op.client])
+        if op.kind == "offline":  # adds the time to reconnect, and the timeouts of an overloaded machine
+            downtimes.append(Downtime(op.client, op.value, op.called, end))
+        elif workload := workload_of(op):
+            if op.kind == "locked-read":
+                locked_since[op.client] = op.called
+            start = locked_since[op.client] if op.kind == "increment" else op.called  # its lock needs a majority too
+            changes = frozenset(() if op.kind in READS else [workload])
+            calls.append(op)
+            attempts.append(Attempt(op.client, start, end, changes, lacks_source=op.outcome == "EIO"))
+
+    by_link = grouped(downtimes, lambda each: (each.client, each.replica))
+    downtimes = [
+        Downtime(*link, *interval)
+        for link, own in by_link.items()
+        for interval in merged((each.start, each.end) for each in own)
+    ]
+    for op, attempt in zip(calls, attempts, strict=True):
+        may_be_stale = not strict_reads and op.outcome in ("ENOENT", "ESTALE")
+        if op.outcome and not is_served(op) and not may_be_stale:
+            yield op, exemption(attempt, attempts, downtimes, REPLICAS)
 
 
 def merged(intervals):

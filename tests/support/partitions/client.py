@@ -4,6 +4,8 @@ It reads commands from stdin, records each in its history, and exits at EOF:
 
 - `run` waits until the mirror uses all replicas, and starts the workloads unless they are running.
 - `pause` lets each workload finish its step. Files stay open.
+
+Each period in which the mirror does not use a replica is recorded as `offline`.
 """
 
 import errno
@@ -55,6 +57,15 @@ class Client:
                         logging.exception("%s failed", step.__name__)
                 del self.busy[step]
 
+    async def watch(self, replica):
+        vol = self.workloads.vol
+        while True:
+            while replica in active_replicas(vol):
+                await vol.graph.next_change()
+            with self.workloads.record("offline", replica):
+                while replica not in active_replicas(vol):
+                    await vol.graph.next_change()
+
     async def run(self):
         await until(lambda: active_replicas(self.workloads.vol) == set(REPLICAS), "all replicas")
         if not self.running:
@@ -76,6 +87,8 @@ async def main(spec, history, seed, workloads):
     record = Recorder(history, history.stem)
     async with volgraph.open(spec, wait=HANG_SECONDS) as vol, anyio.create_task_group() as tasks:
         client = Client(Workloads(vol, record, random.Random(f"{seed} {history.stem}")))
+        for name in REPLICAS:
+            tasks.start_soon(client.watch, name)
         for name in workloads:
             tasks.start_soon(client.repeat, getattr(client.workloads, name))
         while command := await next_command():

@@ -48,10 +48,14 @@ class Cluster(ExitStack):
         self.root, self.ports, self._links = root, {}, {}
         for name in REPLICAS:
             (root / name).mkdir()
-            options = {"bind_address": LOOPBACK, "listen_port": 0, "auth": {name: [LOOPBACK]}, **server_options}
-            server = Server("server", [Posix(name, directory=root / name)], **options)
-            self.enter_context(volgraph.open_sync(server))
-            self.ports[name] = server.port
+            self.ports[name] = self.serve(name, **server_options)
+
+    def serve(self, name, **server_options):
+        """Start the server of a brick, and return its port."""
+        options = {"bind_address": LOOPBACK, "listen_port": 0, "auth": {name: [LOOPBACK]}, **server_options}
+        server = Server("server", [Posix(name, directory=self.root / name)], **options)
+        self.enter_context(volgraph.open_sync(server))
+        return server.port
 
     def relay(self, name):
         """Return a new relay to a server, for a client that the test starts itself."""

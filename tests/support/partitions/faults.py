@@ -82,6 +82,7 @@ def kill_client(run, victim, replicas):
     for name in replicas:
         victim.links[name].cut()
     yield run.others(victim)
+    run.restore_links(victim)
     victim.start()
 
 
@@ -89,18 +90,20 @@ def kill_client(run, victim, replicas):
 def freeze_client(run, victim, replicas):
     """A client is suspended while it holds the counter's lock."""
     stall(run, victim, replicas[:1], "counter")
-    victim.process.send_signal(signal.SIGSTOP)
-    victim.links[replicas[0]].restore()
-    yield run.others(victim)
-    victim.process.send_signal(signal.SIGCONT)
+    with run.downtime([victim], replicas):
+        victim.process.send_signal(signal.SIGSTOP)
+        run.restore_links(victim)
+        yield run.others(victim)
+        victim.process.send_signal(signal.SIGCONT)
 
 
 @fault
 def restart_server(run, victim, replicas):
     server = run.servers[replicas[0]]
-    run.rng.choice([server.kill, server.stop])()
-    yield run.clients
-    server.start()
+    with run.downtime(run.clients, replicas[:1]):
+        run.rng.choice([server.kill, server.stop])()
+        yield run.clients
+        server.start()
 
 
 SINGLE_OUTAGES = tuple(FAULTS)  # those below begin a second outage before a heal, which needs `strict-writes`
@@ -115,6 +118,18 @@ def rolling_restart(run, victim, replicas):
         run.command("run")
     with FAULTS["restart-server"](run, victim, replicas[-1]):
         yield run.clients
+
+
+@fault
+def swap_links(run, victim, replicas):
+    """A client regains a replica that has become stale, and loses another during its next change."""
+    victim.links[replicas[0]].cut()
+    run.wait_for_progress([victim])
+    run.restore_links(victim)
+    run.command("run")
+    stall(run, victim, replicas[1], direction=run.rng.choice([Direction.REQUESTS, Direction.REPLIES]))
+    victim.links[replicas[1]].cut()
+    yield run.clients
 
 
 @fault

@@ -2,6 +2,7 @@
 
 import socket
 import threading
+import time
 from contextlib import suppress
 from enum import Flag, auto
 
@@ -25,6 +26,7 @@ class Relay:
     def __init__(self, target):
         self.target = target
         self.triggered = False  # whether the pattern of the last `cut_on` or `stall_on` has been seen
+        self.faulty_since = None  # the `time.monotonic()` of the first fault since `restore`
         self._changed = threading.Condition()
         self._is_cut = False
         self._silent = Direction.NONE
@@ -39,6 +41,7 @@ class Relay:
         """Close all connections, and close new ones immediately. Bytes that were held back are lost."""
         with self._changed:
             self._is_cut = True
+            self.faulty_since = self.faulty_since or time.monotonic()
             for each in self._sockets:
                 _shut_down(each)
             self._sockets.clear()
@@ -48,6 +51,7 @@ class Relay:
         """Hold back all bytes, and the end of the stream, as a network that drops packets does."""
         with self._changed:
             self._silent |= direction
+            self.faulty_since = self.faulty_since or time.monotonic()
 
     def cut_on(self, pattern):
         """Cut the link instead of forwarding the next request that contains `pattern`."""
@@ -61,6 +65,7 @@ class Relay:
         """End all faults, and deliver the bytes that were held back."""
         with self._changed:
             self._is_cut, self._silent, self._trigger = False, Direction.NONE, None
+            self.faulty_since = None
             self._changed.notify_all()
 
     def close(self):

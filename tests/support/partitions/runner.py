@@ -12,14 +12,14 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import attrs
 
 import volgraph
-from tests.support.partitions.availability import Availability, measure
+from tests.support.partitions.availability import Availability, judge_failures, measure
 from tests.support.partitions.checks import Anomaly, check, check_bricks
 from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_spec, volume_block
 from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
@@ -28,6 +28,7 @@ from tests.support.partitions.relay import LOOPBACK, Relay
 from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS, is_served
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
+from volgraph.testing.simulation.progress import Downtime
 
 PING_TIMEOUT = 2
 LOCK_GRACE = 3
@@ -45,6 +46,7 @@ class Plan:
     workloads: tuple[str, ...] = tuple(WORKLOADS)  # the counter's lock also refreshes the state of other files
     strict_reads: bool = False
     strict_writes: bool = False
+    progress: bool = False  # a call with a majority may fail only where the guarantees of strict-writes allow it
     options: tuple[str, ...] = ()  # further afr options
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
@@ -54,6 +56,7 @@ class Summary(NamedTuple):
     faults: int
     counts: Counter  # calls and faults, by (kind, outcome)
     availability: Availability
+    exemptions: Counter  # with `progress`, the failed calls by `Exemption`
 
 
 class Violation(AssertionError):
@@ -97,6 +100,7 @@ class Run(ExitStack):
         self.faults = 0
         self.periods = defaultdict(list)  # for each client, the times of the faults that left it a majority
         self._period_start = None
+        self.downtimes, self.exemptions = [], Counter()
         (directory / "history").mkdir()
         self.history = History(directory / "history")
         self.record = Recorder(directory / "history" / "runner.jsonl", "runner")
@@ -106,7 +110,7 @@ class Run(ExitStack):
             self._start_server(name)
         ports = {name: server.port for name, server in self.servers.items()}
         writes = "strict-writes on" if self.plan.strict_writes else "strict-writes off"
-        spec = mirror_spec(ports, writes, "self-heal-daemon off", *self.plan.options)
+        spec = mirror_spec(ports, writes, *sorted({"self-heal-daemon off", *self.plan.options}))
         self.operator = self.enter_context(volgraph.open_sync(spec, wait=HANG_SECONDS))
         for path in DIRECTORIES:
             self.operator.mkdir(path)
@@ -132,6 +136,20 @@ class Run(ExitStack):
 
     def others(self, victim):
         return [client for client in self.clients if client is not victim]
+
+    @contextmanager
+    def downtime(self, clients, replicas):
+        """Record that these clients cannot use these replicas during the block, although their links work."""
+        start = time.monotonic()
+        yield
+        self.downtimes += [Downtime(each.name, name, start, time.monotonic()) for each in clients for name in replicas]
+
+    def restore_links(self, client):
+        for name, link in client.links.items():
+            start = link.faulty_since
+            link.restore()
+            if start is not None:
+                self.downtimes.append(Downtime(client.name, name, start, time.monotonic()))
 
     def wait(self, condition, what, code="no-progress"):
         deadline = time.monotonic() + HANG_SECONDS
@@ -172,8 +190,7 @@ class Run(ExitStack):
         with self.record(fault, f"{victim.name} {replicas}"), FAULTS[fault](self, victim, replicas) as with_majority:
             self.wait_for_progress(with_majority)
         for client in self.clients:
-            for link in client.links.values():
-                link.restore()
+            self.restore_links(client)
         self.command("run")
         self.faults += 1
         self._period_start = end = time.monotonic()
@@ -190,6 +207,10 @@ class Run(ExitStack):
         bricks = {name: read_brick(self.directory / name) for name in REPLICAS}
         rules = {"strict_reads": self.plan.strict_reads, "outages_overlap": not self.plan.wait_for_heal}
         anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[REPLICAS[0]], **rules)]
+        if self.plan.progress:
+            failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.strict_reads))
+            anomalies += [Anomaly("majority-progress", op) for op, exemption in failures if exemption is None]
+            self.exemptions = Counter(exemption for _, exemption in failures)
         for log in self.directory.glob("*.log"):
             if "internal error: " in log.read_text():
                 anomalies.append(Anomaly("internal-error", log))
@@ -231,4 +252,4 @@ def run_plan(plan, directory):
         raise
     run.history.read()
     ops = run.history.ops
-    return Summary(run.faults, Counter((op.kind, op.outcome) for op in ops), measure(ops, run.periods))
+    return Summary(run.faults, Counter((op.kind, op.outcome) for op in ops), measure(ops, run.periods), run.exemptions)
