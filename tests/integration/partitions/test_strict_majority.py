@@ -41,3 +41,15 @@ def test_majority_with_one_current_copy_serves_it(cluster):
         vol.write_bytes("/f", data)
     cluster.reach(vol, "ab")
     assert vol.read_bytes("/f") == b"2"
+
+
+def test_removed_file_closes_without_error_after_rolling_outages(cluster):
+    """PostgreSQL keeps old WAL segments open, and panics if it cannot close one."""
+    vol = cluster.client(*STRICT)
+    with vol.open("/f", "w+") as file:
+        file.pwrite(b"data", 0)
+        vol.unlink("/f")
+        vol.heal()
+        for reached in ("bc", "ac", "ab"):
+            cluster.reach(vol, reached)
+    assert vol.listdir("/") == []
