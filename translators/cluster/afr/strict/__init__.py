@@ -4,6 +4,7 @@ Modules, in reading order:
 
     fops           the fops
     rules          the stored record and the decisions, as pure functions
+    silence        fencing of silent replicas, for `laggard-timeout`
     holds          the lock, dirty flag and terms of one object
     transaction    changes under several holds; this client's table of holds
     recovery       making copies equal before they are used; unfinished moves
