@@ -4,7 +4,8 @@ import pytest
 
 from tests.support.cases import soak, soak_except
 from tests.support.cluster.strict_healing import strict_volume
-from tests.support.models.strict_names import CLAUSES, PROFILES, SCENARIOS
+from tests.support.models.strict_names import CLAUSES, ONE_LOSS, PROFILES, PROGRESS_CLAUSES, SCENARIOS
+from tests.support.models.strict_names.checker import NoProgress
 from tests.support.models.strict_names.client import Violation
 from tests.support.models.strict_names.replay import replay_random, replay_scenario
 from tests.support.models.strict_names.search import exhaust, run_random
@@ -28,6 +29,13 @@ def test_scenario_fails_only_without_its_clause(clause):
         exhaust(CLAUSES[clause], without=clause)
 
 
+@pytest.mark.parametrize("clause", PROGRESS_CLAUSES)
+def test_call_fails_needlessly_only_without_its_clause(clause):
+    assert exhaust(PROGRESS_CLAUSES[clause])
+    with pytest.raises(NoProgress):
+        exhaust(PROGRESS_CLAUSES[clause], without=clause)
+
+
 @pytest.mark.parametrize("name", soak_except(SCENARIOS, ci=["recovery beside a sweep", "power loss in a move"]))
 def test_every_schedule_is_linearizable(name):
     assert exhaust(SCENARIOS[name])
@@ -43,6 +51,11 @@ def test_random_histories_are_linearizable(profile, runs):
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_real_mirror_passes_model_regression_scenarios(name):
     replay_scenario(REGRESSIONS[name])
+
+
+@pytest.mark.parametrize("name", soak_except(ONE_LOSS, ci=["create"]))
+def test_real_mirror_survives_the_loss_of_one_replica(name):
+    replay_scenario(ONE_LOSS[name])
 
 
 @pytest.mark.parametrize("runs", [10, soak(300)])

@@ -5,6 +5,22 @@ This module lists the searches. `search.py` explains the notation.
 
 from .search import Profile
 
+_C_IS_STALE = "RxA RyB Axf; make A y g @ab; make R z h @ab; write f 1 @ab; "
+_CHANGES = {
+    "write": "write f 2",
+    "create": "make A z i",
+    "mkdir": "make A z C",
+    "link": "link A f R w",
+    "unlink": "remove A x",
+    "rmdir": "remove R y",
+    "rename": "rename A x A y",
+    "move": "rename A x B x",
+    "move of a directory": "rename R y A z",
+    "replacement of a directory": "rename R x R y",
+}
+ONE_LOSS = {name: f"{_C_IS_STALE}{call} @abc !cut !full" for name, call in _CHANGES.items()}
+"""Each change goes to two replicas, and loses one of them."""
+
 SCENARIOS = {
     "move": "RxA Ryf; rename R y A x !crash !cut; read R | read A",
     "interrupted recovery": "RxA Ryf; rename R y A x @ab !crash; heal A @bc !crash",
@@ -31,12 +47,19 @@ SCENARIOS = {
     "power loss in a recovery": "RxA Ryf; rename R y A x @ab; heal R @bc !power | heal A @bc !power",
     "power loss after a sweep": "RxA Ryf; write f 1; fsync f; remove R y; sweep; power",
     "power loss after mkdir": "Ryf; make R x A; rename R y A x | heal A; power; read R; make A y g",
+    "power loss in a fresh mkdir": "RxA; make A x B @ab !crash !power; make B x f; sweep",
+    "power loss around receipts": "Ryf; remove R y @ab +back !cut+power",
+    "repeated creation": "; make R y f @ab; make R x g @abc !full+cut | make R x A @abc !full+crash",
+    "loss under a creation intent": "RxA; remove R x @ab; make R x A @ab +back !cut & read R | heal R +old",
+    "kept locks in a move": "RxA RyB AxC; rename A x B x @ab !crash; rename R x B y @abc !kept+kept",
+    **{f"one loss: {name}": f"{each} & heal A | heal A +old | heal R | heal f" for name, each in ONE_LOSS.items()},
 }
 
 _TWO_LINKS = "RxA RyB Axf Bxf; "
 _HIGH_TERM = "RxA Axf; " + "fsync A @ac; heal A @abc; " * 3 + "remove A x @ab; "
 _SYNCED = "RxA Axf; write f 1 @ab; fsync f @ab; "
 _REMOVED = "RxA Axf; remove A x @ab; remove R x @ab; sweep @ab; "
+_STALE = "Ryf; rename R y R z @ab; "
 
 CLAUSES = {
     "same-majority": "RxA Ryf Axg; rename R y R z @ab; remove A x @bc; rename R z A x @abc",
@@ -71,16 +94,42 @@ CLAUSES = {
     "creation-intent": _REMOVED + "make R x A @ab !crash; fsync R @ab; audit @bc",
     "sync-destroy": _HIGH_TERM + "remove R x @ab; heal R @abc; sweep @abc; make R x A @abc;"
     "fsync R @ab; fsync A @ab; power @c",
+    "old-intent-first": "RxA Rzf; rename R z R y @ab; rename R y A x @ab !power",
+    "sync-linked": "RxA Ryf Axf; rename A x A z @ab; rename R y A x @ab !power",
+    "fresh-once": _REMOVED + "make R x A @ab",
+    "receipt": _STALE + "remove R z @abc !cut & read R @bc",
+    "no-resend": _STALE + "remove R z @abc !cut & read R @bc",
+    "receipt-origin": _STALE + "remove R z @abc !full",
+    "receipt-term": _STALE + "remove R z @abc !cut & read R @ab +old",
+    "sync-receipt": "RxA Ryf; rename R y A x @ab +back !cut & power @ab",
+    "destination-receipt": "RxA Ryf; rename R y A x @ab +back !cut & heal A @bc !crash",
+    "settle-new": _STALE + "make R x g @abc !cut",
+    "no-creation-receipt": "Ryf; remove R y @ab; make R x f @ab +back !cut",
+    "confirm-cleared": _REMOVED + "make R x A @ab +back !cut",
+    "heal-waits": "RxA; make A x f @ab; read f @abc !kept+kept",
 }
-"""For each clause, a scenario that fails without it."""
+"""For each clause, a scenario that gives a wrong result without it."""
+
+PROGRESS_CLAUSES = {
+    "retry": _STALE + "remove R z @abc !cut",
+    "renew-receipt": _STALE + "remove R z @abc !cut",
+    "prefer-receipt": "Ryf; remove R y @ab +back !cut",
+    "omit-full": _STALE + "remove R z @abc !full",
+    "repeat-creation": _REMOVED + "make R x A @ab +back !cut",
+    "sweep-before-repeat": _STALE + "make R x g @abc !full",
+    "retry-waits": "RxA Ryf; rename R y A x @abc !kept+kept",
+}
+"""For each clause, a scenario in which a call fails needlessly without it."""
 
 _SEQUENTIAL = ("crash", "cut")
 _OVERLAPPING = (*_SEQUENTIAL, "stall", "pause", "pause", "pause")
 PROFILES = {
-    "successive": Profile(3, 1, _SEQUENTIAL),
+    "successive": Profile(3, 1, (*_SEQUENTIAL, "full")),
     "overlapping": Profile(3, 3, _OVERLAPPING),
     "power": Profile(3, 1, (*_SEQUENTIAL, "power")),
     "reuse": Profile(3, 1, (*_SEQUENTIAL, "power"), reuses_gfids=True),
-    "everything": Profile(3, 2, (*_OVERLAPPING, "power")),
-    "five": Profile(5, 2, (*_OVERLAPPING, "power")),
+    "everything": Profile(3, 2, (*_OVERLAPPING, "power", "full", "kept")),
+    "five": Profile(5, 2, (*_OVERLAPPING, "power", "full", "kept")),
+    "receipts": Profile(3, 2, ("cut", "pause", "full")),
+    "kept locks": Profile(3, 2, (*_OVERLAPPING, "kept")),
 }

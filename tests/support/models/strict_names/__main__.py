@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from . import CLAUSES, PROFILES, SCENARIOS
+from . import CLAUSES, PROFILES, PROGRESS_CLAUSES, SCENARIOS
 from .client import Violation
 from .replay import replay_random
 from .search import exhaust, run_random
@@ -14,7 +14,7 @@ parser.add_argument("--runs", type=int, default=1000, help="random histories for
 args = parser.parse_args()
 
 if args.search == "clauses":
-    for clause, scenario in CLAUSES.items():
+    for clause, scenario in (CLAUSES | PROGRESS_CLAUSES).items():
         try:
             exhaust(scenario, without=clause)
         except Violation as violation:

@@ -7,6 +7,11 @@ A fault strikes in a round, after any subset of its requests:
     pause    Another client runs.
     stall    The client loses all links but one, and pauses. Its remaining requests on that link arrive late.
     power    One brick or all bricks lose their locks and any unsynced changes.
+
+After `cut` and `power`, a request may be half done, so `cut` also stands for a disk that returns EIO. Two more faults:
+
+    full     From a change until the end of the step, one brick refuses changes with ENOSPC.
+    kept     A silent client keeps one lock on one brick. A call either bypasses it, or waits until it expires.
 """
 
 import types
@@ -16,8 +21,14 @@ from typing import NamedTuple
 
 from .client import Absent, Client, Interrupted, Refused, Stale, Unavailable, Violation
 from .disk import ROOT, Disk, Inode, Op, Tree, is_dir
+from .progress import Observer
 
 MAX_ROUNDS = 5000  # more than this in one step is a livelock
+IN_ANY_ROUND = ("crash", "cut", "pause", "stall", "power")
+
+
+class NoProgress(Violation):
+    """A call has failed although it had to succeed."""
 
 
 def letters(replicas):
@@ -46,8 +57,6 @@ def sequential(disk, op):
         yield from (("ESTALE", disk), ("unavailable", disk))
     if any(is_dir(gfid) or gfid not in tree for gfid in gone):
         return
-    if op.kind == "make" and op.value in tree:
-        yield "unavailable", disk
     if op.kind == "sweep":
         yield from ((False, disk), (True, disk))
     elif op.kind in ("read", "heal", "audit"):
@@ -98,6 +107,11 @@ class Linearizations:
                 if client not in replies:
                     self.states += [(after, replies | {client: reply}) for reply, after in sequential(disk, op)]
 
+    def possible(self):
+        self._advance()
+        self._keep(self.states)
+        return [disk for disk, _ in self.states]
+
     def returned(self, client, reply, may_fail):
         self._advance()
         del self.calls[client]
@@ -126,6 +140,7 @@ class World(NamedTuple):
     possible: list[Disk]
     synced_paths: frozenset[str]
     """A cache in each client. Here all share it if power can be lost, and otherwise each step starts without it."""
+    used_gfids: frozenset[str]
     history: tuple[str, ...] = ()
 
     @classmethod
@@ -136,18 +151,25 @@ class World(NamedTuple):
             tree.setdefault(gfid, Inode(data="" if is_dir(gfid) else "old"))
             tree.bind(at, name, gfid)
         disk = Disk(tree, tree if is_volatile else None)
-        return cls([disk] * replicas, [disk], frozenset(tree))
+        return cls([disk] * replicas, [disk], frozenset(tree), frozenset(tree))
 
     def key(self, is_symmetric):
         bricks = tuple(brick.key() for brick in self.bricks)
         possible = frozenset(map(_identity, self.possible))
-        return frozenset(Counter(bricks).items()) if is_symmetric else bricks, possible, self.synced_paths
+        return (
+            frozenset(Counter(bricks).items()) if is_symmetric else bricks,
+            possible,
+            self.synced_paths,
+            self.used_gfids,
+        )
 
 
 class Call(NamedTuple):
     op: Op
     up: tuple[int, ...]
     faults: tuple[str, ...] = ()
+    traits: tuple[str, ...] = ()
+    """`old`: the client predates receipts. `back`: its broken links are restored before each attempt."""
 
 
 @types.coroutine
@@ -167,38 +189,71 @@ class Run:
         self.calls, self.links, self.locks, self.waiting = {}, {}, {}, {}
         self.replied = {}
         """The tree of a brick when it last replied to a client."""
-        self.is_disturbed, self.rounds = False, 0
+        self.transactions = {}
+        """The number of each client's transaction, which is unique within the step."""
+        self.used_gfids, self.full, self.kept, self.rounds = world.used_gfids, set(), {}, 0
 
     def note(self, client, text):
         call = self.calls[client]
         self.history.append(f"{call.op} @{letters(call.up)}: {text}")
 
-    def is_blocked(self, client):
-        gfid = self.waiting.get(client)
-        return any((replica, gfid) in self.locks for replica in self.links[client])
+    def strikes(self, client, fault):
+        return self.choices.fault(self.calls[client].faults, [fault], weight=2)
 
-    async def lock(self, client, gfid):
-        self.waiting[client] = gfid
-        if not client.holds and "pause" in self.calls[client].faults and self.choices.fault(["pause"]):
-            self.is_disturbed = True
+    def is_blocked(self, client):
+        gfid, bypassed = self.waiting.get(client, ("", set()))
+        return any((replica, gfid) in self.locks for replica in self.links[client] - bypassed)
+
+    async def lock(self, client, gfid, may_bypass):
+        """Lock an object. Return the replicas that were bypassed."""
+        if may_bypass and gfid not in self.kept and self.strikes(client, "kept"):
+            self.kept[gfid] = {self.pick(self.calls[client].up)}
+            self.note(client, f"the lock of {gfid} is kept on {letters(self.kept[gfid])}")
+        if not may_bypass or not client.is_majority(client.up - self.kept.get(gfid, set())):
+            self.kept.pop(gfid, None)
+        self.waiting[client] = gfid, (bypassed := self.kept.get(gfid, set()))
+        if not client.holds and self.strikes(client, "pause"):
             self.note(client, "pause before locking")
             await _switch()
         while self.is_blocked(client):
             await _switch()
         del self.waiting[client]
-        self.locks.update({(replica, gfid): client for replica in self.links[client]})
+        self.locks.update({(replica, gfid): client for replica in self.links[client] - bypassed})
+        self.transactions[client] = self.rounds
+        self.observe(client, "lock", gfid)
+        self.observers[client].has_met_kept_lock |= bool(bypassed)
+        return bypassed
 
     def unlock(self, client):
         self.locks = {key: owner for key, owner in self.locks.items() if owner is not client}
+        self.observers[client].is_unlocked = True
+        self.transactions[client] = None
+
+    async def rejoin(self, client):
+        """Let other clients run between two attempts. Return the replicas that the next one reaches."""
+        if len(self.calls) > 1 and self.pick((True, False)):
+            await _switch()
+        if "back" in self.calls[client].traits:
+            self.links[client] = set(self.calls[client].up)
+        return set(self.links[client])
 
     def disconnect(self, client, replicas):
-        self.links[client] = self.links[client].difference(replicas)
+        if lost := self.links[client].intersection(replicas):
+            self.observers[client].lost(lost)
+        self.links[client] = self.links[client] - lost
         self.locks = {key: owner for key, owner in self.locks.items() if key[0] in self.links[owner]}
 
-    def lose_power(self, replicas=()):
+    def observe(self, client, what, gfid):
+        for observer in self.observers.values():
+            observer.saw(client, what, gfid)
+
+    def pick_bricks(self):
         everyone = range(len(self.bricks))
+        return self.pick([everyone, *([each] for each in everyone)])
+
+    def lose_power(self, replicas):
         self.specification.lose_power()
-        for replica in replicas or self.pick([everyone, *([each] for each in everyone)]):
+        for replica in replicas:
             disk = self.bricks[replica]
             kept, lost = self.pick(disk.survivors())
             disk.tree = tree = disk.revert(kept)
@@ -207,27 +262,45 @@ class Run:
             disk.durable, disk.journal = Tree(tree), ()
             undone = [change.edits or change.written + change.created + change.destroyed for change in lost]
             self.history.append(f"{letters([replica])}: loses power, and the changes {undone}")
-            for client in self.links:
-                self.disconnect(client, [replica])
+        for client in self.links:
+            self.disconnect(client, replicas)
 
-    async def deliver(self, client, what, requests, perform, atomic):
-        """Perform one round, and return the replies that arrive. An `atomic` round has faults only before it."""
-        replies, faults = {}, self.calls[client].faults
+    async def deliver(self, client, what, requests, perform, atomic, halves):
+        """Perform one round, and return the replies that arrive.
+
+        An `atomic` round has faults only before it. `halves` are what a request may have done when its brick fails.
+        """
+        replies, faults, observer = {}, self.calls[client].faults, self.observers[client]
+        recipients = {replica for replica, _ in requests}
 
         def execute(batch):
             for replica, gfid in batch:
                 if replica in self.links[client]:
+                    self.observe(client, what, gfid)
                     try:
                         replies[replica, gfid] = perform(self.bricks[replica], gfid)
                     except Refused:
                         self.note(client, f"{letters([replica])} refuses {what} {gfid}")
+                        if len(self.calls) > 1:  # a race, for example with a sweep
+                            observer.lost([replica])
                     self.replied[client, replica] = dict(self.bricks[replica].tree)
+
+        def tear(failing):
+            for replica, gfid in requests:
+                if replica in failing and gfid in self.bricks[replica].tree and (half := self.pick([None, *halves])):
+                    self.note(client, f"only {half.__name__} {gfid}@{letters([replica])}")
+                    self.observe(client, f"torn {what}", gfid)
+                    half(self.bricks[replica], gfid)
 
         self.rounds += 1
         if self.rounds > MAX_ROUNDS:
-            raise Violation("no progress")
-        while requests and faults and self.links[client] and (fault := self.choices.fault(faults)):
-            self.is_disturbed = True
+            raise NoProgress("livelock")
+        if what == "change" and not self.full and self.strikes(client, "full"):
+            self.full = {self.pick(sorted(recipients))}
+            self.note(client, f"{letters(self.full)} is full")
+        weight = 3 if what == "change" else 1
+        while requests and self.links[client] and (fault := self.choices.fault(faults, IN_ANY_ROUND, weight)):
+            weight = 1
             link = [self.pick(sorted(self.links[client]))] if fault in ("cut", "stall") else []
             racing = [] if atomic else [each for each in requests if fault != "cut" or each[0] in link]
             execute(early := [each for each in racing if self.pick((False, True))])
@@ -235,39 +308,50 @@ class Run:
             self.note(client, f"{fault} {letters(link)} in {what} {requests[0][1]}, after {done}")
             requests = [each for each in requests if each not in early]
             if fault == "crash":
+                self.disconnect(client, self.links[client])
                 raise Interrupted
             if fault == "power":
-                self.lose_power()
+                tear(self.links[client].intersection(failing := self.pick_bricks()))
+                self.lose_power(failing)
             elif fault == "cut":
+                tear(link)
                 self.disconnect(client, link)
                 replies = {key: reply for key, reply in replies.items() if key[0] not in link}
             else:
                 self.disconnect(client, self.links[client].difference(link) if link else ())
                 await _switch()
         execute(requests)
+        if what == "change":
+            observer.sent(recipients, {replica for replica, _ in replies})
         return replies
 
     async def _serve(self, client):
-        op = self.specification.calls[client] = self.calls[client].op
+        op, observer = self.calls[client].op, self.observers[client]
+        if op.kind == "power":
+            self.lose_power(self.calls[client].up or self.pick_bricks())
+            return
+        self.specification.calls[client] = op
         try:
-            reply, may_fail = await client.perform(op), False
+            reply, may_fail = await client.call(op), False
         except Interrupted:
-            reply, may_fail = "interrupted", self.is_disturbed
-        except Unavailable:
-            reply, may_fail = "unavailable", len(client.up) < len(self.bricks) or op.kind == "make"
+            reply, may_fail = "interrupted", observer.may_fail()
+        except Unavailable as error:
+            reply, may_fail = "unavailable", observer.may_fail() or any(map(observer.lacks_source, error.args))
         except Stale as error:
             reply, may_fail = "ESTALE", isinstance(error, Absent) and op.kind != "audit"
         self.unlock(client)
         self.note(client, reply)
+        if reply == "interrupted" and not may_fail:
+            raise NoProgress("the call has failed in no listed case")
+        if (op.kind, reply) == ("make", "ok") and not self.is_volatile and not observer.is_replicated():
+            raise Violation("only a minority has the new object")
         self.specification.returned(client, reply, may_fail)
 
     def step(self, calls):
         """Start the calls in order. A call starts when the one before it pauses, waits or returns."""
-        if calls[0].op.kind == "power":
-            self.lose_power(calls[0].up)
-            calls = []
-        self.calls = {Client(self, call.up): call for call in calls}
+        self.calls = {Client(self, call): call for call in calls}
         self.links = {client: set(client.up) for client in self.calls}
+        self.observers = {client: Observer(self, client) for client in self.calls}
         unstarted, tasks, client = list(self.calls), {}, None
         while unstarted or tasks:
             ready = unstarted[:1] + [each for each in tasks if not self.is_blocked(each)]
@@ -279,8 +363,11 @@ class Run:
             except StopIteration:
                 del tasks[client]
             except Violation as violation:
-                raise Violation("\n".join([*self.history, str(violation)])) from None
+                raise type(violation)("\n".join([*self.history, str(violation)])) from None
         for tree in [tree for brick in self.bricks for tree in (brick.tree, brick.durable) if tree]:
-            tree.update({gfid: inode._replace(serial=0) for gfid, inode in tree.items() if inode.serial})
+            for gfid in [gfid for gfid, inode in tree.items() if inode.serial or inode.receipt]:
+                tree.edit(gfid, serial=0, receipt=None)  # without a receipt, later recoveries have more choices
         synced_paths = frozenset(self.synced_paths if self.is_volatile else ())
-        return World(self.bricks, [disk for disk, _ in self.specification.states], synced_paths, tuple(self.history))
+        possible = self.specification.possible()
+        used_gfids = self.used_gfids | {call.op.value for call in calls if call.op.kind == "make"}
+        return World(self.bricks, possible, synced_paths, used_gfids, tuple(self.history))

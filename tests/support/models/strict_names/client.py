@@ -2,19 +2,25 @@
 
 from contextlib import suppress
 from itertools import pairwise
+from typing import NamedTuple
 
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.cluster.afr.strict.rules import PLACEHOLDER, Action, Intent, Record
+from volgraph.translators.cluster.afr.strict.rules import PLACEHOLDER, Action, Intent, Receipt, Record
+from volgraph.translators.cluster.afr.strict.transaction import ATTEMPTS_MAX
 
 from .disk import ROOT, Inode, is_dir
 
 
+class QuorumLost(Exception):
+    """An attempt has lost its majority."""
+
+
 class Interrupted(Exception):
-    """The client died or lost its majority. A retry is the same as the next client."""
+    """The call fails, and its outcome is unknown."""
 
 
 class Unavailable(Exception):
-    """All reachable copies of the highest term are partial."""
+    """All reachable copies of the highest term are partial, for one of the gfids that are the arguments."""
 
 
 class Stale(Exception):
@@ -37,10 +43,24 @@ class Refused(Exception):
     """A brick failed a request."""
 
 
+class Sent(NamedTuple):
+    """A change that is not committed yet."""
+
+    changed: list[str]
+    deciding: str
+    """The object that gets the receipts: for a move, the destination."""
+    replies: dict[int, str]
+    hold: int
+    """The id that its receipts have."""
+    is_undone: bool
+    """It is a creation under an intent, which every recovery undoes."""
+
+
 class Hold:
     """What a client knows about an object that it has locked."""
 
-    def __init__(self):
+    def __init__(self, locked):
+        self.locked = locked
         self.copies = {}
         self.live = set()
         """The replicas that are known to be current."""
@@ -51,35 +71,139 @@ class Hold:
 
 
 class Client:
-    def __init__(self, run, up):
+    def __init__(self, run, call):
         self.run, self.has, self.replicas = run, run.has, len(run.bricks)
-        self.up = set(up)
-        """The replicas on which no request has failed."""
+        self.is_old = "old" in call.traits
+        """It follows only rules 1 to 22, and ignores receipts."""
+        self.up = set(call.up)
+        """The replicas on which no request of this attempt has failed."""
         self.holds = {}
+        self.sent = None
+        self.is_fresh = call.op.value not in run.used_gfids or not self.has("fresh-once")
+        """The gfid to create has never been sent."""
+        self.may_bypass, self.has_bypassed = not self.is_old, False
+        self.full_disks = set()
+        """They are left out after a rollback, so that a stale replica is recovered and takes their place."""
+
+    # --- attempts and receipts ----------------------------------------------------------------------------------------
+
+    async def call(self, op):
+        """Attempt an operation until it returns. A change is sent again only if it is known to be undone."""
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                return "ok" if self.sent and await self.confirm(op) else await self.perform(op)
+            except QuorumLost:
+                await self.abandon()
+            except Unavailable:
+                if not self.has_bypassed:
+                    raise
+            self.up = await self.run.rejoin(self) - self.full_disks
+            self.may_bypass, self.has_bypassed = not self.has("retry-waits"), False
+            if self.is_old or op.kind == "sweep" or not self.is_majority(self.up) or not self.has("retry"):
+                break
+        raise Interrupted
+
+    async def abandon(self):
+        """Unlock after a failed attempt. If it has sent its change, leave the dirty flags and receipts."""
+        if self.sent and self.sent.hold == self.run.transactions[self]:
+            survivors = self.live(*self.sent.changed)
+            for gfid in self.sent.changed:
+                self.keep_dirty(gfid, self.up)
+            if self.sent.is_undone and self.has("repeat-creation"):
+                self.sent = None
+            elif not self.is_old:
+                with suppress(QuorumLost):
+                    await self.leave_receipts(survivors)
+        await self.release()
+
+    async def leave_receipts(self, survivors):
+        preferred = {replica for replica in survivors if self.sent.replies[replica] == "ENOSPC"} or survivors
+
+        def request(disk, gfid):
+            origin, record = self.run.bricks.index(disk), disk.tree[gfid].record
+            if self.has("sync-receipt"):
+                disk.sync(gfid)
+            if rules.takes_receipt(record) or not self.has("no-creation-receipt"):
+                disk.store(gfid, receipt=Receipt(self.sent.hold, origin, record.term, origin in preferred))
+
+        await self.modify("receipt", survivors, [self.sent.deciding], request)
+
+    async def confirm(self, op):
+        """Return whether the interrupted change has taken effect."""
+
+        async def read_receipt(gfid):
+            await self.fence(gfid)
+            return rules.valid_receipt(self.inode(gfid)) if self.has("receipt-term") else self.inode(gfid).receipt
+
+        try:
+            receipt = await self.locked_object(self.sent.deciding, read_receipt, self.sent.deciding)
+        except Stale:
+            raise Interrupted from None
+        if receipt and receipt.hold == self.sent.hold:
+            is_applied = self.sent.replies[receipt.origin] == "ok" or not self.has("receipt-origin")
+        elif self.has("receipt") and self.has("no-resend"):
+            raise Interrupted
+        else:
+            is_applied = not self.has("receipt")
+        if is_applied and op.kind == "make" and self.has("settle-new"):
+            with suppress(Stale):  # another call has removed it
+                await self.locked_object(op.value, self.fence, op.value)
+        self.run.note(self, "is confirmed" if is_applied else "was rolled back")
+        if not is_applied and self.has("omit-full"):
+            self.full_disks.update(replica for replica, reply in self.sent.replies.items() if reply == "ENOSPC")
+            self.up -= self.full_disks
+        self.sent = None
+        return is_applied
+
+    async def change(self, op, changed, apply):
+        """Send the change of an operation, and commit it. A full disk refuses it, and stays unchanged."""
+
+        def request(disk, _):
+            replica = self.run.bricks.index(disk)
+            if replica not in self.run.full:
+                apply(disk)
+            self.sent.replies[replica] = "ENOSPC" if replica in self.run.full else "ok"
+
+        is_undone = not rules.takes_receipt(self.inode(changed[0]).record) and self.has("no-creation-receipt")
+        deciding = op.to if op.to and self.has("destination-receipt") else op.at
+        self.sent = Sent(changed, deciding, {}, self.run.transactions[self], is_undone)
+        self.is_fresh &= not self.has("fresh-once")
+        await self.modify("change", self.live(*changed), [op.to or op.at], request)
+        refused = {replica for replica in self.live(*changed) if self.sent.replies[replica] != "ok"}
+        self.require_majority(self.live(*changed) - refused)
+        self.drop(refused)
+        await self.commit(*changed)
 
     # --- rounds and locks ---------------------------------------------------------------------------------------------
 
     def is_majority(self, replicas):
         return rules.is_majority(len(replicas), self.replicas)
 
-    async def send(self, what, to, gfids, request, atomic=False):
-        """Send a request for each replica and object. Return the replies of the replicas that failed none."""
-        requests = [(replica, gfid) for replica in sorted(self.up.intersection(to)) for gfid in gfids]
-        replies = await self.run.deliver(self, what, requests, request, atomic)
-        for replica in {replica for replica, _ in requests - replies.keys()}:
+    def require_majority(self, replicas):
+        if not self.is_majority(replicas):
+            raise QuorumLost
+
+    def drop(self, replicas):
+        for replica in replicas:
             self.up.remove(replica)
             for hold in self.holds.values():
                 hold.copies.pop(replica, None)
                 hold.live.discard(replica)
-        if not self.is_majority(self.up):
-            raise Interrupted
+                hold.locked.discard(replica)
+
+    async def send(self, what, to, gfids, request, atomic=False, halves=()):
+        """Send a request for each replica and object. Return the replies of the replicas that failed none."""
+        requests = [(replica, gfid) for replica in sorted(self.up.intersection(to)) for gfid in gfids]
+        replies = await self.run.deliver(self, what, requests, request, atomic, halves)
+        self.drop({replica for replica, _ in requests - replies.keys()})
+        self.require_majority(self.up)
         return {key: reply for key, reply in replies.items() if key[0] in self.up}
 
     async def ask(self, what, question, to=None):
         replies = await self.send(what, to or self.up, [""], lambda disk, _: question(disk), atomic=True)
         return {replica: reply for (replica, _), reply in replies.items()}
 
-    async def modify(self, what, to, gfids, change):
+    async def modify(self, what, to, gfids, change, halves=()):
         """Change locked objects, and refresh the client's view of all that it holds."""
 
         def request(disk, gfid):
@@ -88,12 +212,17 @@ class Client:
             change(disk, gfid)
 
         for gfid in gfids:
+            self.require_lock(gfid, to)
             self.holds[gfid].touched.update(to)
-        await self.send(what, to, gfids, request)
+        await self.send(what, to, gfids, request, halves=halves)
         for gfid, hold in self.holds.items():
-            for replica in self.up.intersection(to):
+            for replica in hold.locked.intersection(to):
                 if inode := self.run.replied[self, replica].get(gfid):
                     hold.copies[replica] = inode._replace(dirty=hold.copies.get(replica, inode).dirty)
+
+    def require_lock(self, gfid, replicas):
+        if not self.up.intersection(replicas) <= self.holds[gfid].locked:
+            raise QuorumLost
 
     async def lock(self, gfid):
         def pre_op(disk):
@@ -101,9 +230,10 @@ class Client:
                 disk.tree.edit(gfid, dirty=True)
             return inode
 
-        await self.run.lock(self, gfid)
-        replies = await self.ask(f"pre-op {gfid}", pre_op)
-        self.holds[gfid] = hold = Hold()
+        bypassed = await self.run.lock(self, gfid, self.may_bypass)
+        self.has_bypassed |= bool(bypassed)
+        replies = await self.ask(f"pre-op {gfid}", pre_op, self.up - bypassed)
+        self.holds[gfid] = hold = Hold(set(replies))
         hold.copies = {replica: inode for replica, inode in replies.items() if inode}
         hold.live = set(rules.current(hold.copies))
 
@@ -113,7 +243,8 @@ class Client:
             clean = {replica for replica, copy in hold.copies.items() if not copy.dirty} - hold.touched
             if self.is_majority(hold.live) and not self.lacks_holder(gfid) and not self.inode(gfid).record.intent:
                 clean |= hold.live
-            await self.send("post-op", clean, [gfid], _clear_dirty, atomic=not hold.touched)
+            with suppress(QuorumLost):
+                await self.send("post-op", clean, [gfid], _clear_dirty, atomic=not hold.touched)
         self.holds = {}
         self.run.unlock(self)
 
@@ -135,6 +266,14 @@ class Client:
                 await self.release()
                 return result
 
+    async def locked_object(self, gfid, body, *args):
+        """Like `locked`. If too few replicas have a file, heal the directories first."""
+        if not is_dir(gfid):
+            with suppress(Stale):
+                return await self.locked([gfid], body, *args)
+            await self.heal_indexed()
+        return await self.locked([gfid], body, *args)
+
     def need(self, *gfids):
         if not self.holds.keys() >= set(gfids):
             raise Restart(*gfids)
@@ -147,22 +286,34 @@ class Client:
         return self.up.intersection(*(self.holds[gfid].live for gfid in gfids))
 
     def inode(self, gfid):
-        if not self.is_majority(live := self.live(gfid)):
-            raise Interrupted
+        self.require_majority(live := self.live(gfid))
         return self.holds[gfid].copies[min(live)]
 
     # --- terms --------------------------------------------------------------------------------------------------------
 
-    async def store(self, action, to, gfid, stamp):
-        def request(disk, gfid):
+    async def store(self, action, to, gfid, stamp, source=None):
+        """Run one step of a term. A stamp also renews the receipt of the `source`, but not atomically."""
+        renews = action is Action.STAMP and not self.is_old and self.has("renew-receipt")
+        receipt = rules.renewed_receipt(source, stamp.term) if renews else None
+
+        def store_record(disk, gfid):
             disk.sync(gfid)
-            disk.store(gfid, rules.record_after(action, disk.tree[gfid].record, stamp))
+            disk.store(gfid, record=rules.record_after(action, disk.tree[gfid].record, stamp))
+
+        def store_receipt(disk, gfid):
+            disk.sync(gfid)
+            disk.store(gfid, receipt=receipt)
+
+        def request(disk, gfid):
+            store_record(disk, gfid)
+            if receipt:
+                store_receipt(disk, gfid)
             if action is Action.STAMP:
                 disk.tree.edit(gfid, unverified=False)
 
-        await self.modify(action.name.lower(), to, [gfid], request)
+        await self.modify(action.name.lower(), to, [gfid], request, (store_record, store_receipt) if receipt else ())
         if not rules.has_quorum(self.holds[gfid].copies, self.replicas):
-            raise Interrupted
+            raise QuorumLost
 
     def lacks_holder(self, gfid):
         return rules.lacks_holder(self.inode(gfid).record, len(self.live(gfid)), self.replicas)
@@ -171,9 +322,8 @@ class Client:
         term = max(at_least, rules.next_term(self.holds[gfid].copies))
         stamp = Record(term, term, len(self.live(gfid)), intent=self.inode(gfid).record.intent)
         for action in (Action.RESERVE, Action.STAMP):
-            await self.store(action, self.live(gfid), gfid, stamp)
-            if not self.is_majority(self.live(gfid)):
-                raise Interrupted
+            await self.store(action, self.live(gfid), gfid, stamp, self.inode(gfid))
+            self.require_majority(self.live(gfid))
         return term
 
     async def commit(self, *gfids):
@@ -198,9 +348,10 @@ class Client:
     async def settle(self, gfid, everywhere=False, below=()):
         """Make a majority current, or all reachable replicas. `below` are the directories that wait for a path."""
         hold = self.holds[gfid]
-        if self.is_settled(gfid) and not (everywhere and hold.live != self.up):
+        if self.is_settled(gfid) and not (everywhere and hold.live != hold.locked):
             return self.inode(gfid)
-        if not hold.copies or (not is_dir(gfid) and self.is_majority(self.up - hold.copies.keys())):
+        self.require_majority(hold.locked)
+        if not hold.copies or (not is_dir(gfid) and self.is_majority(hold.locked - hold.copies.keys())):
             raise Absent
         if not is_dir(gfid) and not rules.has_quorum(hold.copies, self.replicas):
             raise Stale
@@ -216,13 +367,14 @@ class Client:
         """Settle the parents that the replicas report, until one of them names the directory."""
         tried = {gfid, *below}
         while True:
-            found = await self.ask("locate", lambda disk: disk.tree.get(gfid))
+            found = await self.ask("locate", lambda disk: disk.tree.get(gfid), self.holds[gfid].locked)
             self.need(*(parents := {copy.parent for copy in found.values() if copy}))
             for replica, copy in found.items():
                 if copy and copy.links and self.is_settled(copy.parent) and replica in self.live(copy.parent):
                     return copy.parent
             untried = [each for each in parents - tried if not self.is_settled(each) and not self.holds[each].visited]
             if not untried:
+                self.require_majority(set(found).intersection(*(self.holds[each].locked for each in parents)))
                 raise Stale
             self.holds[parent := min(untried)].visited = not self.has("revisit")
             try:
@@ -250,6 +402,7 @@ class Client:
             self.need(*(both := intent.directories))
             for each in both:
                 await self.add_placeholders(each)
+                self.require_majority(self.holds[each].locked)
             is_open = all(rules.shared_intent(self.holds[each].copies) == intent for each in both)
             if is_open or not self.has("open-intent"):
                 self.run.note(self, "resolves an intent")
@@ -260,8 +413,10 @@ class Client:
 
     def choose_source(self, gfid):
         copies = self.holds[gfid].copies
-        if not (versions := {copies[replica].contents: replica for replica in sorted(rules.sources(copies))}):
-            raise Unavailable
+        preferred = rules.preferred_sources(copies) if not self.is_old and self.has("prefer-receipt") else ()
+        sources = sorted(preferred or rules.sources(copies))
+        if not (versions := {(copies[replica].contents, copies[replica].receipt): replica for replica in sources}):
+            raise Unavailable(gfid)
         return self.run.pick(list(versions.values()))
 
     async def equalize(self, gfid, intent, everywhere=True):
@@ -270,11 +425,13 @@ class Client:
         if everywhere or not self.is_majority(members := rules.sources(hold.copies)):
             await self.add_placeholders(gfid)
             members = frozenset(hold.copies)
+        self.require_majority(members)
         if hold.live == members:
             return
         good = hold.copies[source := min(hold.live) if hold.live else self.choose_source(gfid)]
         self.run.note(self, f"recovers {gfid} from {'abcde'[source]}")
         if intent and gfid == intent.old_parent:
+            self.require_lock(intent.new_parent, [source])
             await self.overwrite(source, gfid, good := self.corrected(good, intent))
         copies = {replica: hold.copies[replica] for replica in members & self.up}
         sinks = {replica for replica, copy in copies.items() if copy.record.partial or copy.contents != good.contents}
@@ -282,11 +439,11 @@ class Client:
         stamp = Record(term, term, len(copies), intent=intent if self.has("keep-intent") else None)
         for action, replicas in rules.plan_term(copies, sinks):
             if source not in self.up or not self.is_majority(members & self.up):
-                raise Interrupted
+                raise QuorumLost
             if action is Action.OVERWRITE:
                 await self.overwrite(*replicas, gfid, good)
             else:
-                await self.store(action, replicas, gfid, stamp)
+                await self.store(action, replicas, gfid, stamp, good)
         hold.live = self.up & members
         await self.commit(gfid)
 
@@ -305,7 +462,8 @@ class Client:
 
     async def add_placeholders(self, gfid):
         if is_dir(gfid):
-            await self.modify("create", self.up - self.holds[gfid].copies.keys(), [gfid], self.create_placeholder)
+            hold = self.holds[gfid]
+            await self.modify("create", hold.locked - hold.copies.keys(), [gfid], self.create_placeholder)
 
     async def overwrite(self, sink, gfid, good):
         if sink not in self.up:
@@ -354,6 +512,7 @@ class Client:
             if inode and inode.links:
                 if self.has("lock-donor"):
                     self.need(inode.parent)
+                    self.require_lock(inode.parent, [sink])
                     self.keep_dirty(inode.parent, [sink])
                 await self.park(sink, inode.parent, child, holder=at)
         await self.modify(f"place {child}", [sink], [at], request)
@@ -365,18 +524,19 @@ class Client:
             copies = self.holds[parent].copies
             await self.add_placeholders(parent)
             self.keep_dirty(parent, self.up)
-            await self.store(Action.RESERVE, self.up, parent, Record(term=rules.next_term(copies)))
+            await self.store(Action.RESERVE, self.holds[parent].locked, parent, Record(term=rules.next_term(copies)))
             if any(child not in copies[source].children for source in rules.sources(copies)):
                 self.run.note(self, f"cuts a cycle at {child}")
                 await self.store(Action.FLAG, [sink], parent, None)
                 return await self.park(sink, parent, child)
-        raise Unavailable
+        raise Unavailable(*path)
 
     async def heal(self, gfid, everywhere=True):
         return await self.locked([gfid], self.settle, gfid, everywhere)
 
     async def heal_indexed(self):
         """Recover the directories whose copies differ or are not clean, which are those in the heal indices."""
+        self.may_bypass &= not self.has("heal-waits")
         trees = (await self.ask("index", lambda disk: dict(disk.tree))).values()
         for gfid in sorted({gfid for tree in trees for gfid in tree if is_dir(gfid)}):
             copies = {at: tree[gfid] for at, tree in enumerate(trees) if gfid in tree}
@@ -390,16 +550,23 @@ class Client:
         if op.kind in ("sweep", "audit"):
             return await (self.sweep() if op.kind == "sweep" else self.audit())
         if op.kind in ("read", "heal", "write", "fsync"):
-            if not is_dir(op.at):
-                with suppress(Stale):
-                    return await self.locked([op.at], self.use, op)
-                await self.heal_indexed()
-            return await self.locked([op.at], self.use, op)
-        if op.kind == "make" and is_dir(op.value):
-            return await self.locked([op.at, op.value], self.change_entry, op)
+            return await self.locked_object(op.at, self.use, op)
+        if op.kind == "make":
+            return await self.make(op)
         if op.kind == "link":
             return await self.link(op)
         return await self.locked({op.at, op.to} - {""}, self.change_entry, op)
+
+    async def make(self, op):
+        """Create an object. The sweep must first destroy any earlier copies with its gfid."""
+        gfids = [op.at] if self.is_fresh and not is_dir(op.value) else [op.at, op.value]
+        for _ in range(ATTEMPTS_MAX):
+            if reply := await self.locked(gfids, self.change_entry, op):
+                return reply
+            await self.heal_indexed()
+            while self.has("sweep-before-repeat") and await self.sweep():
+                pass
+        raise Interrupted
 
     async def link(self, op):
         """Hold the directory in which the file was last seen. If that fails, rely on the link counts."""
@@ -430,7 +597,7 @@ class Client:
                 await self.sweep()
             if reply := await self.locked([op.to], by_count, before):
                 return reply
-        raise Unavailable
+        raise Interrupted
 
     async def use(self, op):
         inode = await self.settle(op.at, everywhere=op.kind == "heal")
@@ -439,10 +606,9 @@ class Client:
             return inode.contents
         await self.commit(op.at)
         if op.kind == "write":
-            await self.modify("write", self.live(op.at), [op.at], lambda d, _: d.change(written=op.at, value=op.value))
+            await self.change(op, [op.at], lambda disk: disk.change(written=op.at, value=op.value))
         else:
             await self.sync(op.at)
-        await self.commit(op.at)
         return "ok"
 
     async def align(self, gfids):
@@ -453,20 +619,31 @@ class Client:
         while not self.is_majority(self.live(*gfids)) and self.has("same-majority"):
             for gfid in gfids:
                 await self.settle(gfid, everywhere=True)
+            self.require_majority(self.up.intersection(*(self.holds[gfid].locked for gfid in gfids)))
         return self.live(*gfids)
 
-    async def store_intent(self, gfids, intent):
-        def request(disk, gfid):
-            disk.sync(gfid)
-            record = disk.tree[gfid].record._replace(intent=intent)
-            disk.tree.edit(gfid, record=record)
-            if self.has("sync-intent" if intent else "sync-cleared"):
-                disk.store(gfid, record)
+    async def store_intent(self, gfids, intent, is_linked=False):
+        """Store or clear an intent, and sync. A power loss during that sync may keep the record without the entries."""
 
-        if self.has("intent"):
-            await self.modify("intent" if intent else "clear intent", self.live(*gfids), gfids, request)
-        if self.has("intent-term"):
-            await self.commit(*gfids)
+        def store_record(disk, gfid):
+            if self.is_old or (is_linked and gfid == intent.new_parent):
+                disk.sync(gfid)
+            disk.store(gfid, record=disk.tree[gfid].record._replace(intent=intent))
+
+        def request(disk, gfid):
+            if self.has("sync-intent" if intent else "sync-cleared"):
+                store_record(disk, gfid)
+                disk.sync(gfid)
+            else:
+                disk.tree.edit(gfid, record=disk.tree[gfid].record._replace(intent=intent))
+
+        is_ordered = intent and not self.is_old and self.has("old-intent-first")
+        what, halves = "intent" if intent else "clear intent", [store_record] * self.run.is_volatile
+        for batch in [[gfid] for gfid in reversed(intent.directories)] if is_ordered else [gfids]:
+            if self.has("intent"):
+                await self.modify(what, self.live(*gfids), batch, request, halves)
+            if self.has("intent-term"):
+                await self.commit(*gfids)
 
     async def change_entry(self, op):
         held = sorted({op.at, op.to} - {""})
@@ -483,6 +660,10 @@ class Client:
         refusals = await self.ask("check", lambda disk: _refusal(disk, op), live)
         if refusal := max(refusals.values(), default=""):
             return await self.refuse(refusal)
+        if op.kind == "make" and op.value in self.holds:
+            self.require_majority(live := live & self.holds[op.value].locked)
+            if live & self.holds[op.value].copies.keys():
+                return None
         born = await self.birth_record(op, live) if op.kind == "make" else None
         intent = Intent(moved, op.at, op.to, op.name, op.new_name) if moved else None
         if born and born.term and self.has("creation-intent"):
@@ -491,9 +672,9 @@ class Client:
             self.holds[gfid].live &= live
         await self.commit(*changed)
         if intent:
-            await self.store_intent(changed, intent)
+            is_linked = moved and self.run.replied[self, min(self.live(*changed))][moved].links > 1
+            await self.store_intent(changed, intent, is_linked and self.has("sync-linked"))
         await self.apply(op, changed, victim, born)
-        await self.commit(*changed)
         if victim and not is_dir(victim) and self.has("sync-unlink"):
             trees = [self.run.replied[self, replica] for replica in self.live(*changed)]
             if any(tree[victim].links for tree in trees if victim in tree):
@@ -501,8 +682,9 @@ class Client:
         if intent:
             if self.has("sync-rename"):
                 await self.sync(*changed)
+            self.sent = self.sent._replace(is_undone=self.sent.is_undone and not self.has("confirm-cleared"))
             await self.store_intent(changed, None)
-        if born and is_dir(op.value):
+        if born and op.value in self.holds:
             self.holds[op.value].live = self.live(op.at)
         return "ok"
 
@@ -511,7 +693,7 @@ class Client:
         return error
 
     async def apply(self, op, changed, victim, born):
-        def request(disk, _):
+        def request(disk):
             tree = disk.tree
             if _refusal(disk, op) or (op.is_move and tree[op.at].child(op.name) in tree.path(op.to)):
                 raise Refused
@@ -527,20 +709,20 @@ class Client:
         def create(disk, gfid, *edits):
             if gfid in disk.tree:
                 raise Refused
-            dirty = is_dir(gfid) and self.has("born-dirty")
+            dirty = gfid in self.holds and self.has("born-dirty")
             disk.change(*edits, created=gfid, value=Inode(data="" if is_dir(gfid) else "new", record=born, dirty=dirty))
             self.run.synced_paths.discard(gfid)
 
         if is_dir(victim) and self.has("removed-dirty"):
             self.keep_dirty(victim, self.up)
-        await self.modify(op.kind, self.live(*changed), changed[:1], request)
+        await self.change(op, changed, request)
 
     async def birth_record(self, op, live):
-        """Return the record of a new object. That of a directory outranks all earlier objects with its gfid."""
-        if is_dir(op.value) and live & self.holds[op.value].copies.keys():
-            raise Unavailable  # until a sweep has destroyed the old copies
-        if not is_dir(op.value) or len(live) == self.replicas:
-            return Record(holders=len(live) % self.replicas)
+        """Return the record of a new object. It outranks all earlier objects with its gfid."""
+        if len(live) == self.replicas or (self.is_old and not is_dir(op.value)):
+            return Record()
+        if self.is_fresh and not self.is_old:
+            return Record(holders=len(live))
         self.need(ROOT)
         await self.settle(ROOT)
         ballots = [copy.record.ballot for copy in self.holds[op.value].copies.values()]
@@ -584,7 +766,7 @@ class Client:
             await self.ask("sync parking", lambda disk: disk.flush(lambda change: change.removed))
         second = await self.collect() if self.has("collect-twice") else first
         if self.up != reached:
-            raise Interrupted
+            raise QuorumLost
 
         def destroy(disk, gfid):
             inode, seen = disk.tree.get(gfid), first[gfid].get(self.run.bricks.index(disk))

@@ -5,7 +5,7 @@ A gfid is a string, in lower case for a file. An object without a name is parked
 
 from typing import NamedTuple
 
-from volgraph.translators.cluster.afr.strict.rules import Record
+from volgraph.translators.cluster.afr.strict.rules import Receipt, Record
 
 ROOT = "R"
 
@@ -42,6 +42,7 @@ class Inode(NamedTuple):
     dirty: bool = False
     unverified: bool = False
     replaced: bool = False
+    receipt: Receipt | None = None
     links: int = 0
     parent: str = ""
     """The directory in which the object last gained or lost a name."""
@@ -196,11 +197,12 @@ class Disk:
         if self.journal:
             self.flush(lambda change: gfid in change.modified or gfid == change.created)
 
-    def store(self, gfid, record):
+    def store(self, gfid, **xattrs):
+        """Make xattrs durable, but not the data or the entries."""
         if self.durable:
             self.flush(lambda change: gfid == change.created)
-            self.durable.edit(gfid, record=record)
-        self.tree.edit(gfid, record=record)
+            self.durable.edit(gfid, **xattrs)
+        self.tree.edit(gfid, **xattrs)
 
     def survivors(self, needs=Change.needs):
         """Return each division of the journal into the changes that a power loss keeps and those that it loses."""

@@ -1,10 +1,12 @@
 """Run the model's scenarios on the real mirror, and check the replies against the same specification.
 
 Calls do not overlap. A fault strikes at any modifying request, and a power loss undoes all unsynced changes.
+A call must succeed while two replicas work and have a source for every object.
 """
 
 import errno
 import stat
+from collections import defaultdict
 
 import anyio
 
@@ -13,15 +15,20 @@ from volgraph import graph
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
 from volgraph.graph.errors import is_outcome_unknown
 from volgraph.graph.helpers import entries_of
-from volgraph.testing import OK, REQUEST_LOST, run
+from volgraph.graph.xdata import fresh_gfid_xdata
+from volgraph.testing import OK, REQUEST_LOST, failing, run
 from volgraph.translators.cluster.afr.strict.recovery import OnlyPartialCopies
+from volgraph.translators.cluster.afr.strict.rules import Record
+from volgraph.translators.common.parking import RECORD_KEY
 
 from .checker import Call, Linearizations, World, letters, majorities
 from .client import Violation
 from .disk import ROOT, Inode, Op, is_dir
+from .progress import is_only_partial
 from .search import AUDIT, TREES, RandomChoices, Script, parse_call, random_calls
 
-MODIFYING = {"xattrop", "mkdir", "mknod", "link", "unlink", "rmdir", "rename", "writev", "fsyncdir"}
+NEEDS_SPACE = {"mkdir", "mknod", "link", "unlink", "rmdir", "rename", "writev"}
+MODIFYING = {*NEEDS_SPACE, "xattrop", "fsyncdir"}
 WIDTH = 8  # every write covers the whole file
 
 
@@ -32,6 +39,7 @@ def gfid_of(name):
 class Replay:
     def __init__(self, volume, choices):
         self.volume, self.afr, self.choices, self.history = volume, volume.afr, choices, []
+        self.used_gfids = set()
 
     async def populate(self, entries):
         self.specification, made = Linearizations(World.start(entries, 3, is_volatile=True).possible), {ROOT}
@@ -74,7 +82,9 @@ class Replay:
             case "fsync":
                 await (afr.fsyncdir if fd.is_dir else afr.fsync)(call, fd)
             case "make":
-                call = call.with_xdata({"gfid-req": gfid_of(op.value)})
+                gfid = gfid_of(op.value)
+                call = call.with_xdata({"gfid-req": gfid} if gfid in self.used_gfids else fresh_gfid_xdata(gfid))
+                self.used_gfids.add(gfid)
                 await (afr.mkdir(call, old, 0o755, 0) if is_dir(op.value) else afr.mknod(call, old, stat.S_IFREG, 0, 0))
             case "link":
                 await afr.link(call, Loc(gfid_of(op.value)), new)
@@ -97,14 +107,17 @@ class Replay:
                 self.volume.bricks[name].crash("synced")
                 self.volume.bricks[name].restart()
             return await anyio.sleep(0.01)
-        broken, faults = set(), [fault for fault in call.faults if fault in ("crash", "cut")]
+        broken, full = set(), set()
 
         def decide(moment):
-            can_fail = faults and moment.fop in MODIFYING and moment.child not in broken
-            if can_fail and (fault := self.choices.fault(faults)):
+            needs_space = moment.fop in NEEDS_SPACE
+            can_fail = moment.fop in MODIFYING and moment.child not in broken | full
+            if can_fail and (fault := self.choices.fault(call.faults, ["crash", "cut", *["full"] * needs_space])):
                 self.history.append(f"  {fault} before {moment.fop} on {moment.child}")
-                broken.update("abc" if fault == "crash" else moment.child)
-            return REQUEST_LOST if moment.child in broken else OK
+                (full if fault == "full" else broken).update("abc" if fault == "crash" else moment.child)
+            if moment.child in broken:
+                return REQUEST_LOST
+            return failing(errno.ENOSPC) if needs_space and moment.child in full else OK
 
         self.watch(decide)
         self.specification.calls[self] = call.op
@@ -112,8 +125,11 @@ class Replay:
             reply, may_fail = await self.perform(call.op), False
         except OSError as error:
             reply = Errno(errno.errorcode[error.errno])
-            only_partial = isinstance(error, OnlyPartialCopies) and len(call.up) < 3
-            may_fail = only_partial or (broken and (reply in ("ENOTCONN", "EAGAIN") or is_outcome_unknown(error)))
+            working = set(letters(call.up)) - broken - full
+            is_fault = reply in ("ENOTCONN", "EAGAIN", "ENOSPC") or is_outcome_unknown(error)
+            is_excused = len(working) < 2 or (len(working) < 3 and self.has_only_partial_copies(working))
+            is_excused |= call.op.kind in ("sweep", "heal") and bool(broken | full)
+            may_fail = is_excused and (is_fault or isinstance(error, OnlyPartialCopies))
             may_fail = may_fail or self.is_absent(call.op.at) or self.is_absent(call.op.to)
         await self.afr.eager_locks.close_all()
         self.watch(None)
@@ -122,6 +138,14 @@ class Replay:
             return self.specification.returned(self, reply, may_fail)
         except Violation as violation:
             raise Violation("\n".join([*self.history, str(violation)])) from None
+
+    def has_only_partial_copies(self, names):
+        """Return whether these bricks have no complete copy of the highest term of some object."""
+        records = defaultdict(list)
+        for name in names:
+            for gfid, inode in self.volume.bricks[name].store.inodes.items():
+                records[gfid].append(Record.unpack(inode.xattrs.get(RECORD_KEY)))
+        return any(map(is_only_partial, records.values()))
 
     def is_absent(self, gfid):
         """See `client.Absent`."""

@@ -3,7 +3,7 @@
 A scenario is a tree (see `World.start`) and steps, separated by `;`. A step has calls that may overlap, joined by `&`.
 A call has alternatives, joined by `|`. `@ab` fixes the replicas that it reaches; the default is every majority.
 `!crash` permits a fault in any of its rounds. A step has at most one fault, or a sequence such as `!cut+crash`.
-The step `power` is a power loss.
+`+old` and `+back` are the `Call.traits`. The call `power` is a power loss.
 """
 
 import random
@@ -30,10 +30,12 @@ class Script:
             self.made.append(0)
         return options[self.made[-1]]
 
-    def fault(self, faults):
-        if len(self.injected) >= len(sequence := faults[0].split("+")):
+    def fault(self, faults, possible, weight=1):
+        """Return one of the faults that the call permits next and that are `possible` here, or None."""
+        if not faults or len(self.injected) >= len(sequence := faults[0].split("+")):
             return None
-        if fault := self.pick([None, sequence[len(self.injected)], *faults[1:]]):
+        permitted = [sequence[len(self.injected)], *faults[1:]]
+        if fault := self.pick([None, *(each for each in permitted if each in possible)]):
             self.injected.append(fault)
         return fault
 
@@ -45,8 +47,9 @@ def parse_call(text):
         kind, *words = alternative.split()
         op = Op(kind, **dict(zip(FIELDS.get(kind, Op._fields[1:]), filter(str.isalnum, words), strict=False)))
         faults = tuple(word[1:] for word in words if word[0] == "!")
+        traits = tuple(word[1:] for word in words if word[0] == "+")
         fixed = [tuple(map("abc".index, word[1:])) for word in words if word[0] == "@"]
-        calls += [Call(op, up, faults) for up in fixed or ([()] if kind == "power" else majorities(3))]
+        calls += [Call(op, up, faults, traits) for up in fixed or ([()] if kind == "power" else majorities(3))]
     return calls
 
 
@@ -81,6 +84,7 @@ def exhaust(scenario, without=""):
 # --- random histories -------------------------------------------------------------------------------------------------
 
 TREES = ("RxA RyB Axf Bxg", "RxA RyB AxC BxE Cxf", "RxA Ryf", "RxS SxB BxT TxE", "RxA RyS Axf Sxf")
+TRAITS = ((), (), ("back",), ("back",), ("old",))
 STEPS = 12
 
 
@@ -99,8 +103,9 @@ class RandomChoices(random.Random):
     pick = random.Random.choice
     rate = 0.0
 
-    def fault(self, faults):
-        return self.choice(faults) if self.random() < self.rate else None
+    def fault(self, faults, possible, weight=1):
+        faults = [each for each in faults if each in possible]
+        return self.choice(faults) if faults and self.random() < self.rate * weight else None
 
 
 def random_op(choices, tree, serial, profile):
@@ -132,7 +137,10 @@ def random_calls(choices, possible, step, profile):
     serials = [f"{step}{client}" for client in range(choices.randint(1, profile.clients))]
     ops = [random_op(choices, choices.pick(possible).tree, serial, profile) for serial in serials]
     in_use = {gfid for disk in possible for gfid in disk.tree.visible()}
-    calls = [Call(op, choices.pick(ups), profile.faults) for op in ops if op.kind != "make" or op.value not in in_use]
+    ops = [op for op in ops if op.kind != "make" or op.value not in in_use]
+    # Nobody knows the gfid of a file while its creation is undecided.
+    ops = [op for op in ops if not op.at.islower() or all(op.at in disk.tree for disk in possible)]
+    calls = [Call(op, choices.pick([*ups, ups[-1], ups[-1]]), profile.faults, choices.pick(TRAITS)) for op in ops]
     if not calls or len(possible) > 30:  # an audit rules out most of the states
         return [Call(AUDIT, choices.pick(ups))]
     return [Call(Op("power"), ())] if "power" in profile.faults and choices.random() < 0.15 else calls
