@@ -8,6 +8,7 @@ Modules, in reading order:
     holds          the lock, dirty flag and terms of one object
     transaction    changes under several holds; this client's table of holds
     recovery       making copies equal before they are used; unfinished moves
+    changes        the outcome of a change that has lost its majority
     copying        comparing and overwriting one copy
     reads          lookups, reads and listings
     names          changes to directory entries
