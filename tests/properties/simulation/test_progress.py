@@ -6,7 +6,7 @@ import re
 import pytest
 
 from tests.support.cases import soak
-from tests.support.simulation.schedules import failures, strict_mirror
+from tests.support.simulation.schedules import draw_failover_schedule, failures, run_schedule, strict_mirror
 from volgraph import testing
 from volgraph.graph import Translator, fail
 from volgraph.testing import Fault, afr, brick, node, served, simulate, unify
@@ -48,8 +48,16 @@ def test_calls_survive_failovers_behind_a_server():
     assert testing.check_simulation(served(strict_mirror(self_heal_daemon=False)), progress=True).acknowledged
 
 
+@pytest.mark.parametrize("seed", [0, 1, *map(soak, range(2, 500))])
+def test_change_survives_a_loss_at_any_of_its_requests(seed):
+    schedule = draw_failover_schedule(seed)
+
+    assert not failure_report(run_schedule(schedule, seed)), schedule
+
+
 REGRESSIONS = {
     "a full disk and another refusal leave equal copies": "ab: chmod /; abc: rmdir d, b$rmdir",
+    "an intent fails below a stale ancestor": "abc: mkdir d/d; ab: chmod /; abc: rename d/d e/d, a$intent",
 }
 
 

@@ -248,3 +248,21 @@ def draw_schedule(seed, replicas="abc"):
             lines.append(f"{disaster} {''.join(rng.sample(replicas, rng.randint(1, 3) if disaster == 'power' else 1))}")
             disaster = disaster.removeprefix("replace")  # a second lost disk may hold the last current copy
     return "; ".join(lines)
+
+
+def draw_failover_schedule(seed):
+    """Return a schedule in which each change loses one of two current replicas. Another client may intervene."""
+    rng = random.Random(seed)
+    mix, paths, lines = rng.choice(MIXES), {b"", b"d", b"e", b"d/x"}, []
+    for _ in range(6):
+        victim, survivor, stale = rng.sample("abc", 3)
+        do, path, target = draw_operation(rng, rng.choice([do for do in mix if do in REQUESTS]), mix, paths)
+        objects = [path] if do in (Do.WRITE, Do.LIST) else [dirname(path), dirname(target or path)]
+        lines.append(f"{victim}{survivor}: {', '.join(f'chmod {each.decode()}' for each in objects)}")
+        request = rng.choice((*REQUESTS[do] * 3, "reserve", "stamp", "fsyncdir"))
+        lines.append(f"abc: {do.value} {path.decode()} {target.decode()}, {victim}{rng.choice('<>!$')}{request}")
+        if rng.random() < 0.5:
+            lines[-1] += f", {survivor}~receipt"
+            do, path, target = draw_operation(rng, rng.choice((*mix, Do.HEAL)), mix, paths)
+            lines.append(f"1 {rng.choice(('abc', victim + stale))}: {do.value} {path.decode()} {target.decode()}")
+    return "; ".join(lines)
