@@ -94,13 +94,13 @@ def constant(owner, name, value):
 
 
 async def acknowledge_after_recovery(_, change, sent):
-    await change._settle(sent.hold.gfid)
+    await change._settle(sent.hold.gfid, sent)
     return sent.definite
 
 
 async def confirm_without_new_object(real, change, sent):
     settle = Change._settle
-    with mock.patch.object(Change, "_settle", lambda change, _: settle(change, sent.hold.gfid)):
+    with mock.patch.object(Change, "_settle", lambda change, *_: settle(change, sent.hold.gfid, sent)):
         return await real(change, sent)
 
 
