@@ -1,10 +1,13 @@
-"""A release before 0.3.0 is refused by a mirror with strict-writes, and can use it again after a conversion back.
+"""Earlier releases as the peers of a mirror with strict-writes.
 
-`test_releases.py` has the releases that support the mode.
+One before 0.3.0 is refused, and can use the mirror again after a conversion back. 0.3.0 has the mode, but neither
+receipts nor fencing.
 """
 
 import errno
-from contextlib import ExitStack
+import os
+import struct
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import anyio
@@ -13,8 +16,15 @@ import pytest
 import volgraph
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.gluster.our_server import our_server
-from tests.support.gluster.volfiles import client_volume
+from tests.support.gluster.volfiles import client_volume, volume
+from tests.support.partitions.cluster import Cluster, active_replicas, mirror_spec
+from tests.support.partitions.relay import LOOPBACK
 from tests.support.releases.checkouts import COMMITS, extract
+from tests.support.waiting import until
+from volgraph.graph import State
+from volgraph.graph.errors import is_outcome_unknown
+from volgraph.translators.cluster.afr.strict.changes import Change
+from volgraph.translators.common.parking import RECEIPT_KEY
 
 VARIANTS = ({}, {"name": "renamed"}, {"options": {"known-children": "off"}})
 APPEND = """
@@ -80,3 +90,140 @@ def test_old_servers_are_neither_marked_nor_converted(release, tmp_path):
             anyio.run(volgraph.convert, clients + mirror_volume(True))
         with volgraph.open_sync(clients + mirror_volume(False)) as vol:
             vol.write_bytes("/file", b"data")
+
+
+# --- 0.3.0 ------------------------------------------------------------------------------------------------------------
+
+STRICT = "strict-writes on", "self-heal-daemon off"
+MKDIR, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (4, 8))  # as in an RPC header
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return extract("0.3.0", tmp_path_factory.mktemp("release"))
+
+
+class OldCluster(Cluster):
+    def serve(self, name, release):
+        text = volume(name, "storage/posix", {"directory": self.root / name})
+        text += volume("server", "protocol/server", {"listen-port": 0, f"auth.addr.{name}.allow": LOOPBACK}, name)
+        return self.enter_context(our_server(self.root, name, checkout=release.directory, text=text)).port
+
+
+@pytest.fixture(params=["old servers", "current servers"])
+def servers(request, old, tmp_path):
+    with OldCluster(tmp_path, release=old) if request.param == "old servers" else Cluster(tmp_path) as cluster:
+        yield cluster
+
+
+def spec_reaching(servers, names, options=STRICT):
+    links = {name: servers.relay(name) for name in "abc"}
+    for name in links.keys() - set(names):
+        links[name].cut()
+    path = servers.root / "client.vol"
+    path.write_text(mirror_spec({name: link.port for name, link in links.items()}, *options))
+    return str(path)
+
+
+def with_receipt(servers, path):
+    """Return the bricks on which an object has a receipt. Those of an ordinary user store it under `user.`."""
+    suffix = RECEIPT_KEY.removeprefix("trusted")
+    return {name for name in "abc" if any(key.endswith(suffix) for key in os.listxattr(servers.root / name / path))}
+
+
+def contents(servers, path, names="abc"):
+    return {(servers.root / name / path).read_bytes() for name in names}
+
+
+def append(vol, path, data):
+    with vol.open(path, "a") as file:
+        file.write(data)
+
+
+@contextmanager
+def missed_by_c(servers, vol):
+    """Leave `c` online but stale after the block, so that the next change needs both other replicas."""
+    servers.reach(vol, "ab")
+    yield
+    servers.reach(vol, "abc")
+
+
+def test_interrupted_changes_succeed_and_their_receipts_do_not_disturb_old_commands(old, servers):
+    vol = servers.client(*STRICT)
+    vol.mkdir("/d")
+    vol.write_bytes("/d/file", b"")
+    changes = {
+        b"interrupted": lambda: append(vol, "/d/file", b"interrupted"),
+        MKDIR: lambda: vol.mkdir("/d/sub"),
+        RENAME: lambda: vol.rename("/d/file", "/file"),
+    }
+    for request, change in changes.items():
+        with missed_by_c(servers, vol):
+            append(vol, "/d/file", b".")
+            vol.chmod("/d", 0o755)
+        servers.link(vol, "a").cut_on(request)
+        change()
+        assert servers.link(vol, "a").triggered
+        servers.reach(vol, "bc")
+    append(vol, "/file", b"!")
+    vol.close()
+
+    spec = spec_reaching(servers, "abc")
+    old.command("heal", spec)
+    assert with_receipt(servers, "d")
+    assert with_receipt(servers, "file")
+    assert old.command("scrub", spec).startswith("0 healed")
+    old.command("status", "--strict", spec)
+    old.command("convert", spec_reaching(servers, "abc", ["strict-writes off"]))
+    assert old.command("scrub", spec).startswith("0 healed")
+    old.command("status", "--strict", spec)
+    old.command("convert", spec_reaching(servers, "abc"))
+
+    append(servers.client(*STRICT), "/file", b"?")
+    assert contents(servers, "file") == {b".interrupted..!?"}
+    assert [os.listdir(servers.root / name / "d") for name in "abc"] == [["sub"]] * 3
+
+
+def test_recovery_by_old_client_invalidates_the_receipt(old, servers, monkeypatch):
+    """The append reaches only `b`. The old client recovers the file before the check, and leaves the xattr there."""
+    vol, confirm = servers.client(*STRICT), Change._confirm
+
+    async def confirm_after_old_client(change, sent):
+        await until(lambda: with_receipt(servers, name) == {"b"}, "the receipt")
+        await anyio.to_thread.run_sync(old.play, (spec_reaching(servers, name), (), [("chmod", f"/{name}", 0o600)]))
+        return await confirm(change, sent)
+
+    monkeypatch.setattr(Change, "_confirm", confirm_after_old_client)
+    files = {"ab": b".", "ac": b".", "bc": b".interrupted"}  # named after the old client's majority
+    for name in files:
+        vol.write_bytes(f"/{name}", b"")
+    for name, expected in files.items():
+        with missed_by_c(servers, vol):
+            append(vol, f"/{name}", b".")
+        servers.link(vol, "a").cut_on(b"interrupted")
+
+        with pytest.raises(OSError, check=is_outcome_unknown):
+            append(vol, f"/{name}", b"interrupted")
+
+        assert (servers.root / "b" / name).stat().st_mode & 0o777 == 0o600, "the old client has not run"
+        assert with_receipt(servers, name) == {"b"}
+        assert contents(servers, name, "bc") == {expected}
+
+
+def test_silent_old_server_is_fenced_and_its_late_write_is_harmless(old, tmp_path):
+    with OldCluster(tmp_path, release=old) as servers:
+        vol = servers.client(*STRICT, "laggard-timeout 0.5")
+        vol.write_bytes("/file", b"")
+        with missed_by_c(servers, vol):
+            append(vol, "/file", b".")
+        servers.link(vol, "a").stall_on(b"interrupted")
+
+        append(vol, "/file", b"interrupted")
+
+        assert "a" not in active_replicas(vol)
+        assert vol.graph.node("a").state is State.UP, "the call has waited for the ping timeout"
+        assert contents(servers, "file", "bc") == {b".interrupted"}
+        old.play((spec_reaching(servers, "bc"), (), [("write_bytes", "/file", b"newer")]))
+        servers.reach(vol, "abc")
+        old.command("heal", "--until-healthy", "60", spec_reaching(servers, "abc"))
+        assert contents(servers, "file") == {b"newer"}
