@@ -1,11 +1,12 @@
-"""`strict-writes` against the default rules, on three healthy replicas."""
+"""`strict-writes` against the default rules, on three replicas."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,11 +18,14 @@ from benchmarks.paths import Contender, Turn
 from benchmarks.simulation import DISTANT_ROUND_TRIP_SECONDS, MIB, LimitedUplinks, served_volume, simulate
 from benchmarks.tables import Row, Table, at_most
 from tests.support.gluster.our_server import our_server
+from volgraph.graph.runtime.seams import Pool, Seams
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Afr, Client, Posix
 
 PEER = "the default rules"
 BLOCK = bytes(4096)
-MOVE = "move between directories"
+CREATE, MOVE = "create + 4 KiB write + close", "move between directories"
+OUTAGE, OUTAGE_STEPS = "local bricks, one offline", (CREATE, "mkdir")
 BOUND, MOVE_BOUND = 1.1, 2.0
 
 Step = Callable[[int], Awaitable[object]]
@@ -35,7 +39,7 @@ def steps(volume: volgraph.Volume, file: volgraph.File) -> dict[str, Step]:
             await new.write(BLOCK)
 
     return {
-        "create + 4 KiB write + close": create,
+        CREATE: create,
         "stat": lambda number: volume.stat(f"/d/{number}"),
         "read a small file": lambda number: volume.read_bytes(f"/d/{number}"),
         "chmod": lambda number: volume.chmod(f"/d/{number}", 0o600),
@@ -69,10 +73,11 @@ def contender_of(volume: volgraph.Volume, clock: Callable[[], float] = anyio.cur
     return Contender(turn)
 
 
-def _rows(where: str, ours: Contender, peer: Contender) -> list[Row]:
+def _rows(where: str, ours: Contender, peer: Contender, only: Collection[str] = ()) -> list[Row]:
     return [
         at_most(MOVE_BOUND if name == MOVE else BOUND, "wall", f"{where}: {name}", series, PEER, peer.results[name])
         for name, series in ours.results.items()
+        if name in only or not only
     ]
 
 
@@ -82,11 +87,20 @@ def _local(directory: Path, **options: bool) -> Afr:
     return Afr("top", [Posix(name, directory=directory / name) for name in "abc"], **options)
 
 
-async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
+async def _degraded(directory: Path, **options: bool) -> Afr:
+    """Return a mirror whose third brick has gone offline."""
+    async with volgraph.open(_local(directory, **options)) as volume:
+        await volume.mkdir("/d")
+    mirror = _local(directory, **options)
+    (directory / "c").rename(directory / "offline")
+    return mirror
+
+
+async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = False) -> list[Row]:
     async with AsyncExitStack() as stack:
         contenders = []
         for strict in (True, False):
-            directory = workdir / f"{served}-{strict}"
+            directory = workdir / f"{served}-{outage}-{strict}"
             directory.mkdir()
             if served:
                 remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
@@ -95,13 +109,43 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
                     for name, (port, subvolume) in remotes.items()
                 ]
                 mirror = Afr("top", clients, strict_writes=strict)
+            elif outage:
+                mirror = await _degraded(directory, strict_writes=strict)
             else:
                 mirror = _local(directory, strict_writes=strict)
             contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
         for turn in range(min(scale.turns, 6)):
             for contender in contenders[:: -1 if turn % 2 else 1]:
                 await contender.take_turn(scale.fewer(30).calls)
+    if outage:
+        return _rows(OUTAGE, *contenders, only=OUTAGE_STEPS)
     return _rows("loopback servers" if served else "local bricks", *contenders)
+
+
+class SyncCounter(Disk):
+    """Records syncs instead of running them."""
+
+    def __init__(self) -> None:
+        self.synced: list[int] = []
+        self.fsync = self.fdatasync = self.syncfs = self.synced.append
+
+
+async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
+    """Count the syncs of strict-writes. The first call is left out, since it may begin a term of its directory."""
+    directory, disk, calls, figures = workdir / f"syncs-{outage}", SyncCounter(), scale.fewer(30).calls, {}
+    mirror = await _degraded(directory, strict_writes=True) if outage else _local(directory, strict_writes=True)
+    where, bricks, names = (OUTAGE, 2, OUTAGE_STEPS) if outage else ("local bricks", 3, (MOVE,))
+    async with volgraph.open(mirror, seams=Seams(blocking=Pool(disk=disk))) as volume, volume.open("/f", "w+") as file:
+        for path in ("/d", "/e"):
+            await volume.makedirs(path, exist_ok=True)
+        for name, step in steps(volume, file).items():
+            for numbers in ([calls], range(calls)):
+                disk.synced.clear()
+                for number in numbers:
+                    await step(number)
+                await volume.graph.top.rest()
+            figures[name] = len(disk.synced) / calls / bricks
+    return [Row(f"{where}: {name}, syncs per brick", figure=f"{figures[name]:.1f}") for name in names]
 
 
 async def _distant(scale: Scale, strict: bool) -> Contender:
@@ -134,5 +178,8 @@ def strict_writes(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         for served in (True, False):
             rows += anyio.run(_on_disks, scale, Path(name), served)
+        rows += anyio.run(partial(_on_disks, scale, Path(name), served=False, outage=True))
+        for outage in (True, False):
+            rows += anyio.run(_syncs, scale, Path(name), outage)
         rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
-    return Table("strict-writes", "three healthy replicas, against the default rules (wall time)", "wall", rows)
+    return Table("strict-writes", "three replicas, against the default rules (wall time)", "wall", rows)

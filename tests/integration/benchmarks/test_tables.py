@@ -265,10 +265,11 @@ def test_cipher_table_has_row_for_each_direction(tmp_path):
     assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]
 
 
-def test_strict_writes_table_compares_every_call_in_three_settings():
+def test_strict_writes_table_compares_every_call_in_three_settings_and_counts_syncs():
     table = strict_writes(QUICK)
 
-    *calls, wait = table.rows
-    assert len({row.name for row in calls}) == 3 * 11
+    *calls, create_syncs, mkdir_syncs, move_syncs, wait = table.rows
+    assert len({row.name for row in calls}) == 3 * 11 + 2
+    assert max(float(create_syncs.figure), float(mkdir_syncs.figure)) < float(move_syncs.figure)
     assert all(table.ratio(row) > 0 for row in calls)
     assert float(wait.figure) > 0
