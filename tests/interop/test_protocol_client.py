@@ -31,6 +31,7 @@ from volgraph.graph import (
     State,
     XattropKind,
 )
+from volgraph.graph.xdata import fresh_gfid_xdata
 from volgraph.translators import Client
 
 pytestmark = pytest.mark.anyio
@@ -267,3 +268,10 @@ async def test_call_to_hung_brick_fails_after_ping_timeout(brick: Brick) -> None
             assert remote.seams.clock.monotonic() - began >= 3.0
         finally:
             brick.thaw()
+
+
+async def test_creation_with_a_fresh_gfid_keeps_its_xattrs(brick: Brick) -> None:
+    async with volgraph.open(top := client(brick)):
+        xdata = {"user.before": b"1", **fresh_gfid_xdata(top.seams.new_gfid()), "user.after": b"1"}
+        await top.mkdir(Call(xdata=xdata), Loc(parent=ROOT_GFID, name=b"tagged"), 0o755, 0)
+    assert {"user.before", "user.after"} <= set(os.listxattr(brick.directory / "tagged"))

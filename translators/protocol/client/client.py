@@ -73,7 +73,7 @@ from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server, is_below_a_mirror
-from volgraph.graph.xdata import MISSED_KEY, PATH_HINT_KEY
+from volgraph.graph.xdata import FRESH_GFID_KEY, MISSED_KEY, PATH_HINT_KEY
 from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, ModeUser
@@ -768,6 +768,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason or 'not connected yet'}")
         if call.groups and not self.send_gids:
             call = attrs.evolve(call, groups=())
+        if call.xdata and FRESH_GFID_KEY in call.xdata and not self._ready.limits.fresh_gfids:
+            call = call.with_xdata({key: value for key, value in call.xdata.items() if key != FRESH_GFID_KEY})
         pending = self._ready.fop(procedure, call, wire_owner(call), args, self._fds.number)
         if procedure.locks:
             self._follow_lock(procedure, call, args, pending)

@@ -346,6 +346,7 @@ class Session:
             free_paths=serving.supports_resolve or (features.checked_create and self._accepts_updates),
             heals=heals_on_request(volume),
             heals_all=True,
+            fresh_gfids=True,
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
             losses=loss_state_of(volume),

@@ -72,6 +72,7 @@ CONTENTS_KEY, RESOLVE_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 HEALS_ALL_KEY = "volgraph-heals-all"
+FRESH_GFIDS_KEY = "volgraph-fresh-gfids"
 OUTLINE_KEY = "volgraph-outline"
 OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
 """A larger outline is not sent. `status` still checks the placement of such a tree."""
@@ -243,6 +244,8 @@ class Limits:
     brick: BrickKind = field(default=BrickKind.OTHER, kw_only=True)
     """Whether the volume is a brick that supports `strict-writes`, and whether it is marked."""
     losses: LossState = field(default=LossState(), kw_only=True)
+    fresh_gfids: bool = field(default=False, kw_only=True)
+    """The server accepts `FRESH_GFID_KEY`. GlusterFS, even behind an older server, would try to store it."""
 
     @property
     def known(self) -> bool:
@@ -263,6 +266,7 @@ class Limits:
             FREE_KEY: int(self.free_paths),
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
             HEALS_ALL_KEY: int(self.heals_all),
+            FRESH_GFIDS_KEY: int(self.fresh_gfids),
             BRICK_KEY: self.brick.value,
             VERIFIERS_KEY: self.losses.verifiers,
             ALERTS_KEY: self.losses.alerts,
@@ -276,7 +280,8 @@ class Limits:
         knows = (codecs.old_text(answered, key) == "1" for key in extensions)
         is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
-        limits = cls(record_bytes, open_fds, *knows, heals_all=codecs.old_text(answered, HEALS_ALL_KEY) == "1")
+        heals_all, fresh_gfids = (codecs.old_text(answered, key) == "1" for key in (HEALS_ALL_KEY, FRESH_GFIDS_KEY))
+        limits = cls(record_bytes, open_fds, *knows, heals_all=heals_all, fresh_gfids=fresh_gfids)
         first_release = is_ours and record_bytes == NO_LIMIT
         brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
         outline = _outline_from_options(answered)
