@@ -6,8 +6,9 @@ from itertools import count
 import anyio
 import pytest
 
-from tests.support.cluster.strict_healing import strict_volume
+from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, failing, run, short
+from volgraph.translators.common.parking import RECEIPT_KEY
 
 FILES = {"/d/f": b"old", "/d/g": b"linked", "/d/h": b"replaced"}
 
@@ -140,5 +141,39 @@ def test_second_fsync_on_the_same_disk_does_not_hide_the_failure_of_the_first():
             s.links["b"].watch(lambda moment: next(fates, OK) if moment.fop == "fsync" else OK)
             with pytest.raises(OSError, match="Input/output"):
                 await file.fsync()
+
+    run(main, seed=1)
+
+
+def test_append_succeeds_although_the_full_disk_refuses_its_receipt():
+    async def main():
+        async with strict_volume() as s:
+            await leave_a_stale(s)
+            xattrop = s.bricks["b"].xattrop
+
+            def refuse_receipt(call, loc, kind, values):
+                if RECEIPT_KEY in values:
+                    raise OSError(errno.ENOSPC, "no space")
+                return xattrop(call, loc, kind, values)
+
+            s.bricks["b"].xattrop = refuse_receipt
+            s.refuse("b", "writev", errno.ENOSPC)
+            async with s.vol.open("/d/f", "a") as log:
+                await log.write(b"+")
+            assert [s.tree(name)["/d/f"] for name in "abc"] == [b"old+", b"old", b"old+"]
+
+    run(main, seed=1)
+
+
+def test_append_is_rolled_back_if_one_of_the_last_three_of_five_replicas_is_full():
+    async def main():
+        async with strict_volume(new_stores("abcde")) as s:
+            await s.vol.write_bytes("/f", b"old")
+            await s.cut("ab")
+            s.refuse("d", "writev", errno.ENOSPC)
+            async with s.vol.open("/f", "a") as log:
+                with pytest.raises(OSError, match="No space"):
+                    await log.write(b"+")
+            assert await s.vol.read_bytes("/f") == b"old"
 
     run(main, seed=1)

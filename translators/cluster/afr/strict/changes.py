@@ -107,8 +107,7 @@ class Change(Generic[R]):
         is_full = receipt.origin in sent.full_disks
         if outcome.error is not None and not is_full:  # it may rest on another object, whose lock was already lost
             return None
-        with_space = afr.replicas.up.difference(sent.full_disks, self.failed_disks)
-        if outcome.error is not None and sent.hold.is_majority(with_space):
+        if outcome.error is not None and self._majority_may_have_space(sent):
             self.failed_disks |= dict.fromkeys(sent.full_disks, outcome.error)  # so that a stale copy is recovered
             return None
         if is_full and isinstance(outcome.value, Written) and not outcome.value.count:
@@ -120,6 +119,16 @@ class Change(Generic[R]):
             await self._check_mtime(gfid, outcome.reply.post.mtime_ns if outcome.reply.post else mtime_ns)
         afr.changed()
         return {receipt.origin: outcome}
+
+    def _majority_may_have_space(self, sent: Sent) -> bool:
+        return sent.hold.is_majority(sent.hold.afr.replicas.up.difference(sent.full_disks, self.failed_disks))
+
+    def _exclude_full_disks(self, sent: Sent, copies: rules.Copies) -> None:
+        """Complete a change rather than roll it back to a copy that had no space even for its receipt."""
+        receipts = [rules.valid_receipt(copies[replica]) for replica in sent.full_disks & copies.keys()]
+        is_stored = any(receipt is not None and receipt.hold == sent.hold.receipt_id for receipt in receipts)
+        if not is_stored and self._majority_may_have_space(sent):
+            self.failed_disks |= dict.fromkeys(sent.full_disks, fail(errno.ENOSPC))
 
     async def _check_mtime(self, gfid: Gfid, mtime_ns: int) -> None:
         """A receipt does not cover times: a recovery that was interrupted may have aligned them with another copy's."""
@@ -139,6 +148,8 @@ class Change(Generic[R]):
         async def operation(transaction: Transaction) -> rules.Copies:
             if transaction.bypassed and transaction.bypassed >= sent.hold.survivors.keys():  # they have the receipt
                 raise transaction[gfid].lost()
+            if gfid == sent.hold.gfid and not transaction[gfid].settled:
+                self._exclude_full_disks(sent, transaction[gfid].copies)
             self._drop_failed_disks(transaction)
             hold = await self.recovery.settle(transaction, gfid)
             await hold.commit()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from stat import S_ISVTX
 from typing import Any, ParamSpec, TypeVar
@@ -240,11 +240,13 @@ class StrictFops(ProtocolFops):
             self._afr.replicas.unsynced.written(hold.gfid, call.client, era)
         return reply
 
-    def _confirmed(self, target: Loc | Fd, outcomes: Outcomes) -> Any:
+    def _confirmed(self, fop: str, target: Loc | Fd, args: Sequence[Any], outcomes: Outcomes) -> Any:
         """Return the reply to an interrupted change. Its recovery has synced it, but an fd may have lost its locks."""
         if isinstance(target, Fd):
             self._afr.application_locks.failed_on(target, frozenset(self._afr.replicas.up).difference(outcomes))
-        return outcomes[min(outcomes)].reply
+        reply = outcomes[min(outcomes)].reply
+        self._reader.remember_change(target.gfid, fop, args, reply)
+        return reply
 
     async def _change(self, fop: str, call: Call, target: T, *args: Any) -> Any:
         there = await self._object(call, target)
@@ -254,7 +256,8 @@ class StrictFops(ProtocolFops):
             hold.size = None
             return await self._apply(transaction, hold, fop, call, there, *args)
 
-        return await Change(self._recovery, {there.gfid: None}, operation, partial(self._confirmed, there)).run()
+        result_of = partial(self._confirmed, fop, there, args)
+        return await Change(self._recovery, {there.gfid: None}, operation, result_of).run()
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags
@@ -262,18 +265,22 @@ class StrictFops(ProtocolFops):
         await self._afr.files.reopen_or_fail(fd)
 
         async def operation(transaction: Transaction) -> Written:
-            hold, start = await self._hold_for(transaction, fd), offset
+            nonlocal offset
+            hold = await self._hold_for(transaction, fd)
             if appends:
-                start = await hold.file_size()
+                offset = await hold.file_size()
             reply: Written = await self._apply(
-                transaction, hold, "writev", call, fd, data, start, flags & ~os.O_APPEND, stable=stable
+                transaction, hold, "writev", call, fd, data, offset, flags & ~os.O_APPEND, stable=stable
             )
             if hold.size is not None and reply.count:
-                hold.size = max(hold.size, start + reply.count)
+                hold.size = max(hold.size, offset + reply.count)
             return reply
 
+        def result_of(outcomes: Outcomes) -> Any:
+            return self._confirmed("writev", fd, (data, offset), outcomes)
+
         claims = {fd.gfid: None if appends else range(offset, offset + len(data))}
-        change: Change[Written] = Change(self._recovery, claims, operation, partial(self._confirmed, fd))
+        change: Change[Written] = Change(self._recovery, claims, operation, result_of)
         reply = await self._with_space(change.run)
         if change.was_interrupted and not appends and 0 < reply.count < len(data):
             try:  # a full disk has cut it short, and the recovery may have added a replica with space

@@ -295,7 +295,9 @@ def renewed_receipt(source: Copy, term: int) -> Receipt | None:
 
 
 def preferred_sources(copies: Copies) -> frozenset[int]:
-    """Return the sources that a client is waiting for. Fewer than half must not spoil the others, and so give none."""
+    """Return the sources that a client is waiting for. A minority of survivors must not spoil the other sources."""
     allowed = sources(copies)
-    found = frozenset(each for each in allowed if (receipt := valid_receipt(copies[each])) and receipt.preferred)
-    return found if 2 * len(found) >= len(allowed) else frozenset()
+    receipts = {each: receipt for each in allowed if (receipt := valid_receipt(copies[each]))}
+    preferred = {each: receipt.hold for each, receipt in receipts.items() if receipt.preferred}
+    survivors = sum(receipt.hold in preferred.values() for receipt in receipts.values())
+    return frozenset(preferred if 2 * survivors >= len(allowed) else ())
