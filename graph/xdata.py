@@ -194,7 +194,7 @@ MOVED_BY_FSCK = -1
 FRESH_GFID_KEY = "volgraph.fresh-gfid"
 """In the xdata of a creation, with the value of `gfid-req`: that gfid was never sent before.
 
-A strict mirror then needs no sync while a replica is offline. Whoever repeats the creation must take a new gfid.
+A strict mirror then needs no sync while a replica is offline. A repeated creation must take a new gfid.
 """
 
 

@@ -138,7 +138,7 @@ def random_calls(choices, possible, step, profile):
     ops = [random_op(choices, choices.pick(possible).tree, serial, profile) for serial in serials]
     in_use = {gfid for disk in possible for gfid in disk.tree.visible()}
     ops = [op for op in ops if op.kind != "make" or op.value not in in_use]
-    # Nobody knows the gfid of a file while its creation is undecided.
+    # No client knows the gfid of a file while its creation is undecided.
     ops = [op for op in ops if not op.at.islower() or all(op.at in disk.tree for disk in possible)]
     calls = [Call(op, choices.pick([*ups, ups[-1], ups[-1]]), profile.faults, choices.pick(TRAITS)) for op in ops]
     if not calls or len(possible) > 30:  # an audit rules out most of the states
