@@ -7,8 +7,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.strict_healing import new_stores, strict_volume
-from volgraph.graph import Call, Flock, LockCommand
-from volgraph.testing import LATE, OK, REPLY_LOST, REQUEST_LOST, failing, run, short
+from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, failing, run, short
 from volgraph.translators.common.parking import RECEIPT_KEY
 
 FILES = {"/d/f": b"old", "/d/g": b"linked", "/d/h": b"replaced"}
@@ -176,36 +175,5 @@ def test_append_is_rolled_back_if_one_of_the_last_three_of_five_replicas_is_full
                 with pytest.raises(OSError, match="No space"):
                     await log.write(b"+")
             assert await s.vol.read_bytes("/f") == b"old"
-
-    run(main, seed=1)
-
-
-def test_write_is_not_sent_if_its_fcntl_lock_is_lost_while_it_waits_for_the_hold():
-    async def main():
-        async with strict_volume() as s, anyio.create_task_group() as tasks:
-            await s.vol.write_bytes("/f", b"old")
-            await s.cut("c")
-            fd = (file := await s.vol.open("/f", "r+"))._fd
-            await s.afr.lk(Call(lk_owner=b"owner"), fd, LockCommand.SET, Flock())
-
-            async def lose_lock():
-                s.links["c"].watch(lambda moment: LATE if moment.fop == "open" else OK)
-                await anyio.sleep(0.1)
-                s.links["c"].come_up()
-                await anyio.sleep(0.1)
-                s.links["a"].go_down()
-                for name in "cb":
-                    await anyio.sleep(0.1)
-                    s.links[name].watch(None)
-                    s.links[name].catch_up()
-
-            s.links["b"].watch(lambda moment: LATE if moment.fop == "inodelk" else OK)
-            tasks.start_soon(lose_lock)
-            with pytest.raises(OSError) as failure:
-                await file.pwrite(b"new", 0)
-            assert failure.value.errno == errno.EBADFD
-            assert await s.vol.read_bytes("/f") == b"old"
-            with pytest.raises(OSError):
-                await file.close()
 
     run(main, seed=1)

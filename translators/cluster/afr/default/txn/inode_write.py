@@ -247,7 +247,14 @@ class DataWriter:
             )
         if target.gfid in self._afr.replicas.unverified:
             await self._afr.protocol.repairs.compare(target.gfid)
-        return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
+        transaction = await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
+        try:
+            if isinstance(target, Fd):
+                self._afr.files.refuse_lost(target)  # another client may have taken its lock while this one waited
+        except OSError:
+            self._transactions.leave(transaction, span)
+            raise
+        return transaction
 
     async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:
         afr, transactions = self._afr, self._transactions
