@@ -90,11 +90,3 @@ async def test_file_whose_recovery_needs_space_can_be_removed(s, free_blocks):
     await s.vol.rmtree("/d")
     await s.afr.protocol.sweeper.catch_up()
     assert shutil.disk_usage("c").free > BIG // 2
-
-
-async def test_small_file_needs_no_xattr_block(s):
-    async with s.vol.open("/small", "w") as file:
-        await file.write(b"x" * 4096)
-    await s.afr.rest()
-
-    assert [os.stat(f"{name}/brick/small").st_blocks * 512 for name in "abc"] == [4096] * 3

@@ -207,8 +207,6 @@ ROOT_CHANGELOG_BYTES = 1024
 _RESERVED = (AFR_PREFIX, RECORD_KEY)
 _PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
 """What the pre-op of a data or entry change adds. Metadata changes are exempt: `removexattr` must work."""
-_STRICT_POST_OP = {"trusted.afr.volgraph-strict.dirty": bytes(12)}
-"""What strict-writes stores after most changes. Beside the gfid, it would overflow an ext4 inode into a block."""
 
 
 @define(eq=False)
@@ -303,8 +301,8 @@ class XattrWriter:
         if indexes := change.indexes:
             self.index.add(indexes, gfid)
         try:
-            if self.ballast.short or change.values == _STRICT_POST_OP:
-                self._set_compactly(gfid, at, change.before, change.values, flags)
+            if self.ballast.short:
+                self._set_on_full_disk(gfid, at, change.before, change.values, flags)
             else:
                 self.metadata.set_all(gfid, at, change.values, flags)
         except BaseException:
@@ -316,10 +314,10 @@ class XattrWriter:
             self._known.pop(gfid, None)
         self.index.keep(indexes, gfid)
 
-    def _set_compactly(
+    def _set_on_full_disk(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
     ) -> None:
-        """Set xattrs. A zeroed counter is removed, which is equivalent and frees its block."""
+        """Set xattrs on a full disk. A zeroed counter is removed, which is equivalent and frees its block."""
         zeros = {key for key, value in values.items() if index_of(key) and not any(value)}
         self.metadata.set_all(gfid, at, {key: values[key] for key in values if key not in zeros}, flags)
         for key in sorted(zeros & before.keys()):
