@@ -1,4 +1,4 @@
-"""Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S35) and syncs (to S39).
+"""Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S35) and syncs (to S41).
 
 Each is found by the simulation's check of linearizability and progress, in a schedule of
 `tests.support.simulation.schedules`. S25 to S27, for silent replicas, are in `fencing`.
@@ -115,6 +115,11 @@ def request_receipts_with_one_id(real, hold, *args):
 
 def receipt_without_sync(real, hold, replica):
     return [(fop, (call.with_xdata(Request.PLAIN.xdata), *args)) for fop, (call, *args) in real(hold, replica)]
+
+
+async def open_intent_in_reverse(_, transaction, intent, moved):
+    for directory in intent.new_parent, intent.old_parent:
+        await names.store_intent(transaction, [transaction[directory]], intent)
 
 
 WRITE_LOSES_B = "ab: write d/x; abc: write d/x, b<writev"
@@ -349,5 +354,20 @@ STRICT = (
         "a fresh file is born with a majority as its holders, although more replicas have it",
         wrapping(Names, "_first_xattrs", lambda real, *args: real(*args[:-1], args[-1]._replace(holders=3))),
         by_schedule("abcd: create y; bcd: write y; abc: read y"),
+    ),
+    Mutant(
+        "S40",
+        "the new directory gets the intent of a move first",
+        wrapping(names, "_open_intent", open_intent_in_reverse),
+        by_schedule("abc: rename d/x d/y, rename d/y e/x, abc*intent/d; power abc xattrs lossy; abc: list d, list e"),
+    ),
+    Mutant(
+        "S41",
+        "a move of a file with several links does not sync the new directory before its intent",
+        returning(names, "sync_entries"),
+        by_schedule(
+            "abc: link d/x e/x, sync e, rename e/x e/z, rename d/x e/x, abc*intent/e; power abc xattrs lossy;"
+            "abc: list d, list e"
+        ),
     ),
 )

@@ -14,6 +14,7 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
     b!writev            the disk fails all such requests of the line with EIO; with `$`, with ENOSPC
     power ab            the bricks lose all that is not synced, and restart
     power ab xattrs     they keep just the unsynced `xattrs` or `entries`, and no acknowledged change may be lost
+                        unless `lossy` follows
     replace a           the brick gets an empty disk, which is accepted without any heal
 
 An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`, and one that stores only a
@@ -169,8 +170,8 @@ class ScheduledCluster(Cluster):
             for name in match[1]:
                 self.hosts[name].store.faults.trap = Trap(match[2], match[3], match[4], int(match[5] or 1))
 
-    async def _lose_power(self, host, kept=None):
-        if kept is None:
+    async def _lose_power(self, host, kept=None, lossy=None):
+        if kept is None or lossy:
             self.power_losses.append(anyio.current_time())
         for change in host.store.journal.changes:
             if type(change) is {"xattrs": Block, "entries": Names}.get(kept):
