@@ -12,7 +12,7 @@ import anyio
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep, fails, require, with_fencing
 from tests.support.simulation import silence
-from volgraph.graph import Answers, Call, Fd, Flock, LockCommand, LockType
+from volgraph.graph import Answers, Call, Flock, LockCommand, LockType
 from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
 from volgraph.testing.sweeps.sweep import LATE_TOO
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
@@ -83,13 +83,13 @@ async def heal_races_late_write() -> None:
 
 @contextmanager
 def unresponsive_replica_counts_as_holder() -> Iterator[None]:
-    failed_on = ApplicationLocks.failed_on
+    require_held = ApplicationLocks.require_held
 
-    def mutated(self: ApplicationLocks, fd: Fd, children: frozenset[int]) -> None:
+    def mutated(self: ApplicationLocks, target: object) -> None:
         with suppress(OSError):
-            failed_on(self, fd, children)
+            require_held(self, target)
 
-    with mock.patch.object(ApplicationLocks, "failed_on", mutated):
+    with mock.patch.object(ApplicationLocks, "require_held", mutated):
         yield
 
 

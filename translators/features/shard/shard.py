@@ -139,6 +139,8 @@ class Shard(Translator, Placed):
     _files: Inodes[ShardedFile] = attrs.field(init=False, factory=lambda: Inodes(ShardedFile))
     _blocks: Blocks = attrs.field(init=False)
     _removal: Removal = attrs.field(init=False)
+    _locking_fds: set[Fd] = attrs.field(init=False, factory=set)
+    """The open fds through which an fcntl lock has been taken."""
     _resuming: bool = attrs.field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
@@ -170,6 +172,7 @@ class Shard(Translator, Placed):
             return
         file = self._files[fd.gfid]
         file.fds -= 1
+        self._locking_fds.discard(fd)
         self._files.unpin(fd.gfid)
         if not file.fds and fd.gfid in self._removal.open_here:
             self._removal.open_here.discard(fd.gfid)
@@ -536,6 +539,8 @@ class Shard(Translator, Placed):
         reply = await self.child.lk(call, fd, command, flock)
         if command != LockCommand.GET and flock.type != LockType.UNLOCK:
             self._blocks.revalidate()
+            if self in fd.slots:
+                self._locking_fds.add(fd)
         return reply
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
@@ -700,6 +705,8 @@ class Shard(Translator, Placed):
 
         Return None if another client has truncated the file in the meantime, so that the write must extend it.
         """
+        if fd in self._locking_fds:
+            await self._size(call, fd)  # fails if the lock is lost, which the fds of later blocks cannot tell
         taken = await self._write(call, fd, block_size, data, offset, flags)
         size = await self._size(call, fd)
         if size.length < offset + len(data):

@@ -211,10 +211,8 @@ class StrictFops(ProtocolFops):
     async def _hold_for(self, transaction: Transaction, target: Loc | Fd) -> Hold:
         """Settle an object, and open the caller's fd on copies that a recovery has created since."""
         hold = await self._recovery.settle(transaction, target.gfid, by_name=needs_name(self._afr, target))
-        if isinstance(target, Fd) and (slot := target.slots.get(self._afr)) is not None:
-            if slot.missing & hold.members:
-                await self._afr.files.reopen(target, slot, again=True)
-            self._afr.files.refuse_lost(target)  # another client may have taken its lock while this one waited
+        if isinstance(target, Fd) and (slot := target.slots.get(self._afr)) is not None and slot.missing & hold.members:
+            await self._afr.files.reopen(target, slot, again=True)
         return hold
 
     async def _apply(

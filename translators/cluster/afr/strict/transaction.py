@@ -185,6 +185,7 @@ class Transaction:
         assert not self.healing, "rule 28: a heal sends no change"
         assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         afr, members = self.afr, await self.commit(changed, unchanged)
+        afr.application_locks.require_held(args[1])
         is_repeatable = fop in ("fsync", "fsyncdir") or not rules.takes_receipt(changed[0].record)
         with finishing(changed):
             with changing(changed):

@@ -117,6 +117,11 @@ class Change(Generic[R]):
 
     def operate(self) -> Phases[None]:
         """Send the fop to all participating replicas and evaluate the replies."""
+        try:
+            self.transaction.afr.application_locks.require_held(self.args[0])
+        except OSError as error:
+            self.error = error
+            return
         if not self.try_sync():
             yield from self.judged()
 

@@ -188,6 +188,11 @@ class DataWriter:
         """
         target: Loc | Fd = args[0]
         transaction = self._transactions.entered(target.gfid, span) or await self._enter(call, target, span)
+        try:
+            self._afr.application_locks.require_held(target)
+        except OSError:
+            self._transactions.leave(transaction, span)
+            raise
         change = self._new_change(transaction, call, fop, args, stable, None, closes)
         if not self._transactions.try_complete(transaction, span, change, closes):
             await self._transactions.finish(transaction, span, change, closes)
@@ -215,6 +220,7 @@ class DataWriter:
         transaction = self._transactions.entered(fd.gfid, WHOLE) or await self._enter(call, fd, WHOLE)
         try:
             end = await self._end_of_file(transaction, fd) if transaction.size is None else transaction.size
+            self._afr.application_locks.require_held(fd)
         except BaseException:
             self._transactions.leave(transaction, WHOLE)
             raise
@@ -247,14 +253,7 @@ class DataWriter:
             )
         if target.gfid in self._afr.replicas.unverified:
             await self._afr.protocol.repairs.compare(target.gfid)
-        transaction = await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
-        try:
-            if isinstance(target, Fd):
-                self._afr.files.refuse_lost(target)  # another client may have taken its lock while this one waited
-        except OSError:
-            self._transactions.leave(transaction, span)
-            raise
-        return transaction
+        return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
 
     async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:
         afr, transactions = self._afr, self._transactions

@@ -231,25 +231,31 @@ class ApplicationLocks:
             slot.mark_unsure({child})
         self.wake()
 
-    def failed_on(self, fd: Fd, children: frozenset[int]) -> None:
-        """Recheck an fd on replicas that missed a change made through it, where it may no longer be valid.
+    def require_held(self, target: object) -> None:
+        """Check the locks of a change's fd. Nothing may wait between this and sending the change.
 
         Raise EBADFD if a lock was lost. Raise ENOTCONN if only fenced replicas know whether one was. Such a replica may
         have restarted and dropped the lock long before its connection times out, so the others may have granted the
         lock to another client.
         """
-        slot = self._users.get(fd)
-        if slot is not None:
+        if not isinstance(target, Fd):
+            return
+        self._files.refuse_lost(target)
+        fenced = self._afr.fencing.fenced
+        if fenced and any(self._may_be_lost(lock.on - fenced) for lock in self.held.through(target)):
+            reason = "a lock may have been lost, because the replica that holds it is unreachable"
+            raise fail(errno.ENOTCONN, f"{self._afr.name}: {reason}")
+
+    def failed_on(self, fd: Fd, children: frozenset[int]) -> None:
+        """Recheck an fd and its locks after some replicas have missed a change that was made through it."""
+        if (slot := self._users.get(fd)) is not None:
             slot.mark_unsure(children)
             self.wake()
-            self._files.refuse_lost(fd)
-        if any(self._may_be_lost(lock.on - self._afr.fencing.fenced) for lock in self.held.through(fd)):
-            raise outcome_unknown(
-                fail(
-                    errno.ENOTCONN,
-                    f"{self._afr.name}: a lock may have been lost, because the replica that holds it is unreachable",
-                )
-            )
+        try:
+            self.require_held(fd)
+        except OSError as error:
+            outcome_unknown(error)
+            raise
 
     def fd_rejected_by(self, fd: Fd, child: int) -> None:
         """Record that a child reports the fd as invalid. If it is a cluster, one of its bricks may have reconnected."""
