@@ -32,6 +32,7 @@ from .._common import (
     replay_call,
     stack_of,
 )
+from ..runtime.loop import outside_loop
 from .catalog import contracts, titles_by_name
 from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
@@ -182,7 +183,7 @@ def run_contracts(
                 else:
                     violated[contract.title] = error
 
-    with _deterministic_scheduling(backend), quiet():
+    with outside_loop(), _deterministic_scheduling(backend), quiet():
         anyio.run(test_all, backend=backend)
     tested = len(chosen) - len(inapplicable)
     if violated:

@@ -29,6 +29,7 @@ import attrs
 
 from .. import _options
 from .._common import CheckFailed, replay_call
+from ..runtime.loop import outside_loop
 from .calls import EndlessRetry, Refusal
 from .images import contents_of_directory, contents_of_image, differences, rebuild
 from .interception import UnseenSyncs, Watch, patched_globally
@@ -183,6 +184,7 @@ def check_crash_safety(
     watch, syncs = Watch(), UnseenSyncs()
     try:
         with (
+            outside_loop(),  # the program may call `asyncio.run`
             tempfile.TemporaryDirectory(prefix="survives-", dir=_fast_temp_dir(), ignore_cleanup_errors=True) as above,
             patched_globally(watch.replacements() | syncs.replacements()),
         ):

@@ -34,6 +34,7 @@ from volgraph.volume import Volume
 from .. import _options
 from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stack_of
 from ..payloads import payload
+from ..runtime.loop import outside_loop
 from .reference import SEEKS, PlainDirectory, Seen
 from .rules import (
     OPTIONAL,
@@ -510,7 +511,7 @@ class Runner:
 
     def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
         """Return the steps that ran, and the difference that stopped them, if any."""
-        with _removed(self.directory()) as root, _umask(0o022):
+        with _removed(self.directory()) as root, _umask(0o022), outside_loop():
             return anyio.run(self._run, os.fsencode(root), source, backend=self.backend)
 
     async def _run(self, root: bytes, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:

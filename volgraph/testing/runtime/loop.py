@@ -3,8 +3,8 @@
     finished = run(main, seed=7)                     # on asyncio; backend="trio" for the other one
     finished.trace                                   # equal for equal seeds, on every machine
 
-`SimLoop` uses private names of asyncio (`_run_once`, `_ready`, `_stopping` and a handle's `_callback`). A test fails if
-a Python release lacks one of them.
+`SimLoop` uses private names of asyncio (`_run_once`, `_ready`, `_stopping` and a handle's `_callback`). So does
+`outside_loop`. A test fails if a Python release lacks one of them.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import sys
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
@@ -59,7 +61,7 @@ def run(
     if backend not in BACKENDS:
         raise ValueError(f"backend {backend!r} is not one of {', '.join(BACKENDS)}")
     transcript = Transcript(steps_max, steps_in_all_max)
-    with recording(transcript), no_threads(backend):
+    with outside_loop(), recording(transcript), no_threads(backend):
         try:
             if backend == "trio":
                 from .trio_loop import run_on_trio
@@ -77,6 +79,31 @@ def run(
                 f"{transcript.now:.6f} virtual seconds; the last ones:\n  " + "\n  ".join(transcript.recent[-12:])
             )
             raise
+
+
+@contextmanager
+def outside_loop() -> Iterator[None]:
+    """Suspend the event loop that is running in this thread, as in a notebook, so that the block can run its own.
+
+    A worker thread would not get the user's interrupt, nor the thread-local state of Hypothesis.
+    """
+    with ExitStack() as restore:
+        if (loop := asyncio._get_running_loop()) is not None:
+            if (task := asyncio.current_task()) is not None:
+                asyncio._leave_task(loop, task)
+                restore.callback(asyncio._enter_task, loop, task)
+            asyncio._set_running_loop(None)
+            restore.callback(asyncio._set_running_loop, loop)
+            restore.callback(asyncio.set_event_loop, loop)  # `asyncio.run` clears it
+        if (sniffio := sys.modules.get("sniffio")) is not None:
+            if sniffio.thread_local.name == "trio":
+                from .trio_loop import suspended
+
+                restore.enter_context(suspended())
+            restore.callback(setattr, sniffio.thread_local, "name", sniffio.thread_local.name)
+            sniffio.thread_local.name = None
+            restore.callback(sniffio.current_async_library_cvar.reset, sniffio.current_async_library_cvar.set(None))
+        yield
 
 
 def now() -> float:
@@ -129,6 +156,10 @@ class SimLoop(asyncio.SelectorEventLoop):
         self._ssock = self._csock = None
 
     def _close_self_pipe(self) -> None: ...
+
+    def run_until_complete(self, future: Any) -> Any:
+        with outside_loop():
+            return super().run_until_complete(future)
 
     def time(self) -> float:
         return self._now

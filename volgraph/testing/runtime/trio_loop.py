@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import math
 import random
+import signal
+import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from heapq import heappop, heappush
@@ -29,6 +31,21 @@ def run_on_trio(main: Callable[[], Coroutine[Any, Any, R]], seed: int, transcrip
     with seeded(seed):
         simulation = _Simulation(transcript)
         return trio.run(simulation.run, main, clock=simulation, instruments=[simulation])
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Hide the current run of trio, which refuses to start inside another one."""
+    context = vars(trio_run.GLOBAL_RUN_CONTEXT)
+    outer = dict(context)
+    context.clear()
+    wakeup_fd = signal.set_wakeup_fd(-1) if threading.current_thread() is threading.main_thread() else None
+    try:
+        yield
+    finally:
+        context.update(outer)
+        if wakeup_fd is not None:
+            signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
 
 
 def call_later(seconds: float, callback: Callable[[], None]) -> None:
