@@ -8,11 +8,15 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from traceback import extract_tb, walk_tb
+from importlib import import_module
+from traceback import extract_tb, format_exception, walk_tb
 from types import FrameType
-from typing import TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from volgraph.graph import Translator
+
+if TYPE_CHECKING:
+    from .simulation.consistency import Story
 
 # --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
@@ -82,16 +86,35 @@ def innermost_error(error: Exception) -> Exception:
 
 
 class CheckFailed(AssertionError):
-    """A check found a violation. `report` describes it. Pass `replay` to the same check to run only that case."""
+    """A check found a violation. `report` describes it. Pass `replay` to the same check to run only that case.
+
+    `timeline` is the `Story` of a failed scene, or None. A notebook draws it, whether or not the error is caught.
+    """
 
     __module__ = "volgraph.testing"  # the public import path, which tracebacks show
 
-    def __init__(self, report: str, replay: str, call: str = "") -> None:
+    def __init__(self, report: str, replay: str, call: str = "", timeline: Story | None = None) -> None:
         """`call` is Python source that reproduces the failure."""
         super().__init__(f"{report}\nreplay: {call or repr(replay)}")
         self.report = report
         self.replay = replay
         self.call = call
+        self.timeline = timeline
+        if timeline is not None:
+            self._render_traceback_ = self._display  # IPython's hook for an uncaught exception
+
+    def svg(self) -> str:
+        """Return the timeline as an SVG image. Raise ValueError if there is none."""
+        if self.timeline is None:
+            raise ValueError("this failure has no timeline: only the scenes of check_consistency have one")
+        return self.timeline.svg()
+
+    def _repr_svg_(self) -> str | None:
+        return None if self.timeline is None else self.svg()
+
+    def _display(self) -> list[str]:
+        import_module("IPython.display").display({"image/svg+xml": self.svg()}, raw=True)
+        return "".join(format_exception(type(self), self, None)).splitlines()
 
     def __reduce__(self) -> tuple[type[CheckFailed], tuple[str, str, str]]:
         return type(self), (self.report, self.replay, self.call)

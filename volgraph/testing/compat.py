@@ -127,7 +127,9 @@ def _as_broken(call: str) -> Iterator[None]:
     try:
         yield
     except CheckFailed as error:
-        raise Broken(error.report, error.replay, call.format(error.replay)) from error.__cause__
+        broken = Broken(error.report, error.replay, call.format(error.replay))
+        broken.timeline = error.timeline
+        raise broken from error.__cause__
 
 
 def hunt(

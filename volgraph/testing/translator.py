@@ -210,4 +210,4 @@ def _failure(stage: str, error: CheckFailed, seed: int) -> CheckFailed:
     elif stage == "two-clients":
         lines.append("hint: if it must run only once per volume, as in a server, pass without={'two-clients': REASON}")
     replay = f"{stage}: {error.replay.removeprefix(f'{stage}: ')}"
-    return CheckFailed("\n".join(lines), replay, replay_call("check_translator", replay, seed))
+    return CheckFailed("\n".join(lines), replay, replay_call("check_translator", replay, seed), error.timeline)

@@ -14,7 +14,8 @@ Simulation of a tree of translators:
 Scenes, which are short scripts of puts, gets and faults:
 
 - `scene`: the text format, and the check of the results.
-- `stage`: runs a scene and renders its timeline.
+- `stage`: runs a scene.
+- `timeline`: renders what happened, as text or as an image.
 - `consistency`: `check_consistency`, which searches for a failing scene.
 
 `host_faults` draws plans and scenes with failed syncs, rollbacks and the like.

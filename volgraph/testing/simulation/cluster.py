@@ -17,7 +17,7 @@ from copy import deepcopy
 from functools import partial
 from itertools import count
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import anyio
 import anyio.abc
@@ -29,6 +29,7 @@ from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
 from volgraph.graph.graph import intercept
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.translator import FopTable
+from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.sharing.address import socket_of
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
@@ -40,7 +41,7 @@ from volgraph.translators.storage.changelog import INDEXES
 from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, MemoryStore
 from volgraph.translators.storage.memory import Fault as Failing
 
-from ..runtime.loop import call_later
+from ..runtime.loop import call_later, now
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
 from .filesystem import StoredCopy
@@ -133,6 +134,19 @@ class HealerTrap:
         return fop(call, *args, **kwargs)
 
 
+class Write(NamedTuple):
+    """File data that a disk has accepted."""
+
+    seconds: float
+    disk: str
+    data: bytes
+    client: str
+    """The server's id of the connection, which ends in the peer's address."""
+
+    def is_from(self, host: str) -> bool:
+        return f"/{host}:" in self.client
+
+
 @attrs.define(eq=False)
 class BrickHost:
     """A process that serves one brick. Its store outlives the process."""
@@ -150,6 +164,8 @@ class BrickHost:
     """The errno of each fop that fails."""
     gate: Gate = attrs.field(factory=Gate)
     """Closed while the disk hangs."""
+    writes: list[Write] | None = None
+    """If set, it receives each write."""
     _snapshot: MemoryStore | None = None
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
@@ -173,6 +189,8 @@ class BrickHost:
         """Serve until `kill` or `stop`."""
         self._stop, self._stopped = ReplyFuture(), ReplyFuture()
         self.node = Memory(self.name, store=self.store)
+        if self.writes is not None:
+            intercept(self.node, partial(self._recording, self.writes))
         intercept(self.node, self._with_faults)
         self.fill(self.full)
         try:
@@ -182,6 +200,16 @@ class BrickHost:
         finally:
             self.node = None
             self._stopped.resolve(None)
+
+    def _recording(self, writes: list[Write], fops: FopTable) -> FopTable:
+        def record(name: str, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+            reply = fops[name](call, *args, **kwargs)  # a memory brick fails synchronously
+            data = args[1] if name == "writev" else call.asked(CONTENTS_KEY)
+            if isinstance(data, bytes | bytearray | memoryview) and data:
+                writes.append(Write(now(), self.name, bytes(data), call.client))
+            return reply
+
+        return {name: partial(record, name) for name in ("writev", "mknod")}
 
     def _with_faults(self, fops: FopTable) -> FopTable:
         def faulty(name: str, /, *args: Any, **kwargs: Any) -> Any:

@@ -21,9 +21,9 @@ from .._common import CheckFailed, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import scene as register
-from . import stage as timeline
+from . import timeline
 from .host_faults import IN_SCENES, HostFault, draw_host_scene, select
-from .scene import CLIENTS, Line, disks_of, read, text_of
+from .scene import CLIENTS, Done, Line, disks_of, read, text_of
 from .stage import Factory, Files, MakesStore, Played, Stage, seeded, validate_factory
 
 # --- playing one scene ------------------------------------------------------------------------------------------------
@@ -42,6 +42,8 @@ class Story:
     kind: str
     """The category of the violation."""
     wrong: str
+    evidence: Sequence[Done] = ()
+    """The operations that show the violation."""
 
     @property
     def fault(self) -> Exception | None:
@@ -61,7 +63,7 @@ class Story:
 
     def svg(self) -> str:
         """Return the timeline as an SVG image."""
-        return timeline.svg(self.scene, self.played, self.wrong)
+        return timeline.svg(self.scene, self.played, self.wrong, self.evidence)
 
     def _repr_svg_(self) -> str:
         """Let notebooks display the story as an image."""
@@ -87,7 +89,9 @@ def perform(
         error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost_error(raised)
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None
-    return Story(scene, played, *(register.wrong(played.done, played.strict, played.losses) or ("", "")))
+    return Story(
+        scene, played, *(register.wrong(played.done, played.strict, played.losses) or register.Violation("", ""))
+    )
 
 
 # --- fixed scenes for well-known replication bugs ---------------------------------------------------------------------
@@ -251,7 +255,7 @@ def check_consistency(
 
 
 def _failure(story: Story) -> CheckFailed:
-    return CheckFailed(str(story), story.replay, replay_call("check_consistency", story.replay))
+    return CheckFailed(str(story), story.replay, replay_call("check_consistency", story.replay), story)
 
 
 def _drawn(seed: int, copies: int, clients: int, kinds: Sequence[HostFault]) -> Iterator[list[Line]]:

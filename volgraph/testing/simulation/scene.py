@@ -153,6 +153,8 @@ class Violation(NamedTuple):
 
     kind: str
     message: str
+    evidence: Sequence[Done] = ()
+    """The operations that show it."""
 
 
 def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Violation | None:
@@ -175,11 +177,11 @@ def _reply_violations(done: Done) -> Iterator[Violation]:
     """Check that an operation returned, and failed only in a permitted way."""
     if done.fault:
         asked = f"{done.does} {done.value or done.key}"
-        yield Violation(done.error, f"{asked} of {done.client} raised {describe_error(done.fault)}")
+        yield Violation(done.error, f"{asked} of {done.client} raised {describe_error(done.fault)}", [done])
     if done.returned == math.inf and not done.error:
-        yield Violation("silence", f"{done.client} got no reply to {done.does} {done.value or done.key}")
+        yield Violation("silence", f"{done.client} got no reply to {done.does} {done.value or done.key}", [done])
     if done.client == LAST and done.error:
-        yield Violation("unreadable", f"{done.key} cannot be read although all disks are back: {done.error}")
+        yield Violation("unreadable", f"{done.key} cannot be read although all disks are back: {done.error}", [done])
 
 
 def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Violation]:
@@ -194,7 +196,7 @@ def _register_violations(key: str, done: Sequence[Done], strict: bool, losses: S
         yield from _stale(puts, binding)
         seen = [linearizability.read(read.value, read.called, read.returned) for read in binding]
         if conflict := linearizability.zones([*writes, *seen]):
-            yield Violation("order", f"no order of the operations on {key} explains what was read: {conflict}")
+            yield Violation("order", f"no order of the operations on {key} explains what was read: {conflict}", binding)
 
 
 def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
@@ -215,17 +217,17 @@ def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Violation]:
         seen = f"{read.client} read {read.value or 'nothing'} at {read.called:.2f} s"
         older = by_value.get(read.value)
         if read.value is not None and older is None:
-            yield Violation("strange", f"{seen}, which no client has put")
+            yield Violation("strange", f"{seen}, which no client has put", [read])
             continue
         if older is not None and not older.acked:
             continue  # a failed put may take effect at any time
         until = -math.inf if older is None else older.returned
         for put in puts:
             if put.acked and put.called > until and put.returned < read.called:
-                yield Violation("lost", f"{seen}, although 'put {put.value}' was acknowledged at {put.returned:.2f} s")
+                message = f"{seen}, although 'put {put.value}' was acknowledged at {put.returned:.2f} s"
+                yield Violation("lost", message, [put, read])
         for other in reads:
             newer = by_value.get(other.value)
             if newer and newer.called > until and other.returned < read.called:
-                yield Violation(
-                    "back", f"{seen}, although {other.client} had read {other.value} at {other.called:.2f} s"
-                )
+                message = f"{seen}, although {other.client} had read {other.value} at {other.called:.2f} s"
+                yield Violation("back", message, [other, read])

@@ -1,18 +1,18 @@
-"""Run the clients and disks of a scene under virtual time, and render its timeline."""
+"""Run the clients and disks of a scene under virtual time."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import random
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from html import escape
 from inspect import isawaitable
 from types import NoneType
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import anyio
 import anyio.abc
@@ -27,7 +27,7 @@ from volgraph.volume import Volume
 
 from .._common import innermost_error, made_by
 from ..payloads import ALPHABET
-from .cluster import Cluster, Gate, to_brick
+from .cluster import Cluster, Gate, Write, to_brick
 from .plan import AFR, Fault, Go, Tree, brick
 from .scene import CLIENTS, DISKS, LAST, OPERATIONS, WRITEBACK, Done, Line
 
@@ -120,6 +120,19 @@ class Played:
     """Whether every afr has strict reads, so that a failed put cannot be seen by one read and missed by the next."""
     losses: Sequence[float] = ()
     """The times at which disks lost power."""
+    writes: Sequence[Write] = ()
+
+    def reached(self, put: Done) -> set[str]:
+        """Return the disks that had written a put's value when it returned, whether or not they had synced it.
+
+        If the store encodes its values, any write of the put's client counts.
+        """
+        later = (done.called for done in self.done if done.client == put.client and done.called > put.called)
+        end = min(put.returned, min(later, default=math.inf))
+        during = [write for write in self.writes if put.called <= write.seconds <= end]
+        if any(ALPHABET in write.data for write in self.writes):
+            return {write.disk for write in during if _encoded(put.value or "") in write.data}
+        return {write.disk for write in during if write.is_from(put.client)}
 
 
 @attrs.define(eq=False)
@@ -149,6 +162,9 @@ class Stage(Cluster):
         self.factory = factory
         self.store = store
         self.strict = True
+        self.writes: list[Write] = []
+        for host in self.hosts.values():
+            host.writes = self.writes
         self._syncs: defaultdict[str, Gate] = defaultdict(Gate)
         """For each client, the gate at which its store's fsyncs wait while it pauses."""
 
@@ -182,9 +198,9 @@ class Stage(Cluster):
             store = await opened.connected()
             for key in keys:
                 done.append(await self._final_read(store, key))
-        return Played(
-            done, {name: await self._summarize_disk(name) for name in self.hosts}, self.strict, self.power_losses
-        )
+        values = [value for _, value in work if value]
+        disks = {name: await self._summarize_disk(name, values) for name in self.hosts}
+        return Played(done, disks, self.strict, self.power_losses, self.writes)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""
@@ -243,22 +259,25 @@ class Stage(Cluster):
                     self.power_losses.append(anyio.current_time())
                 await self._inject(fault)
 
-    async def _summarize_disk(self, name: str) -> str:
+    async def _summarize_disk(self, name: str, values: Sequence[str]) -> str:
         """Return a summary of the files on one disk."""
         async with self.graph("looks", to_brick(name)) as graph:
             await graph.up(CONNECT_SECONDS)
             volume = Volume(graph, umask=0o022)
-            shown = [await _summary(volume, each) for each in sorted(await volume.listdir("/"))]
+            shown = [await _summary(volume, each, values) for each in sorted(await volume.listdir("/"))]
         text = ", ".join(shown) or "nothing"
         return text if len(text) <= SUMMARY_MAX else f"{text[: SUMMARY_MAX - 3]}..."
 
 
-async def _summary(volume: Volume, name: str) -> str:
-    """Return `name=value` for a file and `name/` for a directory."""
+async def _summary(volume: Volume, name: str, values: Sequence[str]) -> str:
+    """Return `name=contents` for a file and `name/` for a directory. Of a long file, show only its `values`."""
     if await volume.isdir(name):
         return f"{name}/"
-    value = "".join(filter(str.isprintable, _text(await Files([volume]).get(name)) or ""))
-    return f"{name}={value or 'empty'}"
+    data = await Files([volume]).get(name) or b""
+    text = "".join(filter(str.isprintable, _text(data) or ""))
+    if len(name + text) >= SUMMARY_MAX and (found := [value for value in values if _encoded(value) in data]):
+        text = "..".join(["", *found, ""])
+    return f"{name}={text or 'empty'}"
 
 
 def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
@@ -365,89 +384,3 @@ def seeded(seed: int) -> Iterator[None]:
         yield
     finally:
         random.setstate(state)
-
-
-# --- rendering the timeline -------------------------------------------------------------------------------------------
-# The timeline is text or SVG, with a column for each client and disk.
-
-EVENT_LABELS = {
-    "power": "POWER LOST",
-    "dies": "DIES",
-    "full": "FULL",
-    "sick": "SICK",
-    "room": "has space",
-    "well": "recovers",
-}
-LANE, ROW = 150, 24
-"""The spacing of columns and rows, in pixels."""
-
-
-class Row(NamedTuple):
-    when: str
-    cells: Mapping[str, str]
-    runs: frozenset[str]
-    """The disks that are running at that time."""
-
-
-def columns(scene: Sequence[Line], played: Played) -> list[str]:
-    used = {done.client for done in played.done} | {line.who for line in scene}
-    return [*(name for name in CLIENTS if name in used), LAST, *played.disks]
-
-
-def rows(scene: Sequence[Line], played: Played) -> list[Row]:
-    events = [(done.called, done.client, str(done)) for done in played.done]
-    events += [
-        (line.seconds, line.who, EVENT_LABELS.get(line.does, f"{line.does} {line.what}".strip()))
-        for line in scene
-        if line.does not in OPERATIONS
-    ]
-    every = runs = frozenset(played.disks)
-    lanes = columns(scene, played)
-    found = []
-    # Simultaneous events are ordered by column, because the order in which their tasks ran is arbitrary.
-    for seconds, who, what in sorted(events, key=lambda event: (round(event[0], 3), lanes.index(event[1]))):
-        if who == LAST:
-            runs = every
-        found.append(Row(f"{seconds:.3f}", {who: what}, runs))
-        if who in every and what in ("POWER LOST", "DIES"):
-            runs -= {who}
-        elif who in every and what == "back":
-            runs |= {who}
-    return [*found, Row("finally", played.disks, frozenset())]
-
-
-def table(scene: Sequence[Line], played: Played) -> str:
-    """Return the timeline as a text table. A running disk is drawn as a vertical line."""
-    names = columns(scene, played)
-    lines = [["seconds", *names]]
-    for row in rows(scene, played):
-        lines.append([row.when, *(row.cells.get(name, "|" if name in row.runs else "") for name in names)])
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join(
-        "  ".join([line[0].rjust(widths[0]), *map(str.ljust, line[1:], widths[1:])]).rstrip() for line in lines
-    )
-
-
-def svg(scene: Sequence[Line], played: Played, wrong: str) -> str:
-    names = columns(scene, played)
-    at = {name: LANE * number + 90 for number, name in enumerate(names)}
-    shapes = [_svg_text(10, 20, wrong, "#b00")] if wrong else []
-    shapes += [_svg_text(at[name], 48, name, "#000") for name in names]
-    for number, row in enumerate(rows(scene, played)):
-        y = 72 + ROW * number
-        shapes.append(_svg_text(10, y, row.when, "#777"))
-        shapes += [
-            f'<path d="M{at[name] - 8} {y - 17}v{ROW}" stroke="#4a4" stroke-width="3"/>' for name in sorted(row.runs)
-        ]
-        shapes += [
-            _svg_text(at[name], y, what, "#b00" if what.isupper() else "#000") for name, what in row.cells.items()
-        ]
-    width, height = max(LANE * len(names) + 100, 8 * len(wrong)), 72 + ROW * len(rows(scene, played))
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif"'
-        f' font-size="13"><rect width="100%" height="100%" fill="#fff"/>{"".join(shapes)}</svg>'
-    )
-
-
-def _svg_text(x: int, y: int, text: str, color: str) -> str:
-    return f'<text x="{x}" y="{y}" fill="{color}">{escape(text)}</text>'
