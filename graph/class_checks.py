@@ -6,11 +6,14 @@ such as a node without state or one whose events never reach its parents.
 
 from __future__ import annotations
 
+import dis
 import linecache
+import re
 import sys
 import warnings
 from collections.abc import Collection, Iterator
-from inspect import iscoroutinefunction, signature
+from inspect import Parameter, getattr_static, iscoroutinefunction, signature
+from itertools import pairwise
 from types import FunctionType
 from weakref import WeakKeyDictionary
 
@@ -52,23 +55,94 @@ def reject_undecorated(cls: type) -> None:
     _DECORATED.add(cls)
 
 
+_CHECKED_CLASSES: set[type[Fops]] = set()
+
+
+def warn_of_suspect_methods(cls: type[Fops], base: type, allowed: Collection[str]) -> None:
+    """Warn once per class of misspelled fops and bad overrides. The class may have worked so far, so do not raise."""
+    if cls in _CHECKED_CLASSES:
+        return
+    _CHECKED_CLASSES.add(cls)
+    for method, message in (*misspelt_fops(cls), *incompatible_overrides(cls, base, allowed)):
+        warnings.warn_explicit(message, UserWarning, method.__code__.co_filename, method.__code__.co_firstlineno)
+
+
+# --- overrides --------------------------------------------------------------------------------------------------------
+# A plugin's helper, such as `disconnect`, may have the name of a member by accident.
+
+
+def incompatible_overrides(cls: type, base: type, allowed: Collection[str]) -> Iterator[tuple[FunctionType, str]]:
+    """Yield each method or property of a plugin that cannot replace the public member of `base`, with a message."""
+    fields = attrs.fields_dict(base)
+    for owner in plugin_classes(cls):
+        for name, override in vars(owner).items():
+            is_member = name in fields or hasattr(base, name)
+            if not is_member or name.startswith("_") or name in allowed or getattr_static(cls, name) is not override:
+                continue
+            function = _function_of(override)
+            if function and (fix := _required_form(name, getattr_static(base, name, None), override)):
+                clash = f"{owner.__name__}.{name} overrides {base.__name__}.{name} ({_purpose(base, name)})"
+                yield function, f"{clash}: rename it, or define it as {fix}"
+
+
+def _function_of(member: object) -> FunctionType | None:
+    function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+    return function if isinstance(function, FunctionType) else None
+
+
+def _required_form(name: str, member: object, override: object) -> str | None:
+    """Return how an override must be defined, or None if it can be used like the member."""
+    expected, actual = _function_of(member), _function_of(override)
+    assert actual is not None
+    if expected is None or isinstance(member, property):
+        is_value = isinstance(override, property) and not iscoroutinefunction(actual)
+        return None if is_value else "a property" if expected else "an attribute"
+    parameters = [each.replace(annotation=each.empty) for each in signature(expected).parameters.values()]
+    is_async = iscoroutinefunction(expected) or expected.__annotations__["return"].startswith("Awaitable")
+    form = f"{'async ' if is_async else ''}def {name}({', '.join(map(str, parameters))})"
+    if isinstance(member, classmethod):
+        form = f"@classmethod {form}"
+        if isinstance(override, FunctionType):
+            return form
+    if isinstance(override, property):
+        return form if name not in FOPS else None  # it may return the fop of another node
+    if iscoroutinefunction(actual) and not is_async:
+        return form
+    if iscoroutinefunction(expected) and not iscoroutinefunction(actual) and not _returns_a_value(actual):
+        return form  # a fop without a reply is reported by `reply_checks`
+    return None if _accepts(actual, parameters[isinstance(override, staticmethod) :]) else form
+
+
+def _accepts(function: FunctionType, parameters: Collection[Parameter]) -> bool:
+    """Return whether a function takes all these arguments by position. `*args` counts as two, as for a short fop."""
+    counts: dict[object, int] = {Parameter.POSITIONAL_OR_KEYWORD: 1, Parameter.VAR_POSITIONAL: 2}
+    try:
+        signature(function, follow_wrapped=False).bind(*range(sum(counts.get(each.kind, 0) for each in parameters)))
+    except TypeError:
+        return False
+    return True
+
+
+def _returns_a_value(function: FunctionType) -> bool:
+    """Return whether a plain function may return something other than a constant, such as an awaitable."""
+    steps = pairwise(each.opname for each in dis.get_instructions(function))
+    return any(second == "RETURN_VALUE" and first != "LOAD_CONST" for first, second in steps)
+
+
+def _purpose(base: type, name: str) -> str:
+    """Return the first sentence of a member's docstring. That of an attribute exists only in the source."""
+    function = _function_of(getattr_static(base, name, None))
+    source = "".join(linecache.getlines(sys.modules[base.__module__].__file__ or ""))
+    below = re.search(rf'^    {name}: .*\n    """([^"]*)', source, re.MULTILINE)
+    text = (function.__doc__ if function else below and below[1]) or "A hook for released plugins"
+    return text[0].lower() + re.split(r"\.(?:\s|$)", text)[0][1:]
+
+
 # --- misspelled fops --------------------------------------------------------------------------------------------------
 # A method such as `wirtev` is never called, so the translator silently does nothing.
 
 SIMILARITY_MIN = 0.75
 """The similarity of `opne` to `open`."""
-
-
-_CHECKED_CLASSES: set[type[Fops]] = set()
-
-
-def warn_of_misspelt_fops(cls: type[Fops]) -> None:
-    """Warn once per class about misspelled fops. This is not an error, because the class may have worked so far."""
-    if cls in _CHECKED_CLASSES:
-        return
-    _CHECKED_CLASSES.add(cls)
-    for method, message in misspelt_fops(cls):
-        warnings.warn_explicit(message, UserWarning, method.__code__.co_filename, method.__code__.co_firstlineno)
 
 
 def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:

@@ -19,7 +19,7 @@ from .class_checks import (
     reject_shadowing_fields,
     reject_undecorated,
     remember_source,
-    warn_of_misspelt_fops,
+    warn_of_suspect_methods,
     warn_of_undeclared_protocol,
 )
 from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
@@ -121,7 +121,7 @@ def _as_tuple(children: Iterable[Translator]) -> tuple[Translator, ...]:
 def _validate_name(node: Any, attribute: Any, name: Any) -> None:
     """Validate a new node's class and name early, because later errors need the name."""
     reject_undecorated(type(node))
-    warn_of_misspelt_fops(type(node))
+    warn_of_suspect_methods(type(node), Translator, allowed=ADDED_MEMBERS)
     if not isinstance(name, str):
         kind = type(node).__name__
         raise TypeError(f"the first argument of {kind} is its name: {kind}('some-name', ...)")
@@ -162,7 +162,9 @@ class Translator(Fops, RetiredHooks):
     """A node of the graph. Decorate a subclass with `@attrs.define(eq=False)` if it declares options or fields."""
 
     name: str = attrs.field(validator=_validate_name)
+    """The name of the node's volume."""
     children: tuple[Translator, ...] = attrs.field(default=(), converter=_as_tuple)
+    """The node's subvolumes."""
 
     parents: list[Translator] = attrs.field(init=False, factory=list, repr=False)
     """The nodes that receive this node's rising events."""
