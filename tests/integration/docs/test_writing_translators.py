@@ -124,3 +124,34 @@ def test_cache_example_drops_only_what_another_client_changed():
             assert list(cache.cached.values()) == [b"unchanged"]
 
     testing.run(main, seed=0)
+
+
+def test_audit_log_names_the_paths_of_every_change(caplog):
+    names = {"__name__": "audit"}
+    exec(program("class AuditLog"), names)
+    caplog.set_level("INFO", "audit")
+    with volgraph.open_sync(names["AuditLog"]("audit", [Memory("brick")])) as vol:
+        for change, *args in [
+            (vol.mkdir, "/d"),
+            (vol.write_bytes, "/d/a", b"x"),
+            (vol.write_bytes, "/d/a", b""),
+            (vol.write_bytes, "/d/empty", b""),
+            (vol.write_bytes, "/d/big", bytes(3 << 20)),
+            (vol.truncate, "/d/big", 1),
+            (vol.chmod, "/d/a", 0o777),
+            (vol.setxattr, "/d/a", "user.k", b"v"),
+            (vol.rename, "/d/a", "/d/b"),
+            (vol.rename, "/d/big", "/d/b"),
+            (vol.symlink, "b", "/d/s"),
+            (vol.link, "/d/b", "/d/h"),
+            (vol.rename, "/d", "/e"),
+            (vol.unlink, "/e/h"),
+            (vol.mkdir, "/z"),
+            (vol.rmdir, "/z"),
+        ]:
+            change(*args)
+            logged = {path for record in caplog.records for path in record.args[2]}
+            assert logged == {arg for arg in args if isinstance(arg, str) and arg.startswith("/")}
+            caplog.clear()
+        vol.read_bytes("/e/b")
+        assert not caplog.records
