@@ -429,9 +429,13 @@ class Graph(RetiredOptions):
 
     async def next_change(self) -> None:
         """Wait for the next call of `node_changed`."""
-        changed: ReplyFuture[None] = ReplyFuture()
-        self._watchers.append(changed)
-        await changed
+        await self.upcoming_change()
+
+    def upcoming_change(self) -> ReplyFuture[None]:
+        """Return the future that the next call of `node_changed` resolves."""
+        if not self._watchers:
+            self._watchers.append(ReplyFuture())
+        return self._watchers[0]
 
     def node_changed(self) -> None:
         """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""

@@ -35,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, size
+from volgraph.graph.running import DefersChanges
 
 from .pass_through import OptIn
 
@@ -87,7 +88,7 @@ class _Write:
 
 
 @attrs.define(eq=False)
-class WriteBehind(OptIn):
+class WriteBehind(OptIn, DefersChanges):
     """Acknowledge writes immediately, and send them to the child in the background.
 
         volume buffered
