@@ -7,8 +7,10 @@ the call until it is complete.
 from __future__ import annotations
 
 import errno
+import os
 import stat
 import struct
+from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -22,7 +24,7 @@ from .logs import best_effort, get_logger, log_ignored
 from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import checkpoint
-from .translator import ChangesWanted, ObjectsChanged, Translator
+from .translator import ChangesWanted, ObjectsChanged, Translator, implementation_of
 from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Iatt, Loc, NewAttributes
 from .xdata import CLOCKS_KEY, MISSED_KEY
 
@@ -246,13 +248,63 @@ CHANGING = frozenset(name for name, kind in FOPS.items() if kind in KINDS) - {"f
 """The fops that change what applications see."""
 BLAMING = frozenset(("xattrop", "fxattrop"))
 """These count as changes if they record that a replica missed one: a reader may have cached its stale data."""
+REPORTED = CHANGING | BLAMING | {"open"}
+"""An `open` counts if it truncates."""
+REPEAT_SECONDS = tuple(0.1 * 3**step for step in range(10))
+"""The pauses between the reports of a cancelled change, which a node below may still finish. They outlast a frame
+timeout."""
+
+
+class ChangeSource(ABC):
+    """A node that may be unable to report the changes of other clients. A remote node without this cannot."""
+
+    @property
+    @abstractmethod
+    def why_changes_are_missed(self) -> str:
+        """The reason, or "" if none is known."""
+
+
+def why_changes_are_missed(top: Translator) -> str:
+    """Return why a subscriber of `top` would miss changes, or "". A server counts once it has replied."""
+    if top._graph is None:
+        return f"{top.name} is a part of another volume"
+    for node in children_first(top):
+        source = implementation_of(node, ChangeSource)
+        if node.has_other_users or (node.remote and source is None):
+            return f"{node.name} does not report the changes of other clients"
+        if source is not None and (reason := source.why_changes_are_missed):
+            return reason
+    return ""
+
+
+def subscribers_above(node: Translator) -> Iterator[Callable[[ObjectsChanged], None]]:
+    """Yield the callbacks of a node and of all nodes above it."""
+    yield from list(node._change_subscribers)
+    for parent in node.parents:
+        yield from subscribers_above(parent)
+
+
+def report_repair(node: Translator, *gfids: Gfid) -> None:
+    """Notify the subscribers of a change that a node made by itself. Without `gfids`, anything may have changed.
+
+    Servers report such a change only to their other clients.
+    """
+    for callback in subscribers_above(node):
+        callback(ObjectsChanged(node, tuple((gfid, b"") for gfid in gfids)))
+
+
+def reporting_upwards(node: Translator, name: str, fop: Callable[..., Awaitable[R]]) -> Callable[..., Awaitable[R]]:
+    """Return `fop` for a caller that bypasses the nodes above `node`, so that their subscribers are notified."""
+    if name in REPORTED and not node._change_subscribers and any(subscribers_above(node)):
+        return _reporting_changes(node, fop, name)
+    return fop
 
 
 def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """Subscribe `callback` to every change of the volume, except those made by `client`."""
     if not node._change_subscribers:
-        for name in CHANGING | BLAMING:
-            node.__dict__[name] = _reporting_changes(node, getattr(node, name), name in BLAMING)
+        for name in REPORTED:
+            node.__dict__[name] = _reporting_changes(node, getattr(node, name), name)
     node._change_subscribers[callback] = client
     node.notify(ChangesWanted(node))
 
@@ -260,20 +312,20 @@ def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], Non
 def unsubscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None]) -> None:
     del node._change_subscribers[callback]
     if not node._change_subscribers:
-        for name in CHANGING | BLAMING:
+        for name in REPORTED:
             node.__dict__[name] = node.__dict__[name].__wrapped__
 
 
-def _reporting_changes(
-    node: Translator, fop: Callable[..., Awaitable[R]], only_blame: bool
-) -> Callable[..., Awaitable[R]]:
-    subscribers = node._change_subscribers
+def _reporting_changes(node: Translator, fop: Callable[..., Awaitable[R]], name: str) -> Callable[..., Awaitable[R]]:
+    subscribers, only_blame, only_truncation = node._change_subscribers, name in BLAMING, name == "open"
 
     def reporting(call: Any, *args: Any, **kwargs: Any) -> Awaitable[R]:
         if call.client and len(subscribers) == 1 and not node.parents and call.client in subscribers.values():
             return fop(call, *args, **kwargs)  # there is no other client to notify
         answer = fop(call, *args, **kwargs)
         if only_blame and call.asked(MISSED_KEY) is None:
+            return answer
+        if only_truncation and not (args[1] if len(args) > 1 else kwargs["flags"]) & os.O_TRUNC:
             return answer
         if isinstance(answer, ReadyReply):
             _report_change(node, call.client, args)
@@ -291,8 +343,19 @@ async def _await_and_report(node: Translator, client: str, args: tuple[Any, ...]
     """Await a fop and report the change even if it fails, since it may have been partly applied."""
     try:
         return await answer
+    except BaseException as error:
+        if not isinstance(error, Exception | GeneratorExit) and node._graph is not None:
+            targets = tuple(each for each in args if isinstance(each, Loc | Fd))
+            node.tasks.start_daemon(_repeat_report(node, client, targets))
+        raise
     finally:
         _report_change(node, client, args)
+
+
+async def _repeat_report(node: Translator, client: str, targets: tuple[Loc | Fd, ...]) -> None:
+    for seconds in REPEAT_SECONDS:
+        await node.seams.clock.sleep(seconds)
+        _report_change(node, client, targets)
 
 
 def _report_change(node: Translator, client: str, args: tuple[Any, ...]) -> None:

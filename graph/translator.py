@@ -361,7 +361,11 @@ class Translator(Fops, RetiredHooks):
             for callback, client in list(self._change_subscribers.items()):
                 if not client or client != event.client:
                     callback(event)
-        elif self._graph is not None:
+            return
+        if self._change_subscribers and isinstance(event, ChildUp | ChildChanged):  # a disk may bring other files
+            for callback in list(self._change_subscribers):
+                callback(ObjectsChanged(self))
+        if self._graph is not None:
             self._graph.node_changed()
 
     def wrap_fops(self, fops: FopTable) -> FopTable:

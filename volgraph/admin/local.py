@@ -8,9 +8,10 @@ from functools import cached_property
 from typing import Any
 
 from volgraph.graph import Graph
-from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining, find_all
+from volgraph.graph.admin import Checkable, Finding, MigrationProgress, MigrationReport, Remaining, find_all
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
+from volgraph.graph.helpers import report_repair
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
 from volgraph.graph.status.probe import Probe, backlogs, probe, query, status_of
@@ -98,7 +99,12 @@ class LocalAdmin(Admin):
         discard: bool = False,
         anyway: bool = False,
     ) -> list[Finding]:
-        return await pools.check(self.graph, path, adopt, keep, change, discard, anyway)
+        try:
+            return await pools.check(self.graph, path, adopt, keep, change, discard, anyway)
+        finally:
+            if change and (adopt or keep or discard):
+                for pool in find_all(self.graph.nodes, Checkable):
+                    report_repair(pool)
 
     async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
         return await membership.accept(self.graph, name, join, anyway)

@@ -63,7 +63,8 @@ from volgraph.graph import options as kinds
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.graph.helpers import read_in_full
+from volgraph.graph.graph import children_first
+from volgraph.graph.helpers import ChangeSource, read_in_full
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
@@ -104,7 +105,7 @@ UNCOUNTED_SECONDS = 3.0
 
 
 @attrs.define(eq=False)
-class Shard(Translator, Placed):
+class Shard(Translator, Placed, ChangeSource):
     """Split each new file into blocks that are stored as separate files, so that a file can be larger than a brick.
 
         volume blocks
@@ -160,6 +161,13 @@ class Shard(Translator, Placed):
         if isinstance(event, ParentUp) and not self._resuming:
             self._resuming = True
             self.tasks.start_daemon(self._removal.resume_deletions())
+
+    @property
+    def why_changes_are_missed(self) -> str:
+        """A server names only the block that changed, and this client knows only the blocks that it has used."""
+        if any(node.remote for node in children_first(self)):
+            return f"the servers below {self.name} report changes of blocks, not of files"
+        return ""
 
     def _as_file_change(self, changed: tuple[Gfid, bytes]) -> tuple[Gfid, bytes]:
         """Map a change to a block to a change to its file."""

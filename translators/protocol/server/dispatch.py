@@ -25,12 +25,15 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
+from volgraph.graph.helpers import reporting_upwards
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Peer
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.translator import is_server
 from volgraph.graph.types import as_buffer
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, STRICT_KEY
+from volgraph.translators.base.exchange import behind
 
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
@@ -97,6 +100,8 @@ class Dispatcher:
     fds: ServedFds = field(init=False)
     names: NestedKeyMap | None = field(init=False)
     supports_resolve: bool = field(init=False)
+    is_subvolume: bool = field(init=False)
+    """The volume is also part of another one, as the brick of a server-side mirror is."""
     serves_cluster: bool = field(init=False, default=False)
     """The client is a cluster translator: it has taken an internal lock, or looked something up for itself."""
     has_strict_locks: bool = field(init=False, default=False)
@@ -110,6 +115,7 @@ class Dispatcher:
     def inspect_volume(self) -> None:
         self.names = nested_names(self.volume)
         self.supports_resolve = self.names is None and supports_resolve(self.volume)
+        self.is_subvolume = not all(map(is_server, behind(self.volume).parents))
 
     def end(self) -> None:
         """Clean up after a disconnected client. In-flight calls finish, but their replies are dropped."""
@@ -212,7 +218,10 @@ class Dispatcher:
             answer = _opened_again(self.volume, call, *args)
         elif procedure.fop in SPECIAL:
             answer = SPECIAL[procedure.fop](self.volume, call, args)
-        return getattr(self.volume, procedure.fop)(call, *args) if answer is None else answer
+        fop = getattr(self.volume, procedure.fop)
+        if self.is_subvolume:
+            fop = reporting_upwards(behind(self.volume), procedure.fop, fop)
+        return fop(call, *args) if answer is None else answer
 
     def _reply_later(self, xid: int, procedure: Procedure, args: list[Any], answer: Awaitable[Any]) -> None:
         """Send the reply when the fop completes."""

@@ -395,6 +395,8 @@ class ChangeNotifier:
     seams: Seams
     tasks: Tasks
     send: Callable[[list[tuple[Gfid, bytes]]], None]
+    is_complete: bool | None = field(init=False, default=None)
+    """The value of the last `CHANGES_COMPLETE`."""
     _waiting: dict[tuple[Gfid, bytes], None] = field(init=False, factory=dict)
     _any: bool = field(init=False, default=False)
     _sending: bool = field(init=False, default=False)
@@ -411,6 +413,7 @@ class ChangeNotifier:
         self._waiting.update(dict.fromkeys(event.objects))
         if not event.objects or len(self._waiting) > OBJECTS_MAX:
             self._any = True
+            self._waiting.clear()
         if not self._sending:
             self._sending = True
             self.tasks.start_daemon(self._send_pending())

@@ -24,6 +24,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import features_of
+from volgraph.graph.helpers import why_changes_are_missed
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
 from volgraph.graph.placement import outline_of
@@ -365,6 +366,13 @@ class Session:
 
             server, volume = self._server, serving.volume
             serving.notifier = ChangeNotifier(volume, self.client, self.connection, server.seams, server.tasks, send)
+            self._report_completeness(serving.notifier)
+
+    def _report_completeness(self, notifier: ChangeNotifier) -> None:
+        is_complete = not why_changes_are_missed(behind(notifier.volume))
+        if is_complete != notifier.is_complete:
+            notifier.is_complete = is_complete
+            self._call_back(handshake.CHANGES_COMPLETE, WORD.pack(is_complete))
 
     def _serve_spec(self, xid: int, key: str) -> None:
         try:
@@ -385,6 +393,8 @@ class Session:
         """Notify the client if the volume has come up, gone down or failed to start, or if its features changed."""
         if self.serving is None or self._server.reloading is not None:
             return
+        if self.serving.notifier is not None:
+            self._report_completeness(self.serving.notifier)
         volume = behind(self.serving.volume)
         now = _state_of(volume) if self._reported_state is State.UNKNOWN else volume.state
         if now is State.UNKNOWN:

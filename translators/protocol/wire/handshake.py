@@ -52,6 +52,11 @@ OBJECTS_CHANGED = 1024
 """A callback that only subscribers get. It is a volgraph extension, because GlusterFS's reports no entry names."""
 PROBE = 1025
 """A callback that the client answers with a ping. Only clients that have a lease get it."""
+CHANGES_COMPLETE = 1026
+"""A callback with one word: 1 if the server can report every change of the volume, otherwise 0.
+
+A subscriber gets it before the reply to its subscription, and whenever the value changes.
+"""
 
 RESULT = Struct(">ii")
 """op_ret and op_errno."""

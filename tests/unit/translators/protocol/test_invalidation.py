@@ -47,7 +47,7 @@ def test_disconnect_and_reconnect_invalidate_everything(backend: str) -> None:
             assert [event.objects for event in events] == [()]
             events.clear()
             assert await graph.up(100)
-            assert [event.objects for event in events] == [()]
+            assert [event.objects for event in events] == [(), ()]  # when it attaches, and when it comes up
             fd = await create_file(other)
             await anyio.sleep(1)
             assert (fd.gfid, b"") in events[-1].objects

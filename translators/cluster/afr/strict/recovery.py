@@ -15,6 +15,7 @@ from typing import TypeVar
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Inodes, Loc, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.helpers import report_repair
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import Request
 
@@ -394,6 +395,8 @@ class Recovery:
         source = copies.get(copier.source, rules.Copy())
         await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor, source)
         self._afr.changed()
+        if sinks:
+            report_repair(self._afr, hold.gfid)
         return Healed(copier.source, frozenset(sinks & hold.members), created=copier.created)
 
     async def _choose_source(

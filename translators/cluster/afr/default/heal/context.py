@@ -37,6 +37,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange
+from volgraph.graph.helpers import report_repair
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, Rewrite
 from volgraph.translators.cluster.afr.mirror.changelog import (
@@ -598,6 +599,7 @@ class HealContext:
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
         self.afr.replicas.invalidate(self.gfid)
+        report_repair(self.afr, self.gfid)
 
     def _counters_to_clear(self, record: Changelog, kind: Kind, good: Collection[int]) -> dict[str, Counters]:
         """Return one copy's blame of the `good` copies, its dirty flags and, for data, its partial flag."""
