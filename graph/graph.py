@@ -250,6 +250,8 @@ class Graph(RetiredOptions):
     top: Translator
     seams: Seams = field(factory=Seams)
     warnings: list[str] = field(factory=list)
+    option_warnings: list[str] = field(factory=list, init=False)
+    """The warnings about options without effect, which an open logs."""
     options: OpenOptions = field(factory=OpenOptions, kw_only=True)
     tasks: Tasks = field(factory=Tasks, init=False)
     nodes: list[Translator] = field(init=False)

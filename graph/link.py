@@ -163,25 +163,18 @@ def link(
     record_parameters(spec, linker.types)
     graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
     graph.options.listen = serve
-    fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
-    graph.warnings = [text for name, text in linker.without_effect if name not in fetched]
-    graph.warnings += [f"volume {name}: {text}" for name, node in linker.nodes.items() for text in node.warnings()]
-    graph.warnings += [one_line(each.message, each.remedies) for each in misplaced_nodes(graph.top)]
     graph.spec = None if types else spec
-    unused = set(spec.volumes) - _used_names(graph.nodes)
-    graph.warnings += spec.warnings()
-    graph.warnings += [f"volume {name}: not used below {chosen}" for name in spec.volumes if name in unused]
+    linker.add_warnings(graph, chosen)
     return graph
 
 
-def _used_names(nodes: Sequence[Translator]) -> set[str]:
-    """Return the names of these nodes, and of the volumes that their options name, which a node may run separately."""
-    used = {node.name for node in nodes}
-    for node in nodes:
+def used_nodes(nodes: Iterable[Translator]) -> list[Translator]:
+    """Return these nodes, and those of the volumes that their options name, which a node may run separately."""
+    used = list(nodes)
+    for node in used:
         for declared in options.options_of(type(node)):
-            named = getattr(node, declared.field)
-            if declared.type is options.volume and named is not None and named.name not in used:
-                used |= _used_names(children_first(named))
+            if declared.type is options.volume and isinstance(named := getattr(node, declared.field), Translator):
+                used += [each for each in children_first(named) if each not in used]
     return used
 
 
@@ -192,6 +185,11 @@ def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | 
     linker = _Linker(error.partial, Types(types), error.flawed)
     linker.link(volume for volume in error.partial.volumes.values() if volume.type.text)
     return linker.error([*error.problems, *linker.problems])
+
+
+def _is_from_glusterd(volume: Volume) -> bool:
+    """Recognize glusterd's volfiles by a type and an option that it writes, and that do nothing here."""
+    return volume.type.text == "debug/io-stats" or "transport.address-family" in volume.option_map
 
 
 def _position(problem: Problem) -> tuple[int, int]:
@@ -207,11 +205,6 @@ class _Linker:
     nodes: dict[str, Translator] = field(factory=dict)
     known: dict[Translator, Capabilities] = field(factory=dict)
     problems: list[Problem] = field(factory=list)
-    without_effect: list[tuple[str, str]] = field(factory=list)
-    """Warnings about settings without effect, each with its volume's name.
-
-    They are dropped for fetched specs: glusterd writes dozens of such options, and the user cannot change them.
-    """
 
     def link(self, volumes: Iterable[Volume]) -> None:
         """Build the nodes in order, recording up to `PROBLEMS_MAX` problems."""
@@ -236,6 +229,36 @@ class _Linker:
             word = next((each for each in volume.subvolumes if each.text == child.name), volume.name)
             self._problem(volume, word, message, hint)
 
+    def add_warnings(self, graph: Graph, top: str) -> None:
+        """Set the warnings of the linked graph.
+
+        glusterd writes dozens of settings without effect. In a fetched spec the user cannot change them, so none is
+        reported. In a saved one, only `check` and servers report the options that a type always ignores.
+        """
+        fetched = {each for node in graph.nodes if node.exchanges_child for each in children_first(node)}
+        is_generated = any(map(_is_from_glusterd, self.spec.volumes.values()))
+        used = set(used_nodes(graph.nodes))
+        for name, node in self.nodes.items():
+            if node in fetched:
+                continue
+            ignored, declared = self._ignored_options(name), options.option_warnings([node])
+            graph.warnings += ignored + declared
+            if node in used:
+                graph.option_warnings += declared if is_generated else ignored + declared
+            if node.warning:
+                graph.warnings.append(f"volume {name}: {node.type_name}: {node.warning}")
+        graph.warnings += [f"volume {name}: {text}" for name, node in self.nodes.items() for text in node.warnings()]
+        graph.warnings += [one_line(each.message, each.remedies) for each in misplaced_nodes(graph.top)]
+        graph.warnings += self.spec.warnings()
+        unused = [name for name, node in self.nodes.items() if node not in used]
+        graph.warnings += [f"volume {name}: not used below {top}" for name in unused]
+
+    def _ignored_options(self, name: str) -> list[str]:
+        """Return one warning that names all options of a volume that its type ignores, if there are any."""
+        keys = [f"'{key}'" for key in options.ignored(type(self.nodes[name]), self.spec.volumes[name].option_map)]
+        what = "option {} has" if len(keys) == 1 else "options {} have"
+        return [f"volume {name}: {what.format(', '.join(keys))} no effect here"] if keys else []
+
     def _volume(self, volume: Volume) -> None:
         """Build the node of one volume, or record why that fails.
 
@@ -249,9 +272,6 @@ class _Linker:
         for key, wrong in bad.items():
             word = written[key].value if wrong.in_value else written[key].key
             self._problem(volume, word, wrong.message, wrong.hint)
-        if ignored := [f"'{key}'" for key in options.ignored(cls, volume.option_map)]:
-            what = "option {} has" if len(ignored) == 1 else "options {} have"
-            self._has_no_effect(volume, f"{what.format(', '.join(ignored))} no effect here")
         reported = bad or volume.name.text in self.flawed  # a missing option may be one that failed to parse
         absent = [] if reported else list(self._missing_parts(volume, cls))
         for message, hint in absent:
@@ -273,8 +293,6 @@ class _Linker:
         node.type_name = volume.type.text
         for option, message, hint in problems_of(node, self.known):
             self._problem(volume, values.get(option or "", volume.name), message, hint)
-        if node.warning:
-            self._has_no_effect(volume, f"{volume.type.text}: {node.warning}")
         self.known[node] = capabilities(node, self.known)
         self.nodes[volume.name.text] = node
 
@@ -335,9 +353,6 @@ class _Linker:
                 close = options.nearest(name, list(self.spec.volumes))
                 hint = f"did you mean '{close}'?" if close else "define that volume earlier in the file"
                 self._problem(volume, value, f"option '{key}' refers to an unknown volume: '{name}'", hint)
-
-    def _has_no_effect(self, volume: Volume, text: str) -> None:
-        self.without_effect.append((volume.name.text, f"volume {volume.name.text}: {text}"))
 
     def _problem(self, volume: Volume, word: Word, message: str, hint: str | None) -> None:
         self.problems.append(self.spec.problem(message, word.position, volume.name.text, hint))

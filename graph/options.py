@@ -11,9 +11,9 @@ from __future__ import annotations
 import fnmatch
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from types import FunctionType
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import FunctionType, GenericAlias
+from typing import Any, Literal, TypeAlias, TypeVar, get_args, get_origin
 
 import attrs
 
@@ -33,17 +33,22 @@ Type checkers use one annotation for both the attribute and the keyword, and can
 this one they check uses of the attribute as `T`, and leave the argument to the check at run time.
 """
 
+EffectCheck: TypeAlias = Callable[[Any, str], Iterable[str]]
+"""Takes a node and the key of an option that is set. Returns a warning for each part of it that has no effect."""
+
 
 @frozen
 class OptionType:
     """The type of an option's value. `read` parses spec text, and `check` validates a Python value.
 
-    Both return the value to store, or raise ValueError with a message that says what to write instead.
+    Both return the value to store, or raise ValueError with a message that says what to write instead. `accepts`
+    annotates the keyword in the constructor's signature, which `help` and notebooks show.
     """
 
     name: str
     read: Callable[[str], Any]
     check: Callable[[Any], Any] = lambda value: value
+    accepts: Any = Any
 
 
 @frozen
@@ -57,6 +62,7 @@ class Option:
     default: Any
     help: str
     secret: bool = False
+    no_effect: EffectCheck | None = None
 
     @property
     def required(self) -> bool:
@@ -94,6 +100,7 @@ def option(
     aliases: Sequence[str] = (),
     help: str = "",
     secret: bool = False,
+    no_effect: EffectCheck | None = None,
 ) -> Any:
     """Declare an option of a translator. It is required unless it has a default; `None` means "not set".
 
@@ -102,28 +109,59 @@ def option(
 
     The value of a `secret` option is redacted in all output, except where a spec is converted to another format. An
     option with `password` in its key is always secret.
+
+    `no_effect` declares when the translator ignores the option, usually with `unless`. If it is set nevertheless,
+    `volgraph check` and every open warn.
     """
     family = "*" in key
 
-    def convert(value: Any) -> Any:
-        if family:
-            return dict(value)
-        if value is None or value is default:
+    def convert(value: Any, node: Any, field: Any) -> Any:
+        if not family and (value is None or value is default):
             return value
         try:
+            if family:
+                return dict(value)
+            if type is path:
+                value = _resolve_keyword(node, field.alias, value)
             return type.read(value) if isinstance(value, str) and type is not volume else type.check(value)
-        except ValueError:
-            if secret:  # the message may quote the value
-                raise ValueError(f"the secret is not a valid {type.name}") from None
+        except (ValueError, TypeError) as error:
+            where = f"option '{field.alias}' of {node.__class__.__name__}"
+            if secret or "password" in (key or field.name):  # the message may quote the value
+                kind = ValueError if isinstance(error, ValueError) else TypeError
+                raise kind(f"{where}: the secret is not a valid {type.name}") from None
+            if error.__class__ in (ValueError, TypeError):
+                error.args = (f"{where}: {error}",)
+            else:  # a plugin's own exception keeps its arguments
+                error.add_note(f"in {where}")
             raise
 
+    # attrs copies this annotation to the keyword of `__init__`.
+    accepts: Any = GenericAlias(Mapping, (str, type.accepts)) if family else type.accepts
+    convert.__annotations__["value"] = accepts | None if default is None else accepts
     return attrs.field(
         default=attrs.Factory(dict) if family and default is attrs.NOTHING else default,
-        converter=attrs.Converter(convert),  # otherwise attrs inspects the function again for each subclass
+        converter=attrs.Converter(convert, takes_self=True, takes_field=True),
         kw_only=True,
         repr=not secret and "password" not in key,
-        metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret)},
+        metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret, no_effect)},
     )
+
+
+def _keywords_of(node: object) -> dict[str, Any]:
+    """Return the keywords with which a node was constructed, and with which it is rebuilt."""
+    keywords: dict[str, Any] = getattr(node, "_made_with", ((), {}))[1]
+    return keywords
+
+
+def _resolve_keyword(node: object, keyword: str, value: object) -> object:
+    """Resolve a Python caller's relative path against the working directory."""
+    given = os.fspath(value) if isinstance(value, os.PathLike) else value
+    if not isinstance(given, str) or os.path.isabs(given):
+        return value
+    resolved, keywords = _resolve_relative(given, os.getcwd()), _keywords_of(node)
+    if keywords.get(keyword) is value:  # the node may be rebuilt after a `chdir`
+        keywords[keyword] = resolved
+    return resolved
 
 
 _OPTIONS: dict[type[Translator], tuple[Option, ...]] = {}
@@ -142,11 +180,11 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
     for field in attrs.fields(cls):
         declared = field.metadata.get(METADATA_KEY)
         if declared is not None:
-            kind, key, aliases, default, help, secret = declared
+            kind, key, aliases, default, help, secret, no_effect = declared
             if "*" in key and default is attrs.NOTHING:
                 default = {}
             key = key or field.name.replace("_", "-")
-            yield Option(field.name, key, kind, aliases, default, help, secret or "password" in key)
+            yield Option(field.name, key, kind, aliases, default, help, secret or "password" in key, no_effect)
 
 
 def is_secret(cls: type[Translator], key: str) -> bool:
@@ -162,6 +200,45 @@ def nearest(word: str, known: Sequence[str]) -> str | None:
     return found[0] if found else None
 
 
+# --- options without effect --------------------------------------------------------------------------------------
+
+
+def unless(condition: str, holds: Callable[[Any], object]) -> EffectCheck:
+    """Return the `no_effect` of an option that is used only if `holds(node)` is true.
+
+    `condition` completes the warning "option 'KEY' has no effect unless ...".
+    """
+    return lambda node, key: () if holds(node) else (f"option '{key}' has no effect unless {condition}",)
+
+
+def option_warnings(nodes: Iterable[Translator]) -> list[str]:
+    """Return a warning for each declared option that is set on one of these nodes, but does not take effect."""
+    return [f"volume {node.name}: {warning}" for node in nodes for warning in _warnings_of(node)]
+
+
+def _warnings_of(node: Translator) -> Iterator[str]:
+    for declared in options_of(type(node)):
+        value, accepts = getattr(node, declared.field), declared.type.accepts
+        is_choice = get_origin(accepts) is Literal and not declared.is_family
+        if is_choice and isinstance(value, int) and value is not declared.default:  # `one_of` validates only text
+            yield f"option '{declared.key}': {value} is not one of {', '.join(map(repr, get_args(accepts)))}"
+        if declared.no_effect is not None and _is_set(node, declared):
+            yield from declared.no_effect(node, declared.key)
+
+
+def _is_set(node: Translator, declared: Option) -> bool:
+    """Return whether the user chose a value. That may equal the default, as in `quorum_count=1`."""
+    value, keywords = getattr(node, declared.field), _keywords_of(node)
+    if value is None:
+        return False
+    if isinstance(declared.default, attrs.Factory):  # type: ignore[arg-type]
+        return declared.field in keywords
+    if value != declared.default:
+        return True
+    is_copy = all(each.field in keywords for each in options_of(type(node))) and "name" in keywords  # `attrs.evolve`
+    return bool(value) and declared.field in keywords and not is_copy
+
+
 # --- value types -------------------------------------------------------------------------------------------------
 
 
@@ -169,7 +246,7 @@ def _text(value: str) -> str:
     return value
 
 
-text = OptionType("text", _text)
+text = OptionType("text", _text, accepts=str)
 
 
 def one_of(*choices: str) -> OptionType:
@@ -178,7 +255,7 @@ def one_of(*choices: str) -> OptionType:
             raise ValueError(f"'{value}' is not one of {', '.join(choices)}")
         return value
 
-    return OptionType(" | ".join(choices), read)
+    return OptionType(" | ".join(choices), read, accepts=Literal[choices])
 
 
 def _in_range(value: Any, low: float | None, high: float | None) -> Any:
@@ -194,7 +271,7 @@ def integer(low: int | None = None, high: int | None = None) -> OptionType:
             raise ValueError(f"'{value}' is not a whole number")
         return int(_in_range(int(value), low, high))
 
-    return OptionType("integer", read, lambda value: _in_range(value, low, high))
+    return OptionType("integer", read, lambda value: _in_range(value, low, high), int)
 
 
 _TRUE = frozenset(("1", "on", "yes", "true", "enable"))
@@ -210,7 +287,7 @@ def _boolean(value: str) -> bool:
     raise ValueError(f"'{value}' is not a boolean: write on or off")
 
 
-boolean = OptionType("boolean", _boolean, bool)
+boolean = OptionType("boolean", _boolean, bool, bool)
 
 _SIZE_UNITS = {"": 0, "b": 0, "kb": 1, "mb": 2, "gb": 3, "tb": 4, "pb": 5}
 _SIZE = re.compile(r"([0-9]{1,18})([kmgtp]?b)?", re.IGNORECASE)
@@ -226,7 +303,7 @@ def _size(value: str) -> int:
 def size(low: int | None = None, high: int | None = None) -> OptionType:
     """Return the type of a size in bytes. Spec text may use the units B to PB, in powers of 1024."""
     return OptionType(
-        "size", lambda value: _in_range(_size(value), low, high), lambda value: _in_range(value, low, high)
+        "size", lambda value: _in_range(_size(value), low, high), lambda value: _in_range(value, low, high), int | str
     )
 
 
@@ -240,7 +317,7 @@ def _percent(value: str) -> float:
     return float(match[1])
 
 
-percent = OptionType("percent", _percent, lambda value: float(_in_range(value, 0, 100)))
+percent = OptionType("percent", _percent, lambda value: float(_in_range(value, 0, 100)), float | str)
 
 
 @frozen
@@ -263,7 +340,7 @@ def _share(value: str) -> Share:
     return Share(percent=_percent(value)) if value.endswith("%") else Share(bytes=_size(value))
 
 
-share = OptionType("percent or size", _share)
+share = OptionType("percent or size", _share, accepts=Share | str)
 
 _TIME_UNITS: dict[str, float] = {
     "": 1,
@@ -290,7 +367,7 @@ def duration(low: float | None = None, high: float | None = None) -> OptionType:
         seconds = float(match[1]) * _TIME_UNITS[match[2]]
         return float(_in_range(seconds, low, high))
 
-    return OptionType("time", read, lambda value: float(_in_range(value, low, high)))
+    return OptionType("time", read, lambda value: float(_in_range(value, low, high)), float | str)
 
 
 def _path(value: str) -> str:
@@ -300,16 +377,19 @@ def _path(value: str) -> str:
 
 
 path = OptionType(
-    "path", _path, lambda value: _path(str(os.fspath(value) if isinstance(value, os.PathLike) else value))
+    "path",
+    _path,
+    lambda value: _path(str(os.fspath(value) if isinstance(value, os.PathLike) else value)),
+    str | os.PathLike[str],
 )
-"""An absolute path. In a spec file it may also be relative; see `read_text`."""
+"""A path, stored as an absolute one. It may be relative to the spec file, or in Python to the working directory."""
 
 
 NO_BASE_DIR_HINT = "a spec given as text has no directory for a relative path to start in: use an absolute path"
 
 
 def _resolve_relative(value: str, directory: str | None) -> str:
-    """Resolve a path relative to `directory`, the spec's directory, and expand `~`.
+    """Resolve a path relative to `directory`, and expand `~`.
 
     `..` is accepted only at the start, because after a symlink it would not lead where it appears to.
     """
@@ -328,7 +408,7 @@ def _uuid(value: str) -> str:
     return value.lower()
 
 
-uuid = OptionType("uuid", _uuid)
+uuid = OptionType("uuid", _uuid, accepts=str)
 
 
 def _address(value: str) -> str:
@@ -337,17 +417,20 @@ def _address(value: str) -> str:
     return value
 
 
-address = OptionType("address", _address)
+address = OptionType("address", _address, accepts=str)
 
 
 def words(separator: str = ",") -> OptionType:
     """Return the type of a list of words, which is stored as a tuple."""
     return OptionType(
-        "list", lambda value: tuple(word.strip() for word in value.split(separator) if word.strip()), tuple
+        "list",
+        lambda value: tuple(word.strip() for word in value.split(separator) if word.strip()),
+        tuple,
+        str | Iterable[str],
     )
 
 
-volume = OptionType("volume", _text, as_node)
+volume = OptionType("volume", _text, as_node, Translator)
 """Another volume. A Python caller passes the translator itself."""
 """A spec names a volume that is defined earlier, and `link` substitutes its node."""
 

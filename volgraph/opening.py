@@ -14,8 +14,9 @@ from typing import NoReturn, ParamSpec, TypeAlias
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
 from volgraph.graph.graph import Origin
-from volgraph.graph.link import check
+from volgraph.graph.link import check, used_nodes
 from volgraph.graph.logs import get_logger, warn_lines
+from volgraph.graph.options import option_warnings
 from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
@@ -258,6 +259,7 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     one. `brief` is for commands that usually exit within a second. They accept no clients before then, since those
     would lose the volume immediately.
     """
+    warn_of_options(graph)  # first, because such an option may be why the volume stays down
     async with entered(graph, wait, brief) as running:
         if running.top.state is not State.UP:
             raise not_up(running.top, wait, spec_words(running))
@@ -296,6 +298,7 @@ def graph_of(
             raise TypeError("top and params belong to a spec; a translator made in Python is its own top")
         graph = Graph(source, seams or Seams())
         check(graph)
+        graph.option_warnings = option_warnings(used_nodes(graph.nodes))
         return graph
     if not isinstance(source, Spec | str | bytes | os.PathLike):
         raise TypeError(f"a volume is opened from a spec, or from a translator such as Memory('a'), not {source!r:.80}")
@@ -335,6 +338,12 @@ def _location(source: StrPath | Spec, spec: Spec) -> str:
     if source is spec or spec.folder is None or not os.path.isfile(spec.filename):
         return ""
     return spec.filename if os.path.isabs(spec.filename) else os.path.join(os.getcwd(), spec.filename)
+
+
+def warn_of_options(graph: Graph) -> None:
+    """Log each option that is set but has no effect."""
+    for warning in graph.option_warnings:
+        log.warning("%s", warning)
 
 
 async def warn_of_missing_replicas(graph: Graph) -> None:

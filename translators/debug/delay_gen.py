@@ -10,7 +10,7 @@ import attrs
 from volgraph.graph import Translator, option
 from volgraph.graph.options import Converted, integer, path, percent
 
-from .fop_choice import fop_rates, is_triggered, rates
+from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -37,7 +37,9 @@ class DelayGen(Translator):
     forwarded unchanged.
     """
 
-    delay_percentage: float = option(percent, default=10.0, help="the percentage of the selected fops to delay")
+    delay_percentage: float = option(
+        percent, default=10.0, help="the percentage of the selected fops to delay", no_effect=UNLESS_A_FOP_HAS_NO_RATE
+    )
     delay_duration: int = option(integer(low=0, high=DURATION_MAX), default=100_000, help="the delay, in microseconds")
     enable: Sequence[str] | Mapping[str, float] = option(
         fop_rates, default=(), help="the fops to delay, each as NAME or NAME:PERCENT; by default all"

@@ -11,7 +11,7 @@ import attrs
 from volgraph.graph import Translator, fail, option
 from volgraph.graph.options import Converted, OptionType, boolean, nearest, path, percent
 
-from .fop_choice import fop_rates, is_triggered, rates, unknown
+from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates, unknown
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -62,7 +62,9 @@ class ErrorGen(Translator):
     other fop is affected. Fops that are not selected are forwarded unchanged.
     """
 
-    failure: float = option(percent, default=10.0, help="the percentage of the selected fops to fail")
+    failure: float = option(
+        percent, default=10.0, help="the percentage of the selected fops to fail", no_effect=UNLESS_A_FOP_HAS_NO_RATE
+    )
     error_no: str | int = option(error_name, default="EIO", help="the errno to fail with")
     enable: Sequence[str] | Mapping[str, float] = option(
         fop_rates,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from volgraph.graph import FOPS, Seams
-from volgraph.graph.options import OptionType, nearest, percent
+from volgraph.graph.options import OptionType, nearest, percent, unless
 
 GLUSTERFS_SPELLINGS = {"read": "readv", "write": "writev"}
 """Fops that GlusterFS's option lists name differently. Those lists are case-insensitive."""
@@ -61,6 +61,11 @@ fop_rates = OptionType(
     lambda value: _names_with_rates(_words_of(value)),
 )
 """Parsed into a tuple such as `("lookup", "writev:50")`. Python callers may pass a mapping: `{"writev": 50}`."""
+
+
+UNLESS_A_FOP_HAS_NO_RATE = unless(
+    "a fop in enable has no percentage", lambda node: any(":" not in word for word in node.enable or FOPS)
+)
 
 
 def rates(chosen: Iterable[str], usual: float) -> dict[str, float]:

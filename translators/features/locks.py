@@ -13,6 +13,10 @@ from volgraph.graph.options import Converted
 from ..storage.base import Leaf
 
 
+def _has_local_brick(locks: Locks) -> bool:
+    return any(isinstance(node, Leaf) for node in children_first(locks))
+
+
 @attrs.define(eq=False)
 class Locks(Translator):
     """Forward every fop unchanged: storage/posix and storage/memory implement lk, inodelk and entrylk themselves.
@@ -28,10 +32,19 @@ class Locks(Translator):
     """
 
     notify_contention: bool = option(
-        kinds.boolean, default=True, help="notify the holder of an inode or entry lock when another client is waiting"
+        kinds.boolean,
+        default=True,
+        help="notify the holder of an inode or entry lock when another client is waiting",
+        no_effect=kinds.unless("a local brick is below", _has_local_brick),
     )
     notify_contention_delay: Converted[float] = option(
-        kinds.duration(0, 60), default=5.0, help="the minimum interval between notifications for one lock"
+        kinds.duration(0, 60),
+        default=5.0,
+        help="the minimum interval between notifications for one lock",
+        no_effect=kinds.unless(
+            "notify-contention is on and a local brick is below",
+            lambda locks: locks.notify_contention and _has_local_brick(locks),
+        ),
     )
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(

@@ -7,7 +7,10 @@ from typing import ClassVar
 import attrs
 
 from volgraph.graph import Translator, option
-from volgraph.graph.options import boolean
+from volgraph.graph.options import boolean, unless
+
+UNLESS_ACTIVE = unless("active is on", lambda node: node.active)
+"""For the options of an `OptIn`."""
 
 
 @attrs.define(eq=False)

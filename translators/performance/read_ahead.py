@@ -35,7 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.options import Converted, size
 
-from .pass_through import OptIn
+from .pass_through import UNLESS_ACTIVE, OptIn
 
 PAGE_BYTES = 256 * 1024
 STREAMS_MAX = 8
@@ -78,7 +78,10 @@ class ReadAhead(OptIn):
     """
 
     window: Converted[int] = option(
-        size(low=PAGE_BYTES, high=1 << 30), default=8 << 20, help="the most bytes to prefetch for one open file"
+        size(low=PAGE_BYTES, high=1 << 30),
+        default=8 << 20,
+        help="the most bytes to prefetch for one open file",
+        no_effect=UNLESS_ACTIVE,
     )
 
     _streams: dict[Fd, _Stream] = attrs.field(init=False, factory=dict, repr=False)

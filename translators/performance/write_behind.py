@@ -37,7 +37,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, size
 from volgraph.graph.running import DefersChanges
 
-from .pass_through import OptIn
+from .pass_through import UNLESS_ACTIVE, OptIn
 
 log = get_logger("write-behind")
 
@@ -110,7 +110,10 @@ class WriteBehind(OptIn, DefersChanges):
     """
 
     window: Converted[int] = option(
-        size(low=4096, high=1 << 30), default=8 << 20, help="the most bytes that may be pending"
+        size(low=4096, high=1 << 30),
+        default=8 << 20,
+        help="the most bytes that may be pending",
+        no_effect=UNLESS_ACTIVE,
     )
 
     _pending: list[_Write] = attrs.field(init=False, factory=list, repr=False)

@@ -25,6 +25,7 @@ import attrs
 from volgraph.graph import fail
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.options import unless
 
 if TYPE_CHECKING:
     import ssl
@@ -184,48 +185,57 @@ class Rules:
             for volume in volumes
         )
 
-    def ineffective(self, volumes: Collection[str]) -> list[str]:
-        """Return a warning for each rule that cannot take effect on a server with these volumes below it."""
-        found = [
-            no_effect(f"{pattern[:60]!r} in {key}", flaw)
-            for key, pattern in self._address_patterns()
-            if (flaw := _flaw(pattern))
-        ]
+    def ineffective_allows(self) -> Iterator[str]:
+        """Yield a warning for each allowed address that can match no client."""
+        return self._flawed_patterns("allow")
+
+    def ineffective_rejects(self, volumes: Collection[str]) -> Iterator[str]:
+        """Yield a warning for each `reject` rule that cannot take effect on a server with these volumes below it."""
+        yield from self._flawed_patterns("reject")
         attachable = {*self.allow, *self.logins, *(self.certified if self.tls else ())}
         for volume, patterns in self.reject.items():
             key = f"auth.addr.{volume}.reject"
             if volume not in volumes:
-                found.append(no_effect(key, f"there is no volume '{volume}' below this server"))
+                yield no_effect(key, f"there is no volume '{volume}' below this server")
             elif all(pattern.startswith("!") for pattern in listed(patterns)):
-                found.append(no_effect(key, "it lists no address to reject ('!' marks an exception)"))
+                yield no_effect(key, "it lists no address to reject ('!' marks an exception)")
             elif attachable and volume not in attachable:
-                found.append(no_effect(key, f"clients attach to {', '.join(sorted(attachable))}, not to {volume}"))
+                yield no_effect(key, f"clients attach to {', '.join(sorted(attachable))}, not to {volume}")
+
+    def ineffective_certificates(self, volumes: Collection[str]) -> Iterator[str]:
+        """Like `ineffective_rejects`, for the `ssl-allow` rules."""
         for volume in self.certified:
             key = f"auth.login.{volume}.ssl-allow"
             if volume not in volumes:
-                found.append(no_effect(key, f"there is no volume '{volume}' below this server"))
+                yield no_effect(key, f"there is no volume '{volume}' below this server")
             elif not self.tls:
-                found.append(no_effect(key, "transport.socket.ssl-enabled is off"))
-        return found
+                yield no_effect(key, "transport.socket.ssl-enabled is off")
+
+    def ineffective_passwords(self, export: str) -> Iterator[str]:
+        """Yield a warning for each password of a user who may attach to no volume."""
+        for user in sorted(set(self.passwords) - self._users()):
+            yield f"auth.login.{user}.password has no effect: allow the user {user} by auth.login.{export}.allow"
+
+    def _flawed_patterns(self, kind: str) -> Iterator[str]:
+        for key, pattern in self._address_patterns():
+            if key.endswith(kind) and (flaw := _flaw(pattern)):
+                yield no_effect(f"{pattern[:60]!r} in {key}", flaw)
+
+    def _users(self) -> set[str]:
+        return {user for allowed in self.logins.values() for user in listed(allowed)}
 
     def mistakes(self, volumes: Sequence[str]) -> list[str]:
         """Return warnings about likely mistakes, such as rules that admit no client or bypass the password."""
         if not self.allow and not self.logins and not (self.tls and self.certified):
             return [f"no client may attach: list the allowed addresses in auth.addr.{volumes[0]}.allow"]
-        users = {user for allowed in self.logins.values() for user in listed(allowed)}
         found = [
             f"the addresses in auth.addr.{volume}.allow need no password: "
             "remove that line, or turn strict-auth-accept on"
             for volume in self.logins
             if listed(self.allow.get(volume, ())) and not self.strict
         ]
-        found += [
-            f"{user} cannot log in: set auth.login.{user}.password" for user in sorted(users - set(self.passwords))
-        ]
-        return found + [
-            f"auth.login.{user}.password has no effect: allow the user {user} by auth.login.{volumes[0]}.allow"
-            for user in sorted(set(self.passwords) - users)
-        ]
+        without_password = sorted(self._users() - set(self.passwords))
+        return found + [f"{user} cannot log in: set auth.login.{user}.password" for user in without_password]
 
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
@@ -235,6 +245,7 @@ OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem
 """The default paths that GlusterFS uses."""
 UNUSED = tuple(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve"))
 """GlusterFS options that OpenSSL's defaults make unnecessary."""
+UNLESS_TLS = unless("transport.socket.ssl-enabled is on", lambda node: node.ssl_enabled)
 CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket.ssl-enabled"
 
 

@@ -21,7 +21,7 @@ from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
 from volgraph.volspec import SpecError
 
-from ..opening import made_reloadable
+from ..opening import made_reloadable, warn_of_options
 from .common import (
     WAIT_SECONDS,
     add_command,
@@ -99,6 +99,7 @@ async def keep(args: argparse.Namespace) -> int:
     from ..daemon.daemon import monitored, until_idle
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
+    warn_of_options(graph)
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         if args.until_idle is None and _describes_server(graph, Types(plugins(args))):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)

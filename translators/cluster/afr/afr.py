@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping
 from functools import cached_property
-from typing import TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import attrs
 
@@ -77,6 +77,36 @@ class Afr(Assembly):
     An fcntl lock is held on all online replicas, and is taken again on each one that returns. If too few replicas kept
     the lock, another client may have acquired it meanwhile; the fd then fails with EBADFD until it is closed.
     """
+
+    if TYPE_CHECKING:  # for editors, which cannot derive the keywords from `option`
+
+        def __init__(
+            self,
+            name: str,
+            children: Iterable[Translator] = (),
+            *,
+            quorum_type: Literal["none", "fixed", "auto"] | str = "",
+            quorum_count: int = 1,
+            read_subvolume: str = "",
+            choose_local: bool = True,
+            read_hash_mode: int = 1,
+            strict_reads: bool = False,
+            eager_lock: bool = True,
+            eager_entry_lock: Literal["auto", "on", "off"] | str = "auto",
+            post_op_delay: float | str = 1.0,
+            optimistic_change_log: bool = False,
+            ensure_durability: bool = True,
+            laggard_timeout: float | str = 0.0,
+            self_heal_daemon: bool = True,
+            pending_names: str | Iterable[str] = (),
+            dirty_key: str = "",
+            favorite_child_policy: str = "",
+            known_children: bool = True,
+            replicate: str = "",
+            arbiter_count: int = 0,
+            thin_arbiter: str = "",
+            strict_writes: bool = False,
+        ) -> None: ...
 
     @cached_property
     def protocol(self) -> ReplicationProtocol:

@@ -144,12 +144,14 @@ class Unify(FileOps, LossReporter):
         default=(),
         key="nufa.local-volume-name",
         help="for `nufa`: the preferred children; by default those on this machine",
+        no_effect=kinds.unless("scheduler is nufa", lambda unify: unify.scheduler == "nufa"),
     )
     cases: str = option(
         kinds.text,
         default="",
         key="switch.case",
         help="for `switch`: case-insensitive name patterns and their children, as in `*.jpg:a;*.mp3:b,c`",
+        no_effect=kinds.unless("scheduler is switch", lambda unify: unify.scheduler == "switch"),
     )
     self_heal: str = option(
         kinds.one_of(*SELF_HEAL_ON, *SELF_HEAL_OFF),

@@ -103,7 +103,12 @@ class Follow(Translator, HoldsSecrets, Placed):
     endpoint: str | None = option(
         kinds.OptionType("url", _endpoint), default=None, help="the address of a service other than the cloud's own"
     )
-    region: str | None = option(kinds.text, default=None, help="the region of an S3 bucket")
+    region: str | None = option(
+        kinds.text,
+        default=None,
+        help="the region of an S3 bucket",
+        no_effect=kinds.unless("url is an S3 bucket", lambda follow: (follow.url or "").startswith("s3:")),
+    )
     credentials_file: Converted[str | None] = option(
         kinds.path,
         default=None,

@@ -45,7 +45,7 @@ from volgraph.graph.admin import members_of
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
+from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, unless, words
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
 
@@ -225,6 +225,11 @@ def _check_retention(value: float) -> float:
 _RETENTION = OptionType("time", _read_retention, _check_retention)
 
 
+_UNLESS_ON = unless("trash is on", lambda trash: trash.active)
+_UNLESS_ON_OR_STOCK = unless("trash is on", lambda trash: trash.active or trash.brick_path is not None)
+"""For the options that glusterd writes for a brick whose trash is off."""
+
+
 @attrs.define(eq=False)
 class Trash(ChangeHook, Placed):
     """Keep files that are removed, replaced, truncated or overwritten, for `volgraph trash restore`.
@@ -244,30 +249,41 @@ class Trash(ChangeHook, Placed):
     """
 
     trash: bool | None = option(boolean, default=None, help="off: keep nothing; on unless brick-path is set")
-    trash_dir: str = option(text, default=".trashcan", help="the name of the trash directory in the root")
-    keep: Converted[float] = option(_RETENTION, default=30 * 86400.0, help="how long items are kept")
-    max_size: Converted[Share] = option(share, default=Share(percent=10), help="the space that all items may take")
-    trash_max_filesize: Converted[int | None] = option(size(), default=None, help="larger files are never kept")
+    trash_dir: str = option(
+        text, default=".trashcan", help="the name of the trash directory in the root", no_effect=_UNLESS_ON_OR_STOCK
+    )
+    keep: Converted[float] = option(
+        _RETENTION, default=30 * 86400.0, help="how long items are kept", no_effect=_UNLESS_ON
+    )
+    max_size: Converted[Share] = option(
+        share, default=Share(percent=10), help="the space that all items may take", no_effect=_UNLESS_ON
+    )
+    trash_max_filesize: Converted[int | None] = option(
+        size(), default=None, help="larger files are never kept", no_effect=_UNLESS_ON_OR_STOCK
+    )
     max_copy_size: Converted[int] = option(
-        size(), default=64 << 20, help="larger files are not copied before an overwrite"
+        size(), default=64 << 20, help="larger files are not copied before an overwrite", no_effect=_UNLESS_ON
     )
     copy_interval: Converted[float] = option(
         duration(low=0),
         default=600.0,
         help="the least time between copies of one file, except before a truncation to zero",
+        no_effect=_UNLESS_ON,
     )
     exclude: Converted[tuple[str, ...]] = option(
         words(),
         default=(".nfs*", "/.Trash*"),
         help="globs of what is not kept: file names, or with a slash, paths and everything below them",
+        no_effect=_UNLESS_ON,
     )
     temporary: Converted[tuple[str, ...]] = option(
         words(),
         default=("*-journal", "*-wal", "*-shm", "*.lock", "*.swp"),
         help="globs of files that are not kept when overwritten in place, or when their creator cleans them up",
+        no_effect=_UNLESS_ON,
     )
     trash_eliminate_path: Converted[tuple[str, ...]] = option(
-        words(), default=(), help="more globs, in addition to exclude"
+        words(), default=(), help="more globs, in addition to exclude", no_effect=_UNLESS_ON_OR_STOCK
     )
     brick_path: str | None = option(text, default=None, help="as in GlusterFS; makes trash default to off")
 

@@ -6,9 +6,9 @@ import errno
 import math
 import os
 import re
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Literal, ParamSpec, TypeVar
 
 import anyio
 import attrs
@@ -78,7 +78,17 @@ from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, ModeUser
 
-from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
+from ..auth import (
+    CA_LIST,
+    CLEARTEXT_PASSWORD,
+    OWN_CERT,
+    PRIVATE_KEY,
+    UNLESS_TLS,
+    UNUSED,
+    is_local,
+    missing_files,
+    tls_context,
+)
 from ..gluster_compat import split_xattrop
 from ..wire import handshake, rpc
 from ..wire.extensions import PLACES_MAX, encode_path_hint
@@ -175,6 +185,10 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         kinds.integer(1, 65535),
         default=None,
         help="the port for hosts that specify none; by default the port mapper is queried",
+        no_effect=kinds.unless(
+            "a host in remote-host has no port",
+            lambda client: any(each.port in (None, client.remote_port) for each in parse_endpoints(client.remote_host)),
+        ),
     )
     ping_timeout: Converted[float] = option(
         kinds.duration(0, 1013),
@@ -192,7 +206,13 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         kinds.duration(0.001), default=3.0, help="the interval between connection attempts"
     )
     username: str | None = option(kinds.text, default=None, help="the user name, for servers that require a login")
-    password: str | None = option(kinds.text, default=None, secret=True, help="the password of `username`")
+    password: str | None = option(
+        kinds.text,
+        default=None,
+        secret=True,
+        help="the password of `username`",
+        no_effect=kinds.unless("username is set", lambda client: client.username is not None),
+    )
     send_gids: bool = option(kinds.boolean, default=True, help="send the caller's supplementary groups")
     strict_locks: bool = option(
         kinds.boolean, default=True, help="after a reconnect, fail every use of a file that held fcntl locks"
@@ -206,30 +226,35 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
         help="the certificate to present to the peer",
+        no_effect=UNLESS_TLS,
     )
     ssl_private_key: Converted[str] = option(
         kinds.path,
         default=PRIVATE_KEY,
         key="transport.socket.ssl-private-key",
         help="the private key of that certificate",
+        no_effect=UNLESS_TLS,
     )
     ssl_ca_list: Converted[str] = option(
         kinds.path,
         default=CA_LIST,
         key="transport.socket.ssl-ca-list",
         help="the certificate authorities that must have signed the peer's certificate",
+        no_effect=UNLESS_TLS,
     )
     ssl_cipher_list: str | None = option(
         kinds.text,
         default=None,
         key="transport.socket.ssl-cipher-list",
         help="ciphers for TLS 1.2, as OpenSSL names them",
+        no_effect=UNLESS_TLS,
     )
     ssl_check_host: bool = option(
         kinds.boolean,
         default=True,
         key="transport.socket.ssl-check-host",
         help="off: accept a certificate from those authorities even if it is not for `remote-host`",
+        no_effect=UNLESS_TLS,
     )
 
     _tls_files: SecretFile[SSLContext] = attrs.field(init=False)
@@ -280,6 +305,32 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             *("testing.*", "dump-dicts", "opversion", "process-name", "fops-version", "volfile-*"),
         )
     )
+
+    if TYPE_CHECKING:  # for editors, which cannot derive the keywords from `option`
+
+        def __init__(
+            self,
+            name: str,
+            children: Iterable[Translator] = (),
+            *,
+            remote_host: str | Iterable[str],
+            remote_subvolume: str,
+            remote_port: int | None = None,
+            ping_timeout: float | str = 10.0,
+            frame_timeout: float | str = 1800.0,
+            reconnect_interval: float | str = 3.0,
+            username: str | None = None,
+            password: str | None = None,
+            send_gids: bool = True,
+            strict_locks: bool = True,
+            transport_type: Literal["tcp", "socket", "tcp/client"] | str = "tcp",
+            ssl_enabled: bool = False,
+            ssl_own_cert: str | os.PathLike[str] = OWN_CERT,
+            ssl_private_key: str | os.PathLike[str] = PRIVATE_KEY,
+            ssl_ca_list: str | os.PathLike[str] = CA_LIST,
+            ssl_cipher_list: str | None = None,
+            ssl_check_host: bool = True,
+        ) -> None: ...
 
     def __attrs_post_init__(self) -> None:
         self._fds = OpenFds(self, self.strict_locks)

@@ -575,5 +575,5 @@ def _join(entries: Iterable[object]) -> str:
     return _read(",".join(map(str, entries)) if isinstance(entries, Iterable) else str(entries))
 
 
-endpoints = OptionType("address", _read, _join)
+endpoints = OptionType("address", _read, _join, str | Iterable[str])
 """The option type. The value stays one string, in the form that a spec has."""

@@ -46,6 +46,7 @@ from ..auth import (
     OWN_CERT,
     PRIVATE_KEY,
     SECURITY,
+    UNLESS_TLS,
     UNUSED,
     Patterns,
     Rules,
@@ -146,18 +147,24 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         key="auth.addr.*.allow",
         aliases=("auth.ip.*.allow",),
         help="addresses that may attach to the volume *: shell patterns, networks or host names; `!` excludes one",
+        no_effect=lambda server, _: server._configured_rules().ineffective_allows(),
     )
     auth_reject: Mapping[str, Patterns] = option(
         kinds.words(),
         key="auth.addr.*.reject",
         aliases=("auth.ip.*.reject",),
         help="addresses that may not attach to the volume *",
+        no_effect=lambda server, _: server._configured_rules().ineffective_rejects(server._volume_names()),
     )
     auth_login: Mapping[str, Patterns] = option(
         kinds.words(), key="auth.login.*.allow", help="users that may attach to the volume *, with their passwords"
     )
     auth_password: Mapping[str, str] = option(
-        kinds.text, key="auth.login.*.password", secret=True, help="the password of the user *"
+        kinds.text,
+        key="auth.login.*.password",
+        secret=True,
+        help="the password of the user *",
+        no_effect=lambda server, _: server._configured_rules().ineffective_passwords(server.children[0].name),
     )
     strict_auth_accept: bool = option(kinds.boolean, default=False, help="require a login even from allowed addresses")
     rpc_auth_allow_insecure: bool = option(
@@ -189,29 +196,34 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
         help="the certificate to present to the peer",
+        no_effect=UNLESS_TLS,
     )
     ssl_private_key: Converted[str] = option(
         kinds.path,
         default=PRIVATE_KEY,
         key="transport.socket.ssl-private-key",
         help="the private key of that certificate",
+        no_effect=UNLESS_TLS,
     )
     ssl_ca_list: Converted[str] = option(
         kinds.path,
         default=CA_LIST,
         key="transport.socket.ssl-ca-list",
         help="the certificate authorities that must have signed the peer's certificate",
+        no_effect=UNLESS_TLS,
     )
     ssl_cipher_list: str | None = option(
         kinds.text,
         default=None,
         key="transport.socket.ssl-cipher-list",
         help="ciphers for TLS 1.2, as OpenSSL names them",
+        no_effect=UNLESS_TLS,
     )
     ssl_allow: Mapping[str, Patterns] = option(
         kinds.words(),
         key="auth.login.*.ssl-allow",
         help="with TLS, the certificate names of the clients that may attach to the volume *",
+        no_effect=lambda server, _: server._configured_rules().ineffective_certificates(server._volume_names()),
     )
 
     process_uuid: str = attrs.field(init=False, default="")
@@ -271,8 +283,7 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
 
     def warnings(self) -> Sequence[str]:
         rules = self._configured_rules()
-        found = [*rules.ineffective(self._volume_names()), *self._published_secrets()]
-        found += rules.mistakes([child.name for child in self.children])
+        found = [*self._published_secrets(), *rules.mistakes([child.name for child in self.children])]
         shown = self.auth_password and not self.ssl_enabled and not is_local(self.bind_address)
         if self.ssl_enabled:
             found += missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)

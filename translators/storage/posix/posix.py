@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Awaitable, Callable, Mapping
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import attrs
 
@@ -32,9 +33,11 @@ from volgraph.graph import (
     NewAttributes,
     Removed,
     Renamed,
+    Share,
     Sought,
     Space,
     Target,
+    Translator,
     Written,
     XattropKind,
     Xattrs,
@@ -141,6 +144,24 @@ class Posix(PosixLifecycle, DirectCopying):
     resolver: PathResolver = attrs.field(init=False, repr=False)
     _dispatch: Dispatch = attrs.field(init=False, default=operator.call, repr=False)
     """Calls a component's fop: directly, with client timestamps, or on the worker thread."""
+
+    if TYPE_CHECKING:  # for editors, which cannot derive the keywords from `option`
+
+        def __init__(
+            self,
+            name: str,
+            children: Iterable[Translator] = (),
+            *,
+            directory: str | os.PathLike[str],
+            metadata: Literal["auto", "xattr", "sidecar"] | str = "auto",
+            reserve: Share | int | str = "1%",
+            volume_id: str | None = None,
+            io_mode: Literal["auto", "inline", "worker"] | str = "auto",
+            io_timeout: float | str = 30.0,
+            health_check_interval: float | str = 30.0,
+            health_check_timeout: float | str = 20.0,
+            ctime: bool = True,
+        ) -> None: ...
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()

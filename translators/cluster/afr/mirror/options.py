@@ -13,7 +13,7 @@ from volgraph.graph import Capability, Translator, all_capabilities, children_fi
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import RULE_FORMS
-from volgraph.graph.options import Converted
+from volgraph.graph.options import Converted, unless
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
 from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
@@ -101,6 +101,24 @@ def no_journal_warning(replica: str) -> str:
     return f"replica {replica} does not keep the journal of missed changes, so a heal may restore deleted files"
 
 
+def _uses_quorum_count(afr: AfrSettings) -> bool:
+    return afr.quorum_type == "fixed" or (afr.strict_writes and afr.quorum_count == afr.asked_quorum.count)
+
+
+def _uses_post_op_delay(afr: AfrSettings) -> bool:
+    keeps_directories_locked = afr.eager_entry_lock != "off" and not afr.strict_writes
+    return afr.eager_lock or keeps_directories_locked or not afr.post_op_delay
+
+
+def _uses_eager_entry_lock(afr: AfrSettings) -> bool:
+    return afr.eager_entry_lock != "on" or not afr.strict_writes or bool(afr.eager_lock and afr.post_op_delay)
+
+
+_UNLESS_READS_HAVE_A_CHOICE = unless(
+    "there are two replicas besides read-subvolume", lambda afr: not afr.read_subvolume or len(afr.children) > 2
+)
+
+
 @attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
 class AfrSettings(Translator, ModeUser):
     """The options of `Afr`."""
@@ -112,15 +130,24 @@ class AfrSettings(Translator, ModeUser):
         " half including the first. The default is auto for more than two children, otherwise none",
     )
     quorum_count: int = option(
-        kinds.integer(low=1), default=1, help="with quorum-type fixed: how many replicas must be online"
+        kinds.integer(low=1),
+        default=1,
+        help="with quorum-type fixed: how many replicas must be online",
+        no_effect=unless("quorum-type is fixed", _uses_quorum_count),
     )
     read_subvolume: str = option(kinds.text, default="", help="the child to read from, if its copy is good")
-    choose_local: bool = option(kinds.boolean, default=True, help="prefer a replica on this host for reads")
+    choose_local: bool = option(
+        kinds.boolean,
+        default=True,
+        help="prefer a replica on this host for reads",
+        no_effect=_UNLESS_READS_HAVE_A_CHOICE,
+    )
     read_hash_mode: int = option(
         kinds.integer(low=0, high=3),
         default=1,
         help="how reads of file data are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and"
         " client; 3: the one with the fewest outstanding reads. Attributes and listings always come from the first",
+        no_effect=_UNLESS_READS_HAVE_A_CHOICE,
     )
     strict_reads: bool = option(
         kinds.boolean,
@@ -140,6 +167,7 @@ class AfrSettings(Translator, ModeUser):
         " clients also change the directory, only single entries are locked for a while. auto: on unless a child"
         " is on a GlusterFS server, whose healer would resurrect removed entries if a brick went down with the"
         " directory locked",
+        no_effect=unless("eager-lock is on and post-op-delay-secs is above 0", _uses_eager_entry_lock),
     )
     post_op_delay: Converted[float] = option(
         kinds.duration(low=0),
@@ -147,6 +175,7 @@ class AfrSettings(Translator, ModeUser):
         key="post-op-delay-secs",
         help="how long a file or directory stays locked for the next change; it may take up to twice as long. flush,"
         " fsync and lock contention release it immediately",
+        no_effect=unless("eager-lock is on", _uses_post_op_delay),
     )
     optimistic_change_log: bool = option(
         kinds.boolean,

@@ -153,7 +153,7 @@ def _read(value: str) -> Share:
 
 
 percent_or_size = OptionType(
-    "percent or size", _read, lambda value: value if isinstance(value, Share) else _read(str(value))
+    "percent or size", _read, lambda value: value if isinstance(value, Share) else _read(str(value)), Share | int | str
 )
 
 
