@@ -66,6 +66,7 @@ from volgraph.graph.features import (
     lookup_components,
     unresolved,
 )
+from volgraph.graph.helpers import ChangeSource
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline, Outlined
@@ -147,7 +148,9 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper, BrickEndpoint, LossReporter):
+class Client(
+    Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper, BrickEndpoint, LossReporter, ChangeSource
+):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
@@ -276,6 +279,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
     _uuid: str = attrs.field(init=False, default="")
     _attempts: int = attrs.field(init=False, default=0)
     _changes_wanted: bool = attrs.field(init=False, default=False)
+    _changes_complete: bool | None = attrs.field(init=False, default=None)
+    """Whether the last server reports every change. None until it has replied to the subscription."""
     _tried: Calls | None = attrs.field(init=False, default=None)
     """The most recent connection or connection attempt."""
     _was_admitted: bool = attrs.field(init=False, default=False)
@@ -571,9 +576,23 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
     def _subscribe_to_changes(self) -> None:
         """Subscribe to change notifications, and invalidate everything, because earlier changes are unknown."""
         if self._changes_wanted and self._attached is not None:
+            self._changes_complete = None if self._attached.limits.known else False
             if self._attached.limits.known:
-                self._attached.request_changes()
+                self._attached.request_changes(lambda _: self._set_changes_complete(bool(self._changes_complete)))
             self.rise(ObjectsChanged(self))
+
+    def _set_changes_complete(self, is_complete: bool) -> None:
+        self._changes_complete = is_complete
+        if not is_complete:
+            self.graph.node_changed()  # a server above this node updates its own clients
+
+    @property
+    def why_changes_are_missed(self) -> str:
+        if not self._changes_wanted:
+            return f"a plugin above {self.name} does not forward ChangesWanted events"
+        if self._changes_complete is False:
+            return f"{self.server} is GlusterFS or an older volgraph, or serves a stack that cannot report changes"
+        return ""
 
     async def _start_pings(self) -> None:
         """Ping regularly, so that a subscriber notices a broken connection even when no call is in flight."""
@@ -599,6 +618,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             self._attached.ping()
         elif procedure in (handshake.OBJECTS_CHANGED, handshake.CACHE_INVALIDATION) and self._changes_wanted:
             self.rise(ObjectsChanged(self, handshake.read_changed(procedure, reader)))
+        elif procedure == handshake.CHANGES_COMPLETE:
+            self._set_changes_complete(reader.word() == 1)
 
     def _update_limits(self, reader: Reader) -> None:
         calls = self._tried  # the callback can arrive before the task that attaches has resumed

@@ -363,10 +363,10 @@ class Calls:
     def _ping(self) -> Pending:
         return self.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", _ignore)
 
-    def request_changes(self) -> None:
+    def request_changes(self, on_reply: Callable[[Reader], None]) -> None:
         """Subscribe to notifications of the changes that other clients make."""
         if not self.ended.settled:
-            self.ask(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SUBSCRIBE_CHANGES, b"", _ignore)
+            self.ask(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SUBSCRIBE_CHANGES, b"", on_reply)
 
     def _register(self, pending: Pending) -> int:
         xid = self._xid = self._xid % 0xFFFFFFFF + 1
