@@ -11,12 +11,9 @@ from contextlib import contextmanager
 from importlib import import_module
 from traceback import extract_tb, format_exception, walk_tb
 from types import FrameType
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias, TypeVar
 
 from volgraph.graph import Translator
-
-if TYPE_CHECKING:
-    from .simulation.consistency import Story
 
 # --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
@@ -85,6 +82,10 @@ def innermost_error(error: Exception) -> Exception:
 # --- reporting a failure ----------------------------------------------------------------------------------------------
 
 
+class Drawable(Protocol):
+    def svg(self) -> str: ...
+
+
 class CheckFailed(AssertionError):
     """A check found a violation. `report` describes it. Pass `replay` to the same check to run only that case.
 
@@ -93,7 +94,7 @@ class CheckFailed(AssertionError):
 
     __module__ = "volgraph.testing"  # the public import path, which tracebacks show
 
-    def __init__(self, report: str, replay: str, call: str = "", timeline: Story | None = None) -> None:
+    def __init__(self, report: str, replay: str, call: str = "", timeline: Drawable | None = None) -> None:
         """`call` is Python source that reproduces the failure."""
         super().__init__(f"{report}\nreplay: {call or repr(replay)}")
         self.report = report
