@@ -15,7 +15,6 @@ class SnapviewClient(Translator):
 
         volume photos-snapview-client
           type features/snapview-client
-          option snapshot-directory .snaps
           subvolumes photos-md-cache photos-snapd-client
         end-volume
 

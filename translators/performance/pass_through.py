@@ -19,7 +19,6 @@ class PassThrough(Translator):
 
         volume threads
           type performance/io-threads
-          option thread-count 16
           subvolumes brick
         end-volume
 
