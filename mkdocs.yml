@@ -23,6 +23,7 @@ nav:
           - guide/python.md
           - guide/command-line.md
           - guide/mount.md
+          - guide/watch.md
           - guide/fsspec.md
       - Running a volume:
           - guide/servers.md

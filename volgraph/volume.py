@@ -9,10 +9,10 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cached_property
 from stat import S_ISLNK
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, AnyStr
 
 import attrs
 
@@ -35,6 +35,9 @@ if TYPE_CHECKING:
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
     from .trash import RestoredItems, Time, TrashItem
+    from .vfs.watch import Changes
+
+WATCHED_ENTRIES_MAX = 250_000
 
 
 class Volume(VolumeFiles):
@@ -137,6 +140,22 @@ class Volume(VolumeFiles):
             self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other
         ) as mount:
             yield mount.point.directory
+
+    def watch(
+        self, path: AnyStr | os.PathLike[AnyStr], *, max_entries: int = WATCHED_ENTRIES_MAX
+    ) -> AbstractAsyncContextManager[Changes[AnyStr]]:
+        """Report what any client changes at or below `path`: `async with vol.watch("/inbox") as changes`.
+
+        `async for paths in changes` yields sets of paths that may have changed since the block was entered. Each
+        stands for everything below it, and may repeat or no longer exist. After an overflow or a lost connection, the
+        set holds `path` itself.
+
+        Entering lists the tree, and keeps its paths in memory. If there are more than `max_entries`, every change in
+        the volume yields `path`. Raise EOPNOTSUPP if the stack cannot report all changes, as on GlusterFS.
+        """
+        from .vfs.watch import watching
+
+        return watching(self._caller, os.fspath(path), max_entries)
 
     # --- trash -----------------------------------------------------------------------------------------------------
 

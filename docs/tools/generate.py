@@ -77,6 +77,10 @@ EXIT_CONDITIONS = {
         "one could not be, nothing was restored, or there is no trash",
     ),
     "df": ("every volume reported its space", "one did not"),
+    "watch": (
+        "`--help` was given (otherwise it runs until a signal)",
+        "the path cannot be watched, or the output is closed",
+    ),
     "mount": ("the volume was unmounted, or with `--background` is mounted", "it could not be mounted"),
     "unmount": ("the volume was unmounted", "it is in use, or `DIR` is not a volgraph mount"),
     "serve": ("SIGTERM or SIGINT stopped the running server", "it could not start"),

@@ -24,6 +24,7 @@ INNER = {"close", "aclose", "graph", "drop", "pread_buffer", "set_attributes", "
 INNER |= {"mounted"}  # it needs /dev/fuse: tests/interop/test_mount_lifecycle.py
 INNER |= {"list_trash", "restore_trash", "empty_trash"}  # they need a trash: tests/integration/cli/test_trash.py
 INNER |= {"list_offsite", "restore_offsite", "check_offsite"}  # tests/integration/cli/test_restore.py
+INNER |= {"watch"}  # tests/integration/test_watch.py
 INNER |= {"admin"}  # the commands are built on it: tests/integration/cli
 INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/reload
 

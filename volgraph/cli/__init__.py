@@ -46,6 +46,7 @@ GROUPS = {
         "mv": Command("files", "rename or move a file or directory within its volume"),
         "cp": Command("cp", "copy files and directories into, out of, or between volumes"),
         "df": Command("df", "show the size and free space of volumes"),
+        "watch": Command("watch", "print the paths that any client may have changed, until stopped"),
     },
     "check and repair": {
         "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),

@@ -11,8 +11,8 @@ import errno
 import io
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State
@@ -24,11 +24,13 @@ from ..errors import StrPath, Unpicklable
 from ..vfs.file import File
 from ..vfs.file_ops import warn_of_buffer_size
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
-from ..volume import Volume
+from ..volume import WATCHED_ENTRIES_MAX, Volume
 from .file import BufferedFile, FileSync, Layers, layers_above
 
 if TYPE_CHECKING:
     from anyio.from_thread import BlockingPortal
+
+    from .watch import ChangesSync
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -87,6 +89,21 @@ class VolumeSync(Unpicklable, Blocking):
                     onerror(step)
 
         return Steps(each())
+
+    @contextmanager
+    def watch(
+        self, path: AnyStr | os.PathLike[AnyStr], *, max_entries: int = WATCHED_ENTRIES_MAX
+    ) -> Iterator[ChangesSync[AnyStr]]:
+        """Like `Volume.watch`: `with vol.watch("/inbox") as changes`, then `for paths in changes`."""
+        from .watch import ChangesSync
+
+        block = self._wrapped.watch(path, max_entries=max_entries)
+        changes = self._wait(block.__aenter__)
+        try:
+            yield ChangesSync(changes, self)
+        finally:
+            with ignoring(log, errno.ENOTCONN):  # the watch has ended with its volume
+                self._portal.wait(block.__aexit__, None, None, None)
 
     @overload
     def open(  # type: ignore[overload-overlap]

@@ -100,8 +100,7 @@ class Dispatcher:
     fds: ServedFds = field(init=False)
     names: NestedKeyMap | None = field(init=False)
     supports_resolve: bool = field(init=False)
-    is_subvolume: bool = field(init=False)
-    """The volume is also part of another one, as the brick of a server-side mirror is."""
+    _fop_of: Callable[[Translator, str], Callable[..., Awaitable[Any]]] = field(init=False)
     serves_cluster: bool = field(init=False, default=False)
     """The client is a cluster translator: it has taken an internal lock, or looked something up for itself."""
     has_strict_locks: bool = field(init=False, default=False)
@@ -115,7 +114,7 @@ class Dispatcher:
     def inspect_volume(self) -> None:
         self.names = nested_names(self.volume)
         self.supports_resolve = self.names is None and supports_resolve(self.volume)
-        self.is_subvolume = not all(map(is_server, behind(self.volume).parents))
+        self._fop_of = getattr if all(map(is_server, behind(self.volume).parents)) else _fop_of_subvolume
 
     def end(self) -> None:
         """Clean up after a disconnected client. In-flight calls finish, but their replies are dropped."""
@@ -218,10 +217,7 @@ class Dispatcher:
             answer = _opened_again(self.volume, call, *args)
         elif procedure.fop in SPECIAL:
             answer = SPECIAL[procedure.fop](self.volume, call, args)
-        fop = getattr(self.volume, procedure.fop)
-        if self.is_subvolume:
-            fop = reporting_upwards(behind(self.volume), procedure.fop, fop)
-        return fop(call, *args) if answer is None else answer
+        return self._fop_of(self.volume, procedure.fop)(call, *args) if answer is None else answer
 
     def _reply_later(self, xid: int, procedure: Procedure, args: list[Any], answer: Awaitable[Any]) -> None:
         """Send the reply when the fop completes."""
@@ -332,6 +328,11 @@ def _by(process: Peer, call: Call) -> Call:
     """
     call.uid, call.gid, call.groups, call.pid = process.uid, process.gid, process.groups, process.pid
     return call
+
+
+def _fop_of_subvolume(volume: Translator, name: str) -> Callable[..., Awaitable[Any]]:
+    """Return a fop of a volume that is also part of another one, as the brick of a server-side mirror is."""
+    return reporting_upwards(behind(volume), name, getattr(volume, name))
 
 
 async def _opened_again(volume: Translator, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:

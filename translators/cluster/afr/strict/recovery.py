@@ -395,8 +395,7 @@ class Recovery:
         source = copies.get(copier.source, rules.Copy())
         await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare), floor, source)
         self._afr.changed()
-        if sinks:
-            report_repair(self._afr, hold.gfid)
+        report_repair(self._afr, hold.gfid)
         return Healed(copier.source, frozenset(sinks & hold.members), created=copier.created)
 
     async def _choose_source(
