@@ -106,15 +106,8 @@ class Transaction:
                 await self.commit(after)
             return reply
         finally:
-            await fan_out(
-                self.locked,
-                Translator.inodelk,
-                self.call,
-                LOCK_DOMAIN,
-                ROOT_LOC,
-                LockCommand.SET,
-                Flock(LockType.UNLOCK),
-            )
+            unlock = Flock(LockType.UNLOCK)
+            await fan_out(self.locked, Translator.inodelk, self.call, LOCK_DOMAIN, ROOT_LOC, LockCommand.SET, unlock)
 
     async def lock_and_load(self):
         snapshots = []
@@ -241,6 +234,8 @@ class Quorum(Translator):
         method = getattr(Tree, fop.__name__, None)
         if method is None:
             raise fail(errno.EOPNOTSUPP, f"{self.name}: {fop.__name__}")
+        if method in (Tree.lookup, Tree.opendir) and ROOT_LOC in args and self.state is State.UP:
+            return method(Tree([]), *args, **kwargs)  # the root's attributes never change
         # In its own task, the transaction finishes and unlocks even if the caller is cancelled.
         return await self.tasks.start(self.transact(lambda tree: method(tree, *args, **kwargs)))
 

@@ -97,6 +97,9 @@ def perform(
 # --- fixed scenes for well-known replication bugs ---------------------------------------------------------------------
 # Random scenes rarely find these bugs, because each needs a particular combination of faults.
 
+RACE_SCENES = 4
+RACE_KEYS = "abcdef"  # few races in each scene, to stay far below STEPS_MAX
+
 
 def fixed_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
     """Yield the fixed scenes. `tried` plays a scene, which reveals when a put is acknowledged."""
@@ -143,6 +146,48 @@ def _failed_fop_scenes(copies: int, clients: int) -> Iterator[list[Line]]:
         for fop, then in (("writev", "3 {0} well"), ("fsync", "3 {0} well; 3 {0} power; 4 {0} back")):
             faults = _each(f"1 {{0}} fails {fop}; {then}", disks.replace(disk, ""))
             yield read(f"0 one put x; 2 one put x; 3 {disk} dies; {faults}; 15 {reader} get x", copies)
+
+
+def _quorum_scenes(copies: int, clients: int, kinds: Collection[HostFault]) -> Iterator[str]:
+    """Yield scenes in which replicas disagree, and a client must find out which one is current."""
+    disks, second = disks_of(copies), CLIENTS[:2][:clients][-1]
+    others, last = disks[:-1], disks[-1]
+    if copies > 1 and kinds:  # the older put has the later time, by the writer's clock and by the stale disk's
+        ahead = f"0 one clock +3600; 0 {last} clock +3600"
+        yield f"{ahead}; 1 one put x; 2 one clock 0; 2 one loses {last}; 3 one put x"
+    if copies < 3:  # one disk is not a minority
+        return
+    for fault in (f"{second} loses {{}}", "{} sick"):  # only the disk that missed the put replies
+        yield f"0 {last} dies; 1 one put x; {_each(f'4 {fault}', others)}; 5 {last} back; 15 {second} get x"
+    for fop in ("rename", "writev") if HostFault.FAILED_FOP in kinds else ():  # either may be the commit point
+        for disk in (disks[0], last):
+            faults = _each(f"1 {{0}} fails {fop}; 3 {{0}} well", disks.replace(disk, ""))
+            failed_put = f"0 one put x; {faults}; 2 one put x"  # only this disk has it
+            # If the next put reuses its version, the disks look equal, and reads alternate between the two values.
+            reads = f"5 one finds {disk}; 15 one get x; 16 one loses {disk}; 17 one get x"
+            yield f"{failed_put}; 3 one loses {disk}; 4 one put x; {reads}"
+            if disk != last:  # a read must not return it without repairing the others
+                yield f"{failed_put}; 4 {second} get x; 5 {second} loses {disk}; 6 {second} get x"
+
+
+def _race_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[str]:
+    """Yield scenes in which a second put starts at each stage of a first, to expose a lost update of shared state.
+
+    Each put has its own key, because either of two concurrent puts of one key may win.
+    """
+    if clients == 1 or copies == 1:
+        return
+    put = tried(read("1 one put x", copies)).played.done[0]
+    if not put.acked:
+        return
+    seconds = put.returned - put.called
+    for scene in range(RACE_SCENES):
+        lines = []
+        for number, key in enumerate(RACE_KEYS):
+            start = 1 + number * math.ceil(3 * seconds)
+            delay = seconds * (number + scene / RACE_SCENES) / len(RACE_KEYS)
+            lines.append(f"{start} one put x{key}; {start + delay:.3f} two put y{key}")
+        yield "; ".join(lines)
 
 
 def _each(line: str, disks: Iterable[str]) -> str:
@@ -207,7 +252,8 @@ def check_consistency(
     both are given, `store` gets the single `Volume` over the translator.
 
     `host_faults` selects the faults of every fourth random scene: "all", or any of "failed-fop", "failed-sync",
-    "power-cut", "rollback", "hung-disk", "no-descriptors" and "clock-jump". Pass `()` for none.
+    "power-cut", "rollback", "hung-disk", "no-descriptors" and "clock-jump". Pass `()` for none, which also leaves
+    out the fixed scenes with a failed fop or a wrong clock.
 
     `replay` is one scene, such as `"0 one put x; 10 a power"`. The clients `one` to `four` can do `put KEY`, `get KEY`,
     `loses DISK`, `silent DISK`, `finds DISK`, `dies`, `pauses`, `resumes` and `clock SECONDS`. The disks `a`, `b` and
@@ -239,6 +285,8 @@ def check_consistency(
     fixed = fixed_scenes(copies, clients, tried)
     if HostFault.FAILED_FOP in kinds:
         fixed = chain(fixed, _failed_fop_scenes(copies, clients))
+    texts = chain(_quorum_scenes(copies, clients, kinds), _race_scenes(copies, clients, tried))
+    fixed = chain(fixed, (read(text, copies) for text in texts))
     fixed = islice(fixed, search.examples // 2)  # even a short search tries random scenes
     for scene in islice(chain(fixed, _drawn(search.seed, copies, clients, kinds)), search.examples):
         story = tried(scene)
