@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 import re
 import stat
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import NamedTuple
 
@@ -23,7 +23,6 @@ import anyio
 import attrs
 
 from volgraph.graph import Graph
-from volgraph.graph.healing import HealCode
 from volgraph.volume import Volume
 
 from . import _options
@@ -42,6 +41,7 @@ from ._common import (
 )
 from .payloads import excerpts, mixed_payload
 from .positions import AS_REPLICA, IN_MIRROR, POSITIONS, REPLICAS, WITH_FOLLOWER, WITH_TRASH, Layout, Link, Subject
+from .replicators import Replicators, with_left_out
 from .restart import rebuilt
 from .runtime.loop import run
 from .runtime.network import SimNetwork, simulated
@@ -246,6 +246,10 @@ class Runner:
     outages: int = 0
     changes: int = 0
 
+    @property
+    def replicators(self) -> Replicators:
+        return Replicators.of(*self.layout.clients, *self.layout.servers.values())
+
     async def run(self, steps: Sequence[str]) -> None:
         """Run the steps and a last heal. Then restart, so that no cache hides what the bricks have stored."""
         remaining, step = enumerate([*steps, "heal", "restart", "verify"]), "start"
@@ -376,11 +380,9 @@ class Runner:
     async def _heal(self, volume: Volume, verify: bool) -> None:
         await anyio.sleep(REST_SECONDS)
         self.activity = "scrub" if verify else "heal"
-        report = await volume.heal(verify=verify)
+        report = self.replicators.of_healers(await volume.heal(verify=verify))
         if not report.clean:
-            if any(item.code is HealCode.UNSUPPORTED for item in report.failed):
-                self.hints = ["hint: implement Healable, or set is_mirror = False if the children are not replicas"]
-            elif self.subject.allowed_errors:
+            if self.subject.allowed_errors:
                 self.hints = ["hint: a replica must not refuse the changes of a heal, for which call.internal is true"]
             raise Violation("heal-converges", f"{self.activity} left {report!r}: {report.items[-1]}")
 
@@ -462,9 +464,12 @@ class MirrorStats:
     scenarios: int = 0
     outages: int = 0
     changes: int = 0
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """Maps each invariant that does not apply to the whole stack to the reason."""
 
     def __str__(self) -> str:
-        return f"{self.scenarios} scenarios passed, with {self.outages} outages and {self.changes} changes"
+        counts = f"{self.scenarios} scenarios passed, with {self.outages} outages and {self.changes} changes"
+        return with_left_out(counts, self.left_out)
 
 
 def check_in_mirror(
@@ -496,7 +501,9 @@ def check_in_mirror(
     if isinstance(positions, str) or not positions or not set(positions) <= set(SEARCHED):
         raise ValueError(f"positions={positions!r}: choose ['leg'], ['above'] or both")
     subject = Subject(factory, brick, allowed_errors=errnos_of(allowed_errors))
-    return run_scenarios(subject, positions if factory else ["leg"], _options.search(examples, seed, replay))
+    stats = run_scenarios(subject, positions if factory else ["leg"], _options.search(examples, seed, replay))
+    stats.left_out = {**stats.left_out, **Replicators.of(subject.alone()).left_out(["heal-converges"])}
+    return stats
 
 
 def run_scenarios(subject: Subject, positions: Collection[str], search: _options.Search) -> MirrorStats:
@@ -520,6 +527,8 @@ def run_scenarios(subject: Subject, positions: Collection[str], search: _options
             if not search.replay:
                 scenario, violation = _shrink(scenario, violation, attempt)
             raise _failure(subject, scenario, violation, search.seed) from violation.__cause__
+    if not stats.changes:
+        stats.left_out = {"acked-writes-kept": "no change was acknowledged"}
     return stats
 
 

@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature, unwrap
+from itertools import permutations
 from typing import Any, ClassVar, Concatenate, NoReturn, ParamSpec, TypeVar
 
 import anyio
@@ -35,6 +36,7 @@ from volgraph.volume import Volume
 from . import _options
 from ._common import CheckFailed, describe_error, made_by
 from .payloads import excerpts, payload
+from .replicators import Replicators, with_left_out
 from .runtime.loop import SimLoop
 from .runtime.network import simulated
 from .runtime.transcript import no_threads
@@ -178,6 +180,8 @@ class StackMachine(RuleBasedStateMachine):
         self._faulty: str | None = None
         """The brick that has failed on its own since the last heal."""
         self._lost_power = False
+        self._may_differ = False
+        """A replicator without a healer has met a fault. It may refuse changes, and show a failed one at any time."""
         self._needs_operator = False
         """A file in an unknown state has become a conflict or unreadable. That is allowed, and ends the run."""
         self._starts = 0
@@ -387,7 +391,7 @@ class StackMachine(RuleBasedStateMachine):
         try:
             await operation
         except OSError as error:
-            if self.healed and error.errno not in self.allowed_errors:
+            if self.healed and not self._may_differ and error.errno not in self.allowed_errors:
                 raise Violation(f"available: {self.steps[-1]} failed without any fault: {error}") from error
             for path in result:
                 self.model.pop(path, None)
@@ -441,11 +445,12 @@ class StackMachine(RuleBasedStateMachine):
             await self._start()
         await self._settle()
         await self._compare(invariant, may_fail=True, when=" before the heal")
-        report = await self.volume.heal(verify=self._lost_power)
+        report = self._replicators.of_healers(await self.volume.heal(verify=self._lost_power))
         await self._compare(invariant, when=" after the heal")
         self._needs_operator = bool(report.split_brain) and len(self.model) < len(PATHS)
         try:
-            self.model |= {path: await self._contents(path) for path in PATHS if path not in self.model}
+            if not self._may_differ:
+                self.model |= {path: await self._contents(path) for path in PATHS if path not in self.model}
         except OSError:
             self._needs_operator = True
         if self._needs_operator:
@@ -453,10 +458,18 @@ class StackMachine(RuleBasedStateMachine):
         if not report.clean:
             left = (*report.split_brain, *report.failed, *report.pending)[0]
             raise Violation(f"heal-converges: {os.fsdecode(left.path or b'?')} is not healed: {left.reason}")
-        if not self._lost_power and (differing := (await self.volume.heal(verify=True)).items):
+        if not self._lost_power:
+            await self._scrub()
+        self.healed, self._faulty, self._lost_power = True, None, False
+
+    async def _scrub(self) -> None:
+        """Raise `Violation` if replicas differ. A custom healer may copy equal ones too, so its report is no proof."""
+        replicators = self._replicators
+        if replicators.custom != replicators.without_healer:
+            return
+        if differing := replicators.of_healers(await self.volume.heal(verify=True)).items:
             path = os.fsdecode(differing[0].path or b"?")
             raise Violation(f"differences-recorded: a heal left replicas of {path} that differ")
-        self.healed, self._faulty, self._lost_power = True, None, False
 
     # --- bricks and the client ----------------------------------------------------------------------------------------
 
@@ -468,6 +481,7 @@ class StackMachine(RuleBasedStateMachine):
     def _fail(self, brick: str | None) -> list[Brick]:
         """Note that a fault begins, and return its bricks."""
         self.healed = False
+        self._may_differ = bool(self._replicators.without_healer)
         self._faulty = brick or self._faulty
         return list(self.bricks.values()) if brick is None else [self.bricks[brick]]
 
@@ -479,6 +493,7 @@ class StackMachine(RuleBasedStateMachine):
 
     async def _start(self) -> None:
         top = made_by(self.stack, [brick._new_node() for brick in self.bricks.values()])
+        self._replicators: Replicators = Replicators.of(top)
         self._starts += 1  # a new seed, or gfids would repeat
         graph, started = Graph(top, simulated(self._starts)), ReplyFuture[None]()
         self._stopping = ReplyFuture()
@@ -568,9 +583,12 @@ class StackStats:
     examples: int = 0
     steps: int = 0
     acknowledged: int = 0
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """Maps each invariant that does not apply to the whole stack to the reason."""
 
     def __str__(self) -> str:
-        return f"{self.examples} runs passed, with {self.steps} steps and {self.acknowledged} acknowledged operations"
+        counts = f"{self.examples} runs passed, with {self.steps} steps and {self.acknowledged} acknowledged operations"
+        return with_left_out(counts, self.left_out)
 
 
 def check_stack(
@@ -591,12 +609,20 @@ def check_stack(
         return checked
     program = _parse(machine, search.replay) if search.replay else None
     latest: StackMachine | None = None
+    acknowledged_rules: set[str] = set()
 
     def count() -> None:
         if latest is not None:
             checked.examples += 1
             checked.steps += len(latest.steps)
             checked.acknowledged += len(latest.acknowledged)
+            checked.left_out = latest._replicators.left_out(("differences-recorded", "heal-converges"))
+            acknowledged_rules.update(each.rule for each in latest.acknowledged)
+
+    def fixed_runs() -> Iterator[str]:
+        yield from _fixed_runs(machine.brick_names)
+        if latest is not None and latest._replicators.custom:
+            yield from _outages_in_turn(machine.brick_names)
 
     def new_machine() -> StackMachine:
         nonlocal latest
@@ -608,7 +634,7 @@ def check_stack(
 
     try:
         if program is None:
-            for text in _fixed_runs(machine.brick_names):
+            for text in fixed_runs():
                 with suppress(Unsatisfiable):  # the subclass's `assume` rules this run out
                     _replay(new_machine, _parse(machine, text), search.seed)
             settings = hypothesis.settings(SETTINGS, max_examples=search.examples, stateful_step_count=steps)
@@ -624,6 +650,9 @@ def check_stack(
         report = "\n    ".join([f"{reason}\nafter these steps:", *latest._replay_lines])
         raise CheckFailed(report, text, f"check_stack({machine.__name__}, replay={text!r})") from error
     count()
+    if program is None and acknowledged_rules <= {"fsync"}:
+        message = "available: no change was acknowledged, so nothing was checked"
+        raise CheckFailed(message, "", f"check_stack({machine.__name__}, seed={search.seed})")
     return checked
 
 
@@ -661,6 +690,13 @@ def _fixed_runs(bricks: Sequence[str]) -> Iterator[str]:
         yield f"write('/x', 300); fail_writes({brick!r}); pwrite('/x', 300, 0); heal()"
     for brick in bricks:
         yield f"write('/x', 300); write('/y', 300); disconnect({brick!r}); write('/x', 300); unlink('/y'); heal()"
+
+
+def _outages_in_turn(bricks: Sequence[str]) -> Iterator[str]:
+    """Yield runs in which a brick misses a change, and is then needed. They replace the comparison of the replicas."""
+    for stale, other in permutations(bricks, 2):
+        for fault, change in (("fail_writes", "pwrite('/x', 300, 0)"), ("disconnect", "unlink('/x')")):
+            yield f"write('/x', 300); {fault}({stale!r}); {change}; heal(); disconnect({other!r}); read()"
 
 
 Program = list[tuple[str, list[Any], dict[str, Any]]]

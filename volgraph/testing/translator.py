@@ -25,6 +25,7 @@ from .model.rules import LINKS
 from .model.runner import check_against_directory
 from .model.steps import OPERATIONS
 from .positions import AS_REPLICA, POSITIONS, WITH_CIPHER, Subject, obstacles
+from .replicators import Replicators, with_left_out
 from .simulation.consistency import check_consistency
 
 STAGES = ("contracts", "contracts-on-disk", "directory", *POSITIONS, "consistency")
@@ -49,11 +50,11 @@ class TranslatorStats:
     passed: Mapping[str, str]
     """Maps each stage that ran to a summary."""
     left_out: Mapping[str, str]
-    """Maps each stage that was skipped to the reason."""
+    """Maps each stage or invariant that was skipped to the reason."""
 
     def __str__(self) -> str:
         lines = [f"{stage}: {summary}".replace("\n", "\n  ") for stage, summary in self.passed.items()]
-        return "\n".join([*lines, *(f"skipped {stage}: {reason}" for stage, reason in self.left_out.items())])
+        return with_left_out("\n".join(lines), self.left_out)
 
 
 def check_translator(
@@ -101,6 +102,7 @@ def check_translator(
         checks = _Checks(subject, without, scratch, search._replace(replay=case))
         if search.skipped:
             return TranslatorStats(passed, left_out)
+        left_out |= Replicators.of(subject.alone()).left_out(["heal-converges"])
         for stage in [replayed] if replayed else stages:
             reason = without.get(stage, next(obstacles(subject, stage), None) if stage in POSITIONS else None)
             if reason is not None:

@@ -84,11 +84,11 @@ def test_lost_capability_is_not_compared_with_a_directory():
     assert "link" in check_translator(over(NoLinks), replay=steps).passed["directory"]
 
 
-def test_cluster_that_may_be_a_mirror_must_be_healable(tmp_path):
+def test_cluster_that_may_be_a_mirror_is_reported_as_not_healed(tmp_path):
     class Undeclared(Stripe):
         is_mirror = True
 
-    assert "is_mirror = False" in failure(**arguments(Undeclared, tmp_path), replay="leg: write /f 1").report
+    assert "heal-converges" in check_translator(**arguments(Undeclared, tmp_path), replay="leg: write /f 1").left_out
 
 
 def test_cipher_is_left_out_without_cryptography(monkeypatch):

@@ -43,6 +43,7 @@ from volgraph.translators.common.missed_changes import (
     unpack,
 )
 
+from ..replicators import is_afr
 from .contents import read
 from .harness import Broken, Chapter, FopBench, NotApplicable, Refusal, at, holds, keeps_journal, reply_lost, same
 from .xattrs import ADD, PENDING_KEY, array, stored
@@ -199,7 +200,7 @@ async def removing_or_replacing_unexpected_gfid_is_estale(bench: FopBench) -> No
 @journal()
 async def every_replica_of_mirror_stores_journal(bench: FopBench) -> None:
     """The other legs would hide the loss from the contracts above. A leg may declare that it `loses` the journal."""
-    legs = [leg for node in children_first(bench.top) if is_exclusive(node) for leg in node.children]
+    legs = [leg for node in children_first(bench.top) if is_afr(node) for leg in node.children]
     for leg in filter(keeps_journal, legs):
         directory = bench.new_gfid()
         await blame(leg, ROOT_GFID, addressed_to(directory, REMOVED), **{PENDING_KEY: NO_CHANGE})

@@ -301,6 +301,7 @@ def violations(history: History) -> list[str]:
 
 def find_violations(history: History) -> list[Violation]:
     checks = {
+        "acked-writes-kept": (writes_stay_readable,),
         "no-stale-reads": (blocks_are_linearizable, names_are_current, fops_are_linearizable),
         "sound-blame": (no_brick_blames_itself,),
         "differences-recorded": (differences_are_marked,),
@@ -338,6 +339,31 @@ def everything_is_readable(history: History) -> Iterator[str]:
     return (f"failed after the heal: {fop}" for fop in history.fops if fop.client == HEALER and fop.error)
 
 
+def writes_stay_readable(history: History) -> Iterator[str]:
+    """acked-writes-kept: once all faults have ended, a custom replicator can read each file that it must have.
+
+    For afr, heal-converges covers this by comparing the bricks.
+    """
+    if not history.tree.has_custom_replicator:
+        return
+    removals = [event for event in history.events if event.do in (Do.UNLINK, Do.RENAME) and event.tried]
+    writes = [event for event in history.events if event.do is Do.WRITE and event.acked]
+    kept = {
+        (write.name, write.block): write
+        for write in writes
+        if history.undo_from(write) == math.inf and not any(_may_remove(each, write) for each in removals)
+    }
+    for read in history.events:
+        is_absent = read.error == "ENOENT" and read.gfid is None  # `names_are_current` judges that
+        has_failed = read.client == HEALER and read.do is Do.READ and read.error and not is_absent
+        if has_failed and (write := kept.get((read.name, read.block))):
+            yield f"a read fails with {read.error} although all bricks are back, after: {write}"
+
+
+def _may_remove(removal: Event, write: Event) -> bool:
+    return write.name in (removal.name, removal.target) and not (removal.acked and removal.returned < write.called)
+
+
 def blocks_are_linearizable(history: History) -> Iterator[str]:
     """no-stale-reads: each block is a register, so an acknowledged value is read until it is overwritten.
 
@@ -355,7 +381,8 @@ def registers(history: History) -> Iterator[tuple[str, list[Operation]]]:
 
     A power loss may undo acknowledged writes. It splits the history into segments, and in the later segment the outcome
     of those writes is unknown. Reads that overlap the power loss are omitted. Without strict reads, so are reads of a
-    failed write before the heal, because another replica may not have it.
+    failed write before the heal, because another replica may not have it. The same holds for a custom replicator,
+    which may also keep an undone write on some replicas.
     """
     blocks: dict[tuple[Gfid, int], list[Event]] = {}
     for event in history.events:
@@ -373,10 +400,18 @@ def _segments(history: History, events: Sequence[Event]) -> Iterator[list[Operat
     """Yield the operations on one block for each interval between the power losses that may undo a write."""
     writes = [event for event in events if event.do is Do.WRITE and event.tried]
     failed = {event.value for event in writes if not event.acked and not history.tree.reads_strictly}
+    is_custom = history.tree.has_custom_replicator
     reads = [event for event in events if event.do is Do.READ and _is_binding(event, failed)]
     ends = sorted({history.undo_from(event) for event in writes} - {math.inf})
     for since, until in pairwise([-math.inf, *ends, math.inf]):
-        yield _segment(history, writes, reads, since, until)
+        binding = _without_uncertain(history, writes, reads, since) if is_custom else reads
+        yield _segment(history, writes, binding, since, until)
+
+
+def _without_uncertain(history: History, writes: Sequence[Event], reads: Sequence[Event], now: float) -> list[Event]:
+    """Omit the reads of writes that have failed, or that a power loss may have undone by now."""
+    uncertain = {write.value for write in writes if _effective_by(history, write, now) == linearizability.NEVER}
+    return [read for read in reads if _is_binding(read, uncertain)]
 
 
 def _segment(
@@ -560,14 +595,23 @@ def copies_are_equal(history: History) -> Iterator[str]:
         for mirror in _mirrors(history.tree)
         for child in mirror.children
     }
+    opaque = set(_opaque_bricks(history.tree))
     for name, marks in sorted(history.marks.items()):
-        if marks.keys() - left_alone.get(name, frozenset()):
+        if name not in opaque and marks.keys() - left_alone.get(name, frozenset()):
             yield f"{name} still has pending counters: {dict(marks)}"
     for name, parked in sorted(history.parked.items()):
-        if parked:
+        if parked and name not in opaque:
             yield f"{name} still has parked objects: {', '.join(gfid.text for gfid in sorted(parked))}"
     _, wrong = view(history.tree, history.images, excused)
     yield from wrong
+
+
+def _opaque_bricks(tree: Tree, is_opaque: bool = False) -> Iterator[str]:
+    """Yield the bricks whose nearest replicator is a custom one, and which may therefore stay stale."""
+    if tree.type == BRICK and is_opaque:
+        yield tree.name
+    for child in tree.children:
+        yield from _opaque_bricks(child, tree.is_custom_replicator or (is_opaque and tree.type != AFR))
 
 
 def _excused(history: History) -> dict[str, frozenset[Gfid]]:
@@ -607,7 +651,7 @@ def view(
         return images.get(tree.name, {}), []
     views = [view(child, images, excused) for child in tree.children]
     wrong = [text for _, found in views for text in found]
-    if tree.type == AFR:
+    if tree.type == AFR and not tree.has_custom_replicator:
         first, name = views[0][0], tree.children[0].name
         for child, (image, _) in zip(tree.children, views, strict=True):
             for path in sorted(set(image) | set(first)):
@@ -632,7 +676,7 @@ def one_place(tree: Tree, images: Mapping[str, Image], excused: Collection[str])
     """Yield a message for each misplaced entry of every unify in the tree, except for the paths in `excused`."""
     for child in tree.children:
         yield from one_place(child, images, excused)
-    if tree.type != UNIFY or tree.namespace is None:
+    if tree.type != UNIFY or tree.namespace is None or tree.has_custom_replicator:
         return
     names, _ = view(tree.namespace, images)
     views = [view(child, images)[0] for child in tree.children]

@@ -14,7 +14,7 @@ import anyio
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail
-from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.admin import mirrors_in
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import fresh_gfid_xdata
@@ -209,7 +209,7 @@ class PathWorker:
             case Do.LIST:
                 await self._list(gfid)
             case Do.HEAL:
-                for mirror in find_all(self._graph.nodes, SelfHealing).values():
+                for mirror in mirrors_in(self._graph.nodes).values():
                     with self._record(Do.HEAL):
                         await mirror.heal(HealRequest())
         return [gfid] if step.do in (*FIELD_CHANGES, Do.SYNC) else []

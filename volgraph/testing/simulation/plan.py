@@ -17,7 +17,9 @@ import attrs
 from volgraph.graph import Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
-from volgraph.translators.storage.memory import Keep
+from volgraph.translators.storage.memory import Keep, Memory
+
+from ..replicators import Replicators, is_custom_replicator
 
 # --- the tree of translators ------------------------------------------------------------------------------------------
 # A tree consists of afrs, unifies and translators of your own over bricks:
@@ -73,12 +75,32 @@ class Tree:
         return (each.name for each in self.nodes() if each.type == BRICK)
 
     def mirrored(self) -> Iterator[str]:
-        """Yield the names of the bricks that are direct children of an afr."""
+        """Yield the names of the bricks that are direct children of an afr or a custom replicator."""
         for below in (*self.children, *filter(None, (self.namespace,))):
             if below.type != BRICK:
                 yield from below.mirrored()
-            elif self.type == AFR:
+            elif self.type == AFR or self.is_custom_replicator:
                 yield below.name
+
+    def _unstarted(self) -> Translator:
+        """Build the whole tree in one process, to read the declarations of its nodes."""
+        servers = self.servers()
+        return build(
+            attrs.evolve(self, served=False),
+            lambda name: Memory(name) if servers[name].type == BRICK else servers[name]._unstarted(),
+        )
+
+    def replicators(self) -> Replicators:
+        return Replicators.of(self._unstarted())
+
+    @property
+    def is_custom_replicator(self) -> bool:
+        return self.make is not None and len(self.children) > 1 and is_custom_replicator(self._unstarted())
+
+    @property
+    def has_custom_replicator(self) -> bool:
+        """Whether there is one at or below this node. The bricks then do not show what the node holds."""
+        return any(each.is_custom_replicator for each in self.nodes())
 
     @property
     def reads_strictly(self) -> bool:

@@ -22,18 +22,20 @@ import anyio
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
-from volgraph.graph.admin import Membership, SelfHealing, find_all
+from volgraph.graph.admin import Healable, Membership, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 
 from .. import _common, _options
 from .._common import CheckFailed, innermost_error, quiet, replay_call
 from ..payloads import payload
+from ..replicators import with_left_out
 from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import with_arbiters_filled
 from .cluster import Cluster
 from .failover import draw_failovers, replicas_of
+from .filesystem import ENTRY_CHANGES, FIELD_CHANGES
 from .history import (
     HEALER,
     KILLED,
@@ -55,6 +57,7 @@ from .plan import (
     BRICK,
     NAMES,
     UNDONE_BY,
+    UNIFY,
     Do,
     Fault,
     Go,
@@ -89,9 +92,12 @@ class SimulationStats:
     """The number of operations that succeeded."""
     faults: Counter[str] = attrs.field(factory=Counter)
     """For each kind of fault, how many times it hit a running process."""
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """Maps each invariant that does not apply to the whole tree to the reason."""
 
     def __str__(self) -> str:
-        return f"{self.runs} runs passed, with {self.acknowledged} operations and {self.faults.total()} faults"
+        counts = f"{self.runs} runs passed, with {self.acknowledged} operations and {self.faults.total()} faults"
+        return with_left_out(counts, self.left_out)
 
 
 def check_simulation(
@@ -134,6 +140,7 @@ def check_simulation(
     first = search.seed * search.examples
     if select(host_faults) and faults is not None:
         raise ValueError("pass either faults or host_faults; draw_host_faults returns faults to add to your own")
+    succeeded: Counter[Do] = Counter()
     for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
         steps, planned = draw_plan(number, tree, host_faults, linearizable, progress)
         steps, planned = steps if workload is None else workload, planned if faults is None else faults
@@ -142,9 +149,42 @@ def check_simulation(
             if violations(history):
                 raise CheckFailed(shrunk_report(history), str(number), replay_call("check_simulation", str(number)))
         stats.runs += 1
-        stats.acknowledged += sum(event.acked for event in history.events) + sum(not fop.error for fop in history.fops)
+        succeeded += _succeeded(history)
         stats.faults += history.happened
+    if not search.replay:
+        _require_changes(tree, succeeded, search.seed)
+    stats.acknowledged, stats.left_out = succeeded.total(), _left_out(tree, succeeded, history.linearizable)
     return stats
+
+
+def _succeeded(history: History) -> Counter[Do]:
+    events, fops = history.events, history.fops
+    return Counter(event.do for event in events if event.acked) + Counter(fop.do for fop in fops if not fop.error)
+
+
+def _require_changes(tree: Tree, succeeded: Counter[Do], seed: int) -> None:
+    """Raise `CheckFailed` if the runs passed only because the tree refused all changes, or refuses any write."""
+    __tracebackhide__ = True
+    call = f"check_simulation(..., seed={seed})"
+    if not succeeded.keys() & (ENTRY_CHANGES | FIELD_CHANGES):
+        raise CheckFailed("available: no change was acknowledged, so nothing was checked", "", call)
+    if not succeeded[Do.WRITE]:
+        with quiet():
+            history = simulate(tree, [[Step(1.0, Do.CREATE, NAMES[0]), Step(1.0, Do.WRITE, NAMES[0])]])
+        if not _succeeded(history)[Do.WRITE]:
+            raise CheckFailed(f"available: a write fails without any fault: {history.events[1]}", "", call)
+
+
+def _left_out(tree: Tree, succeeded: Counter[Do], linearizable: bool) -> dict[str, str]:
+    replicators = tree.replicators()
+    left_out = replicators.left_out(("sound-blame", "differences-recorded", "heal-converges"))
+    if replicators.custom and not linearizable:
+        left_out["monotonic-reads"] = "pass linearizable=True if all clients must agree on a failed write"
+    if any(each.type == UNIFY and each.has_custom_replicator for each in tree.nodes()):
+        left_out["unify-placement"] = f"the stored format of {replicators.custom[0]} is unknown"
+    if not succeeded[Do.WRITE] and not succeeded[Do.APPEND]:
+        left_out["acked-writes-kept"] = "no write was acknowledged in these runs"
+    return left_out
 
 
 def draw_plan(
@@ -264,11 +304,11 @@ async def _path_client(cluster: Cluster, history: History, name: str, steps: Seq
 
 
 async def _heal_and_read(cluster: Cluster, history: History) -> None:
-    """Heal the afrs bottom-up until a heal makes no more progress, then read everything through the top node."""
+    """Heal the mirrors bottom-up until a heal makes no more progress, then read everything through the top node."""
     async with cluster.client(HEALER) as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
         graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
-        mirrors = find_all((node for each in graphs for node in each.nodes), SelfHealing)
+        mirrors = mirrors_in(node for each in graphs for node in each.nodes)
         await _accept_restored(mirrors, {fault.brick for fault in history.faults if fault.what is Go.ROLLBACK})
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
@@ -300,17 +340,18 @@ async def _accept_restored(mirrors: Iterable[Translator], bricks: Collection[str
                     await mirror.accept_member(member.name, join=False)
 
 
-async def _heal(mirrors: Mapping[Translator, SelfHealing], verify: bool) -> tuple[str, dict[str, frozenset[Gfid]]]:
-    """Heal each afr once.
+async def _heal(mirrors: Mapping[Translator, Healable], verify: bool) -> tuple[str, dict[str, frozenset[Gfid]]]:
+    """Heal each mirror once.
 
-    Return why something could not be healed (or ""), and for each afr the objects in split-brain and those blocked by
-    them.
+    Return why something could not be healed (or ""), and for each mirror the objects in split-brain and those blocked
+    by them.
     """
     left, split = [], {}
     for node, mirror in mirrors.items():
         with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
             try:
-                await mirror.idle()
+                if isinstance(mirror, SelfHealing):
+                    await mirror.idle()
                 report = await mirror.heal(HealRequest(verify=verify))
             except OSError as error:
                 left.append(f"{node.name}: {error}")

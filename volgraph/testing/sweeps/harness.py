@@ -13,12 +13,13 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
-from volgraph.graph.admin import SelfHealing, find_all
-from volgraph.graph.healing import HealReport
+from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
+from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 from .._common import made_by
+from ..replicators import Replicators
 from ..runtime.loop import SimLoop
 from ..runtime.network import SimClock, simulated
 from ..runtime.transcript import where
@@ -193,6 +194,21 @@ Replicate = Callable[[Sequence[Translator]], Translator]
 """A factory that creates the replicator under test over the given children."""
 HEAL_SECONDS = 60.0
 """The total time for which a healer may sleep."""
+HEAL_ROUNDS_MAX = 10
+
+
+def replicators_in(replicate: Replicate, copies: int) -> Replicators:
+    """Classify the stack that a factory builds."""
+    __tracebackhide__ = True
+    return Replicators.of(made_by(replicate, _links([MemoryStore() for _ in range(copies)], range(copies))))
+
+
+def _links(stores: Sequence[MemoryStore], reached: Collection[int]) -> list[FaultInjector]:
+    names = (chr(ord("a") + number) for number in range(len(stores)))
+    return [
+        FaultInjector(name, [Memory(f"{name}-disk", store=stores[number])], reachable=number in reached)
+        for number, name in enumerate(names)
+    ]
 
 
 class Bench:
@@ -202,9 +218,9 @@ class Bench:
         self._replicate = replicate
         self._operation = operation
         self._quorum = quorum
-        self.names = [chr(ord("a") + number) for number in range(copies)]
         self._stores = [MemoryStore() for _ in range(copies)]
         self.everyone = tuple(range(copies))
+        self.names = [link.name for link in _links(self._stores, self.everyone)]
         self._graph = open_inline(self._client(self.everyone))
         self._children = self._graph.find(FaultInjector)
         self._below = {
@@ -290,7 +306,7 @@ class Bench:
         """
         if self._changed is None:
             self.change(decide)
-            self._healer = open_inline(self._client(self.everyone))
+            self._healer = self._open_later(self.everyone)
             self._changed = Rewind(self._healer, self._stores), self.trial
         then, trial = self._changed
         then.back()
@@ -318,15 +334,35 @@ class Bench:
         for reached in readers:
             asked = (tuple(reached), self.trial.left_behind)
             if asked not in self._read:
-                with opened_inline(self._client(reached)) as graph:
-                    self._read[asked] = self._read_value(graph.top)
-            who = "a new client of " + ", ".join(self.names[child] for child in reached)
-            self.trial.readings = [*self.trial.readings, (who, self._read[asked])]
+                self._read[asked] = self._read_as_new_client(reached)
+            self.trial.readings = [*self.trial.readings, (self._reader_name(reached), self._read[asked])]
+
+    def _read_as_new_client(self, reached: Sequence[int]) -> Value | OSError:
+        with self._opened_later(reached) as graph:
+            return self._read_value(graph.top)
+
+    def _reader_name(self, reached: Sequence[int], kind: str = "a new client") -> str:
+        return f"{kind} of {', '.join(self.names[child] for child in reached)}"
+
+    def _open_later(self, reached: Sequence[int]) -> Graph:
+        """Start a client after the change."""
+        return open_inline(self._client(reached))
+
+    @contextmanager
+    def _opened_later(self, reached: Sequence[int]) -> Iterator[Graph]:
+        graph = self._open_later(reached)
+        try:
+            yield graph
+        finally:
+            close_inline(graph)
+
+    def _run_heal(self, graph: Graph) -> str:
+        return _healed(graph, _heal)
 
     def disturbed_heal(self, decide: Decide) -> None:
         """Heal under faults with a new client, and then read through it. Call `changed` first."""
         with self._faults(self._healer, decide):
-            error = _healed(self._healer)
+            error = self._run_heal(self._healer)
         self._observe(self._healer)
         if not error and any(self.trial.marks):
             self.trial.false_report = "it reported success and left pending counters"
@@ -336,18 +372,14 @@ class Bench:
     def heal(self) -> None:
         """Heal without faults, with a new client."""
         trial = self.trial
-        with opened_inline(self._client(self.everyone)) as graph:
-            trial.heal_error = _healed(graph)
+        with self._opened_later(self.everyone) as graph:
+            trial.heal_error = self._run_heal(graph)
             trial.healed_value = self._read_value(graph.top)
             trial.healed_images, trial.healed_marks = self._on_disks()
 
     def _client(self, reached: Collection[int]) -> Translator:
         """Return a new replicator that can reach only the given children."""
-        children = []
-        for number, name in enumerate(self.names):
-            disk = Memory(f"{name}-disk", store=self._stores[number])
-            children.append(FaultInjector(name, [disk], reachable=number in reached))
-        top = made_by(self._replicate, children)
+        top = made_by(self._replicate, _links(self._stores, reached))
         for mirror in find_all(children_first(top), SelfHealing).values():
             mirror.disable_auto_heal()  # it needs a loop; the sweep heals after inspecting the bricks
         return top
@@ -385,6 +417,70 @@ class Bench:
             return error
 
 
+class BlackBoxBench(Bench):
+    """A bench for a stack whose stored format is unknown. It records only what clients read.
+
+    A read may repair the bricks, and so hide a stale replica from later readers. Each new client therefore reads twice:
+    from the bricks as the faults have left them, and after the clients before it.
+    """
+
+    _unread: Rewind
+    """The bricks before the first read."""
+    _missed: Rewind | None = None
+    """The same for the change of `changed`."""
+    _later_clients = 0
+
+    def change(self, decide: Decide, readers: Collection[Sequence[int]] = ()) -> None:
+        self._later_clients = 0
+        super().change(decide, readers)
+
+    def changed(self, decide: Decide) -> None:
+        super().changed(decide)
+        self._later_clients = 1
+        if self._missed is None:
+            self._missed = self._unread
+        self._missed.back()
+
+    def read(self, readers: Collection[Sequence[int]]) -> None:
+        trial, current = self.trial, Rewind(self._stores)
+        first = []
+        for reached in readers:
+            self._unread.back()
+            first.append((self._reader_name(reached), self._read_as_new_client(reached)))
+        current.back()
+        later = [(self._reader_name(each, "a later client"), self._read_as_new_client(each)) for each in readers]
+        trial.first_readings, trial.readings = first, [*trial.readings, *later]
+
+    def _open_later(self, reached: Sequence[int]) -> Graph:
+        """A repair may draw gfids and timestamps, so each client gets its own seed and a later time."""
+        self._later_clients += 1
+        graph = open_inline(self._client(reached), simulated(self._later_clients))
+        assert isinstance(graph.seams.clock, ManualClock)
+        graph.seams.clock.skew_seconds = self._later_clients * HEAL_SECONDS
+        return graph
+
+    def _run_heal(self, graph: Graph) -> str:
+        return _healed(graph, _heal_mirrors) if mirrors_in(graph.nodes) else ""
+
+    def disturbed_heal(self, decide: Decide) -> None:
+        """Inject the faults into a read as well, which is the only repair of a replicator without a healer."""
+        with self._faults(self._healer, decide):
+            self._run_heal(self._healer)
+            self.trial.readings = [("the repairing client", self._read_value(self._healer.top))]
+        self._observe(self._healer)
+        close_inline(self._healer)
+
+    def _observe(self, graph: Graph) -> None:
+        super()._observe(graph)
+        self._unread = Rewind(self._stores)
+
+    def _held(self, graph: Graph) -> list[Value]:
+        return []
+
+    def _on_disks(self) -> tuple[Sequence[Image], Sequence[Marks]]:
+        return [store.image() for store in self._stores], []
+
+
 def _fingerprint(store: MemoryStore) -> object:
     """Return a store's state, except for timestamps and open fds. Stores with equal fingerprints reply alike."""
     objects = [
@@ -408,7 +504,7 @@ def _catch_up(children: Sequence[FaultInjector]) -> None:
         child.catch_up()
 
 
-def _healed(graph: Graph) -> str:
+def _healed(graph: Graph, heal: Callable[[Graph], Awaitable[str]]) -> str:
     """Run a heal, and return why it did not finish cleanly, or "" if it did.
 
     A healer yields to other tasks, so it needs an event loop. Each heal gets a new one, so that the task order is
@@ -417,16 +513,31 @@ def _healed(graph: Graph) -> str:
     assert isinstance(graph.seams.clock, ManualClock)
     graph.seams.clock.allow_sleep(HEAL_SECONDS)
     with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` would cost as much as a typical heal
-        healed = loop.run_until_complete(_heal(graph))
+        healed = loop.run_until_complete(heal(graph))
         assert not asyncio.all_tasks(loop), "a heal has left tasks behind"
         return healed
+
+
+async def _heal_mirrors(graph: Graph) -> str:
+    """Like `_heal`, through `Healable`, which may need several calls."""
+    for mirror in mirrors_in(graph.nodes).values():
+        for _ in range(HEAL_ROUNDS_MAX):
+            try:
+                report = await mirror.heal(HealRequest())
+            except OSError as error:
+                return str(error)
+            if not report.healed:
+                break
+        if not report.clean:
+            return str(report)
+    return ""
 
 
 async def _heal(graph: Graph) -> str:
     """Heal bottom-up, because a replicator's replicas must be equal before the one above it compares them."""
     for node in graph.nodes:
         heal: Callable[[], Awaitable[HealReport]] | None = getattr(node, "heal", None)
-        if heal is None:
+        if heal is None or isinstance(node, Healable):  # the latter is no afr, and its `heal` takes a request
             continue
         try:
             report = await heal()

@@ -75,7 +75,7 @@ class Trial:
     error: OSError | None = None
     """The error that the caller got, or None on success."""
     held: Sequence[Value] = ()
-    """The value that each child holds for the changed object."""
+    """The value that each child holds for the changed object. Empty if the stored format is unknown."""
     images: Sequence[Image] = ()
     marks: Sequence[Marks] = ()
     owing: frozenset[int] = frozenset()
@@ -96,6 +96,8 @@ class Trial:
     healed_marks: Sequence[Marks] = ()
     read_owners: frozenset[bytes] = frozenset()
     """The lock owners in `moments` that first appear after the change, in the read while a reply is outstanding."""
+    first_readings: Sequence[tuple[str, Value | OSError]] = ()
+    """The reads of new clients that each found the bricks as the faults had left them, before any read repair."""
 
     @property
     def acked(self) -> bool:
@@ -110,6 +112,7 @@ class Trial:
     def ends_like(self, other: Trial) -> None:
         """Reuse the new clients' reads and the heal results of a trial that left the bricks in the same state."""
         self.readings = [*self.readings, *other.readings[1:]]
+        self.first_readings = other.first_readings
         self.heal_error, self.healed_value = other.heal_error, other.healed_value
         self.healed_images, self.healed_marks = other.healed_images, other.healed_marks
 
@@ -151,10 +154,16 @@ def acked_is_kept(trial: Trial) -> Iterator[str]:
 
     It may be unreadable if the replicas are `torn`, or if every child that has the change is blamed or has a late reply
     outstanding. A change that must fail never succeeds.
+
+    If the stored format is unknown, a client that reaches all bricks must read the change, at the latest after a heal.
     """
     if trial.refusal and trial.error is None:
         yield "a change that had to fail was acknowledged"
     if not trial.acked:
+        return
+    if not trial.held:
+        if isinstance(trial.healed_value, OSError):
+            yield f"a new client of all bricks cannot read the acknowledged change: {trial.healed_value}"
         return
     having = {child for child in trial.trusted if trial.held[child] == trial.after}
     if not having:
@@ -178,7 +187,7 @@ def reads_are_current(trial: Trial) -> Iterator[str]:
 
     After a failed change it may return the old value, the new one or an intermediate one.
     """
-    for who, seen in trial.readings:
+    for who, seen in (*trial.first_readings, *trial.readings):
         if not isinstance(seen, OSError) and seen not in trial.possible:
             yield f"{who} read {_instead_of(seen, trial.possible[0])}"
 
@@ -312,7 +321,7 @@ def healing_converges(trial: Trial) -> Iterator[str]:
         yield f"the heal left work: {trial.heal_error}"
     if not trial.healed_images:
         return
-    for child, image in enumerate(trial.healed_images):
+    for child, image in enumerate(trial.healed_images if trial.held else ()):
         if image != trial.healed_images[0]:
             yield f"{trial.children[child]} still differs from {trial.children[0]}"
     for child, marks in enumerate(trial.healed_marks):

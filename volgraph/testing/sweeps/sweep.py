@@ -25,7 +25,9 @@ import attrs
 
 from .. import _options
 from .._common import CheckFailed, replay_call
-from .harness import Bench, Replicate
+from ..replicators import AFR_INVARIANTS, with_left_out
+from ..runtime.loop import outside_loop
+from .harness import Bench, BlackBoxBench, Replicate, replicators_in
 from .injection import (
     LATE,
     OK,
@@ -162,6 +164,12 @@ LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
 
 An unlock is never rejected. Such replicators unlock between two changes, and the second would block on the leaked lock.
 """
+BLACK_BOX_FATES: Mapping[Phase, Sequence[Fate]] = {
+    **EVERYWHERE,
+    Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST),
+    Phase.OUTSIDE: (OK, REQUEST_LOST),
+}
+"""The fates for a custom replicator, which may query its replicas during a change, and take a lock repeatedly."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
 AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
 STORAGE_INVARIANTS = ("acked-writes-kept", "sound-blame")
@@ -230,6 +238,8 @@ class SweepReport:
     seconds: float = 0.0
     _tried: set[tuple[Fate, ...]] = attrs.field(factory=set, repr=False)
     search: str = "check_faults"
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """Maps each invariant that does not apply to this stack to the reason."""
 
     def add(self, trial: Trial, wrongs: Sequence[tuple[str, str]], fates: Sequence[Fate]) -> None:
         if self.drawn:
@@ -274,7 +284,7 @@ class SweepReport:
 
     def __str__(self) -> str:
         shown = [f"{_describe(each)}\n    replay: {each[0].replay}" for each in self.simplest[:SHOWN]]
-        return "\n".join([self.summary, *shown, *explained(self.broken)])
+        return "\n".join([with_left_out(self.summary, self.left_out), *shown, *explained(self.broken)])
 
 
 def check_faults(
@@ -283,9 +293,9 @@ def check_faults(
     copies: int = 2,
     *,
     quorum: Quorum | None = None,
-    fates: Mapping[Phase, Sequence[Fate]] = EVERYWHERE,
+    fates: Mapping[Phase, Sequence[Fate]] | None = None,
     faults_max: int | None = 2,
-    invariants: Collection[str] = WITHOUT_STRICT_READS,
+    invariants: Collection[str] | None = None,
     examples: int | None = None,
     seed: int = 0,
     replay: str | None = None,
@@ -295,17 +305,21 @@ def check_faults(
         testing.check_faults(lambda bricks: Afr("mirror", bricks), testing.APPEND, copies=3)
 
     After each schedule the bricks are read, healed and compared. Raise `CheckFailed` with the violating schedule that
-    has the fewest faults.
+    has the fewest faults. A replicator other than afr is judged only by what clients read.
 
     - `faults_max` limits the faults per schedule. None means no limit.
     - `examples` runs that many random schedules, selected by `seed`, instead of all.
     - `fates` lists the possible fates for each phase, the fault-free one first.
     - `quorum` must match the stack's own rule. The default is any child for two replicas, and a majority for more.
-    - `invariants` names those to check. By default that is all except `monotonic-reads`, which needs `strict-reads`.
+      For a replicator other than afr, the default is to read from every subset of the bricks.
+    - `invariants` names those to check. By default that is all that apply to the stack, except `monotonic-reads`, which
+      needs `strict-reads`.
     """
     __tracebackhide__ = True
-    run = partial(sweep, factory, operation, copies, quorum=quorum, fates=fates, invariants=invariants)
-    return _checked(run, faults_max, examples, seed, replay)
+    scope = _Scope.of(factory, operation, copies, invariants, WITHOUT_STRICT_READS)
+    if fates is None:
+        fates = BLACK_BOX_FATES if scope.black_box else EVERYWHERE
+    return _checked(partial(sweep, quorum=quorum, fates=fates), scope, faults_max, examples, seed, replay)
 
 
 def check_heal_faults(
@@ -315,7 +329,7 @@ def check_heal_faults(
     *,
     quorum: Quorum | None = None,
     faults_max: int | None = 1,
-    invariants: Collection[str] = AFTER_HEAL,
+    invariants: Collection[str] | None = None,
     examples: int | None = None,
     seed: int = 0,
     replay: str | None = None,
@@ -323,15 +337,52 @@ def check_heal_faults(
     """Like `check_faults`, but the last replica misses the change, and the faults are injected into the heal.
 
     That heal may fail. Whatever it leaves unhealed must be recorded, must not be read, and must be repaired by the
-    next heal.
+    next heal. For a replicator other than afr, the faults also hit a read, which may be its only way to repair.
     """
     __tracebackhide__ = True
-    run = partial(sweep_heal, factory, operation, copies, quorum=quorum, invariants=invariants)
-    return _checked(run, faults_max, examples, seed, replay)
+    scope = _Scope.of(factory, operation, copies, invariants, AFTER_HEAL)
+    return _checked(partial(sweep_heal, quorum=quorum), scope, faults_max, examples, seed, replay)
+
+
+@attrs.frozen
+class _Scope:
+    """The stack and the change under test, and the invariants that apply to them."""
+
+    factory: Replicate
+    operation: Operation
+    copies: int
+    invariants: Collection[str]
+    left_out: Mapping[str, str]
+    black_box: bool
+
+    @classmethod
+    def of(
+        cls, factory: Replicate, operation: Operation, copies: int, named: Collection[str] | None, usual: Sequence[str]
+    ) -> _Scope:
+        """A caller who names one of afr's invariants states that the stack uses afr's format."""
+        __tracebackhide__ = True
+        replicators = replicators_in(factory, copies)
+        if replicators.only_afr or set(named or ()).intersection(AFR_INVARIANTS):
+            return cls(factory, operation, copies, usual if named is None else named, {}, black_box=False)
+        wanted = dict.fromkeys(("acked-writes-kept", *usual) if named is None else named)
+        left_out = replicators.left_out(wanted)
+        return cls(factory, operation, copies, [n for n in wanted if n not in left_out], left_out, black_box=True)
+
+    def run(self, search: Callable[..., SweepReport], **schedules: object) -> SweepReport:
+        __tracebackhide__ = True
+        stack = self.factory, self.operation, self.copies
+        report = search(*stack, invariants=self.invariants, black_box=self.black_box, **schedules)
+        report.left_out = self.left_out
+        return report
 
 
 def _checked(
-    run: Callable[..., SweepReport], faults_max: int | None, examples: int | None, seed: int, replay: str | None
+    run: Callable[..., SweepReport],
+    scope: _Scope,
+    faults_max: int | None,
+    examples: int | None,
+    seed: int,
+    replay: str | None,
 ) -> SweepReport:
     """Run a sweep, and raise its simplest violation. The option --volgraph-examples applies only to a random sample."""
     __tracebackhide__ = True
@@ -341,14 +392,20 @@ def _checked(
     if not all(map(FATE.fullmatch, search.replay.split())):
         raise ValueError(f"replay: {search.replay!r} is not a schedule such as 'OK OK REQUEST_LOST'")
     drawn = 0 if examples is None or search.replay else search.examples
-    report = run(faults_max=faults_max, drawn=drawn, seed=search.seed, given=search.replay.split() or None)
+    report = scope.run(run, faults_max=faults_max, drawn=drawn, seed=search.seed, given=search.replay.split() or None)
     if not report.violations:
+        if not report.acked and not scope.run(sweep, given=()).acked:
+            message = f"available: {scope.operation.name} fails without any fault, so nothing was checked"
+            raise CheckFailed(message, "OK", replay_call(report.search, "OK"))
+        if not report.acked:
+            report.left_out = {**report.left_out, "acked-writes-kept": "the change failed in each of these schedules"}
         return report
     violations = report.simplest[0]
     lines = [report.summary, _describe(violations), *explained(each.invariant for each in violations)]
     raise CheckFailed("\n".join(lines), _text(violations[0].schedule), violations[0].replay)
 
 
+@outside_loop()
 def sweep(
     factory: Replicate,
     operation: Operation = WRITEV,
@@ -363,6 +420,7 @@ def sweep(
     part: tuple[int, int] = (0, 1),
     invariants: Collection[str] = tuple(INVARIANTS),
     stop_at_first: bool = False,
+    black_box: bool = False,
 ) -> SweepReport:
     """Run `operation` under every fault schedule, and return a report.
 
@@ -370,10 +428,11 @@ def sweep(
     shard of the schedules (see `Every`). `given` is a single schedule to replay.
 
     `fates` lists the possible fates for each phase, the fault-free one first. `quorum` must match the replicator's own
-    rule; the default is any child for two replicas, and a majority for more.
+    rule; the default is any child for two replicas, and a majority for more. `black_box` selects `BlackBoxBench`.
     """
     __tracebackhide__ = True
     _validate_operation(operation)
+    overlapping = _informed_readers(quorum, copies, black_box)
     quorum = quorum or _usual_quorum(copies)
     _refuse_unknown(invariants)
     if operation.locks_again:
@@ -384,8 +443,7 @@ def sweep(
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
     seen: dict[object, Trial] = {}
-    bench = _bench(factory, operation, copies, quorum, invariants)
-    overlapping = quorums(quorum, copies) if intersecting(quorum, copies) else []
+    bench = _bench(factory, operation, copies, quorum, invariants, black_box)
     for _ in schedules.runs():
         met: list[Fate] = []
         bench.change(_deciding(schedules, lambda moment: fates.get(moment.phase, (OK,)), met), overlapping)
@@ -395,7 +453,7 @@ def sweep(
             bench.trial.ends_like(seen[left])
         else:
             bench.read(overlapping if every_quorum_knows else [bench.everyone])
-            if "heal-converges" in invariants:
+            if black_box or "heal-converges" in invariants:
                 bench.heal()
             seen[left] = bench.trial
         wrongs = broken_by(bench.trial, invariants)
@@ -407,6 +465,7 @@ def sweep(
     return _ended(report, len(seen), started)
 
 
+@outside_loop()
 def sweep_heal(
     factory: Replicate,
     operation: Operation = WRITEV,
@@ -420,6 +479,7 @@ def sweep_heal(
     part: tuple[int, int] = (0, 1),
     invariants: Collection[str] = AFTER_HEAL,
     stop_at_first: bool = False,
+    black_box: bool = False,
 ) -> SweepReport:
     """Make the last child miss a change, inject each fault at each fop of the heal, then heal again without faults.
 
@@ -428,12 +488,13 @@ def sweep_heal(
     """
     __tracebackhide__ = True
     _validate_operation(operation)
+    readers = _informed_readers(quorum, copies, black_box) if black_box else []
     quorum = quorum or _usual_quorum(copies)
     _refuse_unknown(invariants)
     report = SweepReport(f"heal of {operation.name}", copies, drawn, search="check_heal_faults")
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
-    bench = _bench(factory, operation, copies, quorum, invariants)
+    bench = _bench(factory, operation, copies, quorum, invariants, black_box)
     seen: dict[object, Trial] = {}
     for _ in schedules.runs():
         met: list[Fate] = []
@@ -443,7 +504,7 @@ def sweep_heal(
         if left in seen:
             bench.trial.ends_like(seen[left])
         else:
-            bench.read([bench.everyone])
+            bench.read(readers or [bench.everyone])
             bench.heal()
             seen[left] = bench.trial
         report.add(bench.trial, broken_by(bench.trial, invariants), met)
@@ -464,9 +525,13 @@ def _refuse_unknown(invariants: Collection[str]) -> None:
         raise ValueError(f"invariants: there is no {min(unknown)!r}; choose from {', '.join(INVARIANTS)}")
 
 
-def _bench(factory: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]) -> Bench:
+def _bench(
+    factory: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str], black_box: bool
+) -> Bench:
     """Return a `Bench`. Raise `ValueError` if the translator's storage format would cause false violations."""
     __tracebackhide__ = True
+    if black_box:
+        return BlackBoxBench(factory, operation, copies, quorum)
     bench = Bench(factory, operation, copies, quorum)
     if any(name in invariants for name in STORAGE_INVARIANTS) and not bench.learn_stored_encoding():
         raise ValueError(
@@ -502,6 +567,14 @@ def _without_errors(fates: Sequence[Fate]) -> Sequence[Fate]:
 
 def _usual_quorum(copies: int) -> Quorum:
     return any_child if copies <= 2 else Majority(copies)
+
+
+def _informed_readers(quorum: Quorum | None, copies: int, black_box: bool) -> list[tuple[int, ...]]:
+    """Return the groups of bricks from which a client must read an acknowledged change, or get an error."""
+    if quorum is None and black_box:
+        return quorums(any_child, copies)
+    quorum = quorum or _usual_quorum(copies)
+    return quorums(quorum, copies) if intersecting(quorum, copies) else []
 
 
 def _schedules(

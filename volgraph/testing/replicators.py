@@ -1,0 +1,80 @@
+"""What the checks may assume about the replication in a stack.
+
+Only afr is known to store equal files and a changelog on its bricks. Any other replicator is *custom*: it is judged by
+what its callers observe, and healed only if it is `Healable`. A check lists what it omits in its result's `left_out`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import attrs
+
+from volgraph.graph import Assumption, Translator, children_first
+from volgraph.graph.admin import Healable, Replicating
+from volgraph.graph.healing import HealCode, HealReport
+from volgraph.graph.placement import placement_of
+from volgraph.graph.translator import implementation_of
+
+AFR_INVARIANTS = (
+    "quorum-in-every-phase",
+    "sound-blame",
+    "differences-recorded",
+    "split-brain-not-read",
+    "stragglers-fenced",
+)
+"""The invariants of afr's transactions and changelog."""
+
+
+def is_afr(node: Translator) -> bool:
+    """Return whether the node declares that it keeps afr's pending counters."""
+    return implementation_of(node, Replicating) is not None
+
+
+def is_custom_replicator(node: Translator) -> bool:
+    return len(node.children) > 1 and Assumption.NO_MIRROR in placement_of(node).breaks and not is_afr(node)
+
+
+@attrs.frozen
+class Replicators:
+    """The names of the replicating nodes of a stack."""
+
+    afr: tuple[str, ...]
+    custom: tuple[str, ...]
+    without_healer: tuple[str, ...]
+
+    @classmethod
+    def of(cls, *tops: Translator) -> Replicators:
+        """Classify the nodes of these stacks, which need not be started."""
+        nodes = [node for top in tops for node in children_first(top)]
+        custom = [*filter(is_custom_replicator, nodes)]
+        return cls(
+            tuple(node.name for node in nodes if is_afr(node)),
+            tuple(node.name for node in custom),
+            tuple(node.name for node in custom if implementation_of(node, Healable) is None),
+        )
+
+    @property
+    def only_afr(self) -> bool:
+        return bool(self.afr) and not self.custom
+
+    def left_out(self, invariants: Iterable[str]) -> dict[str, str]:
+        """Return those of a check's invariants that do not apply to the whole stack, with the reasons."""
+        reasons: dict[str, str] = {}
+        if not self.only_afr:
+            reason = f"{self.custom[0]} is not cluster/afr" if self.custom else "the stack has no cluster/afr"
+            reasons = dict.fromkeys(AFR_INVARIANTS, reason)
+        if self.without_healer:
+            reasons["heal-converges"] = f"{self.without_healer[0]} does not implement Healable"
+        return {name: reasons[name] for name in invariants if name in reasons}
+
+    def of_healers(self, report: HealReport) -> HealReport:
+        """Return the report of a volume's heal, without the items that only state that a node has no healer."""
+        if not self.without_healer:
+            return report
+        return attrs.evolve(report, failed=[item for item in report.failed if item.code is not HealCode.UNSUPPORTED])
+
+
+def with_left_out(summary: str, left_out: Mapping[str, str]) -> str:
+    """Return the text of a check's result."""
+    return "\n".join(filter(None, [summary, *(f"skipped {name}: {reason}" for name, reason in left_out.items())]))
