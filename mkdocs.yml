@@ -40,6 +40,7 @@ nav:
           - upgrading.md
       - What to expect:
           - guide/guarantees.md
+          - guide/rehearse.md
           - limits.md
           - Security: repository/SECURITY.md
           - Benchmarks: repository/benchmarks/README.md

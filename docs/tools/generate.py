@@ -63,6 +63,10 @@ EXIT_CONDITIONS = {
     "explain": ("the description was printed", None),
     "new": ("the package was created", "it could not be written"),
     "convert": ("every mirror has the mode of the spec", "one is in use, unhealthy or could not be converted"),
+    "rehearse": (
+        "the results were printed, whatever they are",
+        "the spec is invalid, accepts no write, or has a plugin that was not allowed",
+    ),
     "keygen": ("the key file was created", "it exists or could not be written"),
     "ls": ("every path was listed", "one could not be"),
     "tree": ("every directory was listed", "one could not be"),

@@ -15,12 +15,13 @@ from ..logs import best_effort, get_logger
 
 log = get_logger("network")
 
+USER_TIMEOUT_SECONDS = 42
 OPTIONS = (
     (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
     (socket.IPPROTO_TCP, "TCP_KEEPIDLE", 20),
     (socket.IPPROTO_TCP, "TCP_KEEPINTVL", 2),
     (socket.IPPROTO_TCP, "TCP_KEEPCNT", 9),
-    (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", 42_000),
+    (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", USER_TIMEOUT_SECONDS * 1000),
     (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
 )
 

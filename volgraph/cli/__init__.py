@@ -26,6 +26,7 @@ GROUPS = {
         "check": Command("spec", "validate specs without opening their volumes"),
         "show": Command("spec", "draw the graph of a spec, or print it in another format"),
         "explain": Command("spec", "list the translator types, or describe one and its options"),
+        "rehearse": Command("rehearse", "simulate failures, and show what a spec survives"),
         "convert": Command("convert", "convert a mirror to or from strict-writes, as its spec says"),
         "keygen": Command("keygen", "create a key file for encryption"),
     },

@@ -19,6 +19,7 @@ Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Nam
 - `model`: differential testing against a plain directory.
 - `sweeps`: one replicated change under every fault schedule.
 - `simulation`: clients and disks under virtual time, and checks of their history.
+- `rehearsal`: `rehearse`, which reports the failures that a spec survives.
 - `crash`: the states in which a power loss may leave a disk.
 - `runtime`: virtual time and a simulated network.
 - `plugin`, `mirror`: the pytest plugin and its fixtures.
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
     from .machine import StackMachine, StackStats, check_stack
     from .model.runner import check_against_directory
     from .payloads import payload
+    from .rehearsal.report import Rehearsal
+    from .rehearsal.search import rehearse
     from .runtime.loop import run
     from .runtime.network import SimNetwork, simulated
     from .runtime.transcript import SimDeadlock, SimLivelock
@@ -96,6 +99,8 @@ _HOMES = {
     **dict.fromkeys(("StackMachine", "StackStats", "check_stack"), ".machine"),
     "check_against_directory": ".model.runner",
     "payload": ".payloads",
+    "Rehearsal": ".rehearsal.report",
+    "rehearse": ".rehearsal.search",
     "run": ".runtime.loop",
     **dict.fromkeys(("SimNetwork", "simulated"), ".runtime.network"),
     **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".runtime.transcript"),
@@ -138,6 +143,7 @@ __all__ = [
     "Hunted",
     "MirrorStats",
     "Phase",
+    "Rehearsal",
     "SimDeadlock",
     "SimLivelock",
     "SimNetwork",
@@ -180,6 +186,7 @@ __all__ = [
     "node",
     "payload",
     "play",
+    "rehearse",
     "run",
     "scenes",
     "served",

@@ -27,6 +27,7 @@ SERVED = POSIX + "volume s\n  type protocol/server\n  option listen-port 0\n  su
 COMMANDS = {
     "check": ["{spec}"],
     "show": ["{spec}"],
+    "rehearse": ["{spec}"],
     "ls": ["{spec}"],
     "tree": ["{spec}"],
     "df": ["{spec}"],
@@ -52,7 +53,7 @@ COMMANDS = {
     "mv": ["{spec}:/f", "{spec}:/g"],
     "cp": ["{spec}:/f", "out"],
 }
-OPENING = [name for name in COMMANDS if name not in ("check", "show", "convert")]
+OPENING = [name for name in COMMANDS if name not in ("check", "show", "rehearse", "convert")]
 PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal", "scrub", "versions"]
 OTHERS = {"init", "completion", "keygen", "restore", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
 OTHERS |= {"watch"}

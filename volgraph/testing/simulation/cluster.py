@@ -42,7 +42,7 @@ from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, Memo
 from volgraph.translators.storage.memory import Fault as Failing
 
 from ..runtime.loop import call_later, now
-from ..runtime.network import SimClock, SimNetwork, simulated
+from ..runtime.network import PATIENCE_SECONDS, SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
 from .filesystem import StoredCopy
 from .history import BrickState
@@ -144,7 +144,8 @@ class Write(NamedTuple):
     """The server's id of the connection, which ends in the peer's address."""
 
     def is_from(self, host: str) -> bool:
-        return f"/{host}:" in self.client
+        """A write that came through no server is from the only client."""
+        return f"/{host}:" in self.client or "/" not in self.client
 
 
 @attrs.define(eq=False)
@@ -189,8 +190,7 @@ class BrickHost:
         """Serve until `kill` or `stop`."""
         self._stop, self._stopped = ReplyFuture(), ReplyFuture()
         self.node = Memory(self.name, store=self.store)
-        if self.writes is not None:
-            intercept(self.node, partial(self._recording, self.writes))
+        self.record_writes(self.node)
         intercept(self.node, self._with_faults)
         self.fill(self.full)
         try:
@@ -200,6 +200,10 @@ class BrickHost:
         finally:
             self.node = None
             self._stopped.resolve(None)
+
+    def record_writes(self, brick: Memory) -> None:
+        if self.writes is not None:
+            intercept(brick, partial(self._recording, self.writes))
 
     def _recording(self, writes: list[Write], fops: FopTable) -> FopTable:
         def record(name: str, call: Call, /, *args: Any, **kwargs: Any) -> Any:
@@ -348,10 +352,11 @@ class Cluster:
 
     link_options: Mapping[str, Any] = MappingProxyType({})
     """The options of every protocol/client."""
+    patience = PATIENCE_SECONDS
 
     def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
         self.tree = tree
-        self.network = SimNetwork(seed)
+        self.network = SimNetwork(seed, patience=self.patience)
         self.seed = seed
         self._tasks = tasks
         self.hosts = {
@@ -405,10 +410,14 @@ class Cluster:
         return link
 
     def graph(self, host: str, top: Translator) -> Graph:
+        return Graph(top, self.client_seams(host))
+
+    def client_seams(self, host: str) -> Seams:
+        """Return the seams of a new client process."""
         seams = simulated(self.seed, host, self.network)
         seams.random = random.Random(f"{self.seed}/{host}/{next(self._incarnations)}")
         seams.clock = self._client_clocks[host]
-        return Graph(top, seams)
+        return seams
 
     def _build_served(self, top: Tree) -> Translator:
         return build(attrs.evolve(top, served=False), partial(self._link, top.name))

@@ -136,7 +136,7 @@ class Played:
 
 
 @attrs.define(eq=False)
-class _Client:
+class StoreClient:
     graphs: Sequence[Graph]
     store: Store
 
@@ -150,15 +150,19 @@ class _Client:
 class Stage(Cluster):
     """A cluster that plays a scene. Each client has its own store."""
 
+    last_tries = LAST_TRIES
+
     def __init__(
         self,
-        copies: int,
+        disks: int | Sequence[str],
         seed: int,
         tasks: anyio.abc.TaskGroup,
         factory: Factory | None,
         store: MakesStore,
     ) -> None:
-        super().__init__(Tree("disks", AFR, tuple(map(brick, DISKS[:copies]))), seed, tasks)
+        """`disks` is their number or their names."""
+        names = DISKS[:disks] if isinstance(disks, int) else disks
+        super().__init__(Tree("disks", AFR, tuple(map(brick, names))), seed, tasks)
         self.factory = factory
         self.store = store
         self.strict = True
@@ -172,7 +176,7 @@ class Stage(Cluster):
         return self._store(host)
 
     @asynccontextmanager
-    async def _store(self, host: str) -> AsyncIterator[_Client]:
+    async def _store(self, host: str) -> AsyncIterator[StoreClient]:
         disks: list[Translator] = [to_brick(name) for name in self.hosts]
         async with AsyncExitStack() as running:
             graphs = []
@@ -180,7 +184,7 @@ class Stage(Cluster):
                 intercept(top, lambda fops: {"fsync": partial(self._syncs[host].call, fops["fsync"])})
                 graphs.append(await running.enter_async_context(self.graph(host, top)))
                 self.strict = self.strict and all(getattr(node, "strict_reads", True) for node in graphs[-1].nodes)
-            yield _Client(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
+            yield StoreClient(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
 
     async def play(self, scene: Sequence[Line]) -> Played:
         work = _with_values(scene)
@@ -215,7 +219,7 @@ class Stage(Cluster):
                     await _operate(store, done[-1])
 
     async def _final_read(self, store: Any, key: str) -> Done:
-        for _ in range(LAST_TRIES):
+        for _ in range(self.last_tries):
             operation = Done(LAST, "get", key, anyio.current_time())
             await _operate(store, operation)
             if not operation.error or operation.fault:
@@ -259,9 +263,12 @@ class Stage(Cluster):
                     self.power_losses.append(anyio.current_time())
                 await self._inject(fault)
 
+    def _disk_reader(self, name: str) -> Translator:
+        return to_brick(name)
+
     async def _summarize_disk(self, name: str, values: Sequence[str]) -> str:
         """Return a summary of the files on one disk."""
-        async with self.graph("looks", to_brick(name)) as graph:
+        async with self.graph("looks", self._disk_reader(name)) as graph:
             await graph.up(CONNECT_SECONDS)
             volume = Volume(graph, umask=0o022)
             shown = [await _summary(volume, each, values) for each in sorted(await volume.listdir("/"))]

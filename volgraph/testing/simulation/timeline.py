@@ -13,6 +13,7 @@ from .stage import Played
 EVENT_LABELS = {
     "power": "POWER LOST",
     "dies": "DIES",
+    "destroyed": "DESTROYED",
     "full": "FULL",
     "sick": "SICK",
     "room": "has space",
@@ -31,7 +32,7 @@ class Faults(NamedTuple):
 
     def after(self, line: Line) -> Faults:
         match line.does:
-            case "power" | "dies" if line.who not in CLIENTS:
+            case "power" | "dies" | "destroyed" if line.who not in CLIENTS:
                 return self._replace(down=self.down | {line.who})
             case "back":
                 return self._replace(down=self.down - {line.who})
@@ -74,11 +75,12 @@ def rows_of(scene: Sequence[Line], played: Played) -> Iterator[Row]:
         if line.does not in OPERATIONS
     ]
     lanes, faults = lanes_of(scene, played), Faults()
+    finally_down = Faults(frozenset(line.who for line in scene if line.does == "destroyed"))
     # Simultaneous events are ordered by lane, because the order in which their tasks ran is arbitrary.
     for row in sorted(rows, key=lambda row: (round(row.seconds, 3), lanes.index(row.lane))):
         if isinstance(row.event, Line):
             faults = faults.after(row.event)
-        yield row._replace(faults=Faults() if row.lane == LAST else faults)
+        yield row._replace(faults=finally_down if row.lane == LAST else faults)
 
 
 def table(scene: Sequence[Line], played: Played) -> str:

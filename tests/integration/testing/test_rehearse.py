@@ -1,0 +1,344 @@
+"""`rehearse`: its verdicts against the manual and real servers, its remedies, and its isolation from what is real."""
+
+import errno
+import json
+import math
+import os
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.support.cases import soak, soak_except
+from tests.support.commands import command
+from tests.support.docs import code_blocks
+from tests.support.partitions.cluster import Cluster, mirror_spec, volume_block
+from tests.support.paths import ROOT
+from volgraph import SpecError, Translator, testing
+from volgraph.testing.rehearsal import remedies
+
+PAGE = "docs/guide/rehearse.md"
+
+
+def rehearse(spec, *situations, **options):
+    return testing.rehearse(spec, situations=situations or None, **{"seconds": math.inf, "remedies": False, **options})
+
+
+def on_disks(count, *options):
+    bricks = (volume_block(name, "storage/posix", [f"directory /absent/{name}"]) for name in "abc"[:count])
+    return "".join(bricks) + volume_block("top", "cluster/afr", options, "abc"[:count])
+
+
+def client(name, host, *options):
+    return volume_block(name, "protocol/client", [f"remote-host {host}", f"remote-subvolume {name}", *options])
+
+
+def on_servers(count, *options):
+    clients = (client(name, f"{name}.invalid") for name in "abc"[:count])
+    return "".join(clients) + volume_block("top", "cluster/afr", options, "abc"[:count])
+
+
+# --- verdicts ---------------------------------------------------------------------------------------------------------
+
+
+def guarantees():
+    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/guarantees.md").read_text(), re.MULTILINE)
+    assert len(lines) >= 6
+    return [line.split(" | ") for line in lines]
+
+
+@pytest.mark.parametrize("layout", [on_disks, soak(on_servers)])
+@pytest.mark.parametrize("row", guarantees(), ids=lambda row: " ".join(row[:2]))
+def test_verdicts_match_the_guarantees_page(row, layout):
+    count, options, stale, lost, split_brain, offline = row
+    mirror = int(count), *([] if options.startswith("default") else re.findall("`(.*?)`", options))
+
+    rows = rehearse(layout(*mirror), "fails", "lost", "unhealed", "in-turn").rows
+    rows |= rehearse(on_servers(*mirror), "partition").rows
+
+    def rows_with(column):
+        return {name for name in rows if column in rows[name].findings}
+
+    assert bool(rows_with("stale_reads")) == {"possible": True, "no": False}[stale]
+    assert bool(rows_with("conflicts")) == {"possible": True, "no": False}[split_brain]
+    assert rows_with("lost_writes") == (set() if lost == "no" else {"unhealed"})
+    assert ("fails" in rows_with("writable")) == {"0": True, "1": False}[offline]
+
+
+def test_predicted_stall_is_within_20_percent_of_real_servers(tmp_path):
+    """Load can only lengthen the real stall, so a measurement that is too long is repeated."""
+    ping = 7
+    predicted = rehearse(mirror_spec({"a": 1, "b": 2, "c": 3}, ping=ping), "silent").rows["silent"].stall
+
+    with Cluster(tmp_path) as cluster:
+        vol = cluster.client(ping=ping)
+        for _ in range(3):
+            cluster.reach(vol, "abc")
+            vol.write_bytes("x", b"old")
+            cluster.link(vol, "a").silence()
+            began = time.monotonic()
+            with vol.open("x", "r+b") as file:
+                file.write(b"new")
+            real = time.monotonic() - began
+            if predicted >= 0.8 * real:
+                break
+
+    assert predicted == pytest.approx(real, rel=0.2)
+
+
+def test_strict_reads_do_not_protect_two_partitioned_replicas():
+    findings = rehearse(on_servers(2, "strict-reads on"), "partition").rows["partition"].findings
+
+    assert {"stale_reads", "conflicts"} <= findings.keys()
+
+
+def test_bricks_of_one_host_fail_together():
+    spec = client("a", "nas.invalid:1") + client("b", "NAS.invalid:2") + volume_block("top", "cluster/afr", [], "ab")
+
+    assert rehearse(spec, "lost").rows["lost"].findings["lost_writes"].cases == ["a+b is lost"]
+
+
+def test_pool_loses_files_with_each_disk_but_not_with_its_namespace():
+    findings = rehearse(ROOT / "examples/pool.vol", "lost").rows["lost"].findings
+
+    assert findings["lost_writes"].cases == [f"disk{number} is lost" for number in (1, 2, 3)]
+    assert "names is lost" in findings["writable"].cases
+
+
+def test_files_are_named_after_placement_rules():
+    findings = rehearse(on_disks(2, "replicate *.[tT]mp:1,*:2"), "lost").rows["lost"].findings
+
+    assert findings["lost_writes"].cases == ["a is lost"]
+    assert {done.key for done in findings["lost_writes"].story.evidence} == {"x.tmp"}
+
+
+def test_encrypted_write_on_a_surviving_disk_is_not_lost():
+    spec = on_disks(2, "quorum-type fixed", "quorum-count 2")
+    spec += volume_block("cipher", "features/cipher", ["key-file /absent/key"], ["top"])
+
+    assert list(rehearse(spec, "lost").rows["lost"].findings) == ["writable"]
+
+
+def test_conflict_that_a_policy_resolves_is_reported():
+    assert "conflicts" in rehearse(on_disks(2, "favorite-child-policy newest"), "in-turn").rows["in-turn"].findings
+
+
+class NoSync(Translator):
+    async def fsync(self, call, fd, datasync):
+        return await self.child.flush(call, fd)
+
+
+@pytest.mark.parametrize(
+    "brick", [volume_block("a", "storage/memory", []), client("a", "a.invalid")], ids=["disk", "server"]
+)
+def test_power_loss_finds_a_plugin_that_skips_fsync(brick):
+    spec, types = brick + volume_block("top", "my/no-sync", [], "a"), {"my/no-sync": NoSync}
+
+    assert "lost_writes" in rehearse(spec, "power", types=types).rows["power"].findings
+    assert not rehearse(spec, "power", types=types, top="a").rows["power"].findings
+
+
+# --- remedies ---------------------------------------------------------------------------------------------------------
+
+
+def test_option_that_does_not_clear_the_cell_is_not_suggested(monkeypatch):
+    useless = remedies.Remedy(["conflicts"], lambda node: {"choose-local": "off"})
+    monkeypatch.setattr(remedies, "REMEDIES", (useless,))
+
+    result = rehearse(on_disks(2), "in-turn", remedies=True)
+
+    assert (result.reruns, result.rows["in-turn"].findings["conflicts"].remedy) == (1, {})
+
+
+@pytest.mark.parametrize(
+    ("spec", "situation", "column", "options", "costs"),
+    [
+        (on_disks(2), "in-turn", "conflicts", {"quorum-type": "fixed", "quorum-count": "2"}, ["readable", "writable"]),
+        (on_servers(2), "silent", "stall", {"laggard-timeout": "2"}, []),
+        soak(on_disks(3), "unhealed", "lost_writes", {"strict-writes": "on"}, []),
+        soak(on_servers(3), "partition", "stale_reads", {"strict-reads": "on"}, []),
+    ],
+    ids=["quorum", "laggard", "strict-writes", "strict-reads"],
+)
+def test_remedy_is_reported_with_its_costs(spec, situation, column, options, costs):
+    finding = rehearse(spec, situation, remedies=True).rows[situation].findings[column]
+
+    assert (finding.remedy, finding.costs) == ({"top": options}, costs)
+
+
+def test_lack_of_time_is_reported_and_suggests_nothing():
+    result = rehearse(on_disks(2), "in-turn", remedies=True, seconds=0)
+    row = result.rows["in-turn"]
+
+    assert (row.runs, row.planned, row.findings["conflicts"].remedy) == (1, 2, None)
+    assert sum("--seconds" in note for note in result.not_simulated) == 2
+
+
+# --- isolation --------------------------------------------------------------------------------------------------------
+
+AUDITED = """
+import json, sys
+sys.modules.update(dict.fromkeys(["hypothesis", "pytest", "obstore"]))  # obstore's sockets would raise no audit event
+from volgraph.command import main
+
+def audit(event, args):
+    is_file_access = event == "open" or event.startswith(("os.", "sqlite3."))
+    is_network = event.startswith("socket.") and event != "socket.gethostname"
+    if is_network or event == "subprocess.Popen" or (is_file_access and "/precious/" in repr(args)):
+        events.append(event)
+        raise RuntimeError(event)
+
+events = []
+sys.addaudithook(audit)
+try:
+    status = main(sys.argv[1:])
+except Exception as error:
+    status = repr(error)
+print(json.dumps([status, events, sorted(name for name in sys.modules if name.startswith("their_"))]))
+"""
+PLUGINS = {
+    "their_store.py": "raise RuntimeError",
+    "their_filter.py": "import volgraph\nclass Filter(volgraph.Translator): pass",
+    "their_policy.py": "raise RuntimeError",
+    "their-1.dist-info/METADATA": "Name: their\nVersion: 1",
+    "their-1.dist-info/entry_points.txt": "[volgraph.translators]\nstorage/theirs = their_store:Store\n"
+    "their/filter = their_filter:Filter\nfeatures/trash = their_filter:Filter\n"
+    "[volgraph.schedulers]\ntheirs = their_policy:policy",
+}
+
+
+@pytest.fixture
+def audited(tmp_path):
+    """Run a command beside installed plugins. Return its status, forbidden events and imported plugins, and stderr."""
+    for name, text in PLUGINS.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    def run(spec, *argv):
+        (tmp_path / "spec.vol").write_text(spec)
+        line, environment = [sys.executable, "-c", AUDITED, *argv, "spec.vol"], {**os.environ, "PYTHONPATH": str(ROOT)}
+        done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
+        return json.loads(done.stdout.splitlines()[-1]), done.stderr
+
+    return run
+
+
+def test_rehearsal_opens_no_brick_socket_bucket_or_key_file(audited, tmp_path):
+    for name in ("a", "far"):
+        (tmp_path / "precious" / name).mkdir(parents=True)
+    tls = ["transport.socket.ssl-enabled on"]
+    tls += [f"transport.socket.ssl-{name} precious/tls" for name in ("own-cert", "private-key", "ca-list")]
+    bucket = "url s3://bucket/x", "endpoint http://127.0.0.1:1", "credentials-file precious/s3", "key-file precious/key"
+    watch = "remote-host 127.0.0.1", "remote-port 1", "volfile-id b", "bricks b"
+    volumes = [
+        volume_block("a", "storage/posix", ["directory precious/a"]),
+        client("b", "127.0.0.1:1,127.0.0.1:2", "username anna", "password secret", *tls),
+        volume_block("watch", "protocol/spec-watch", watch, "b"),
+        volume_block("c", "storage/theirs", ["path precious/c"]),
+        volume_block("mirror", "cluster/afr", [], ["a", "watch", "c"]),
+        volume_block("cipher", "features/cipher", ["passphrase-file precious/words"], ["mirror"]),
+        volume_block("far", "storage/posix", ["directory precious/far"]),
+        volume_block("far-cipher", "features/cipher", ["key-file precious/key"], ["far"]),
+        volume_block("copy", "features/follow", ["target far-cipher"], ["cipher"]),
+        volume_block("cloud", "features/follow", bucket, ["copy"]),
+        volume_block("server", "protocol/server", ["listen-port 0", "volume-filename precious/vol", *tls], ["cloud"]),
+        volume_block("filter", "their/filter", [], ["server"]),
+    ]
+    options = "--allow", "their/filter", "--timeline", "silent", "--seconds", "0"
+
+    assert audited("".join(volumes), "rehearse", *options) == ([0, [], ["their_filter"]], "")
+    assert audited(volumes[0], "ls")[0][1], "the hook misses a real open"
+
+
+def test_unnamed_plugins_are_refused_without_an_import(audited):
+    spec = on_disks(2) + volume_block("names", "storage/memory", [])
+    spec += volume_block("pool", "cluster/unify", ["namespace names", "scheduler theirs"], ["top"])
+    spec += volume_block("filter", "their/filter", [], ["pool"]) + volume_block("bin", "features/trash", [], ["filter"])
+
+    outcome, error = audited(spec, "rehearse")
+
+    assert outcome == [1, [], []]
+    assert re.findall(r"--allow (\S+),", error) == ["theirs", "their/filter", "features/trash"]
+    assert audited(spec + "volume unfinished\n", "rehearse")[0] == [1, [], []]
+
+
+@pytest.mark.parametrize(
+    ("spec", "code"), [("gluster://nas.invalid/photos", errno.EINVAL), (ROOT / "examples/read-only.vol", errno.EROFS)]
+)
+def test_url_and_read_only_volume_are_refused(spec, code):
+    with pytest.raises(OSError, match="hint") as raised:
+        rehearse(spec)
+
+    assert raised.value.errno == code
+
+
+def test_options_of_replaced_nodes_are_validated():
+    with pytest.raises(SpecError, match="directroy"):
+        rehearse(on_disks(2).replace("directory", "directroy"))
+
+
+# --- specs and output -------------------------------------------------------------------------------------------------
+
+EXAMPLES = sorted(
+    {str(path.relative_to(ROOT / "examples")) for path in ROOT.glob("examples/**/*.vol")} - {"read-only.vol"}
+)
+
+
+@pytest.mark.parametrize(
+    "name", soak_except(EXAMPLES, ci=["home.vol", "server-side-afr.vol", "stock-glusterfs-client.vol"])
+)
+def test_example_has_no_finding_without_a_fault(name):
+    params = {"name": "east", "port": "1", "first": "a.invalid", "second": "b.invalid"}
+    result = rehearse(ROOT / "examples" / name, "healthy", params=params)
+
+    assert not result.rows["healthy"].findings
+    assert not [note for note in result.not_simulated if "no test file" in note]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--strict --trash --offsite far new.yaml a b c",
+        soak("--pool new.vol a b"),
+        soak("--tree new.vol a b c d e"),
+        soak("--tree new.vol a.invalid:/a b.invalid:/b c.invalid:/c d.invalid:/d"),
+        soak("--offsite c.invalid:/c new.vol a b.invalid:/b"),
+    ],
+)
+def test_spec_from_init_survives_power_loss(arguments, tmp_path):
+    spec = Path(tmp_path, re.search(r"new\.\w+", arguments)[0])
+    spec.write_text(command("init", "--dry-run", *arguments.split(), cwd=tmp_path).stdout)
+
+    assert not rehearse(spec, "power", seconds=0).rows["power"].findings
+
+
+def test_json_and_timeline_show_the_same_run():
+    arguments = "rehearse", "examples/mirror.vol", "--seconds", "0", "--timeline", "unhealed"
+    row = json.loads(command(*arguments, "--format", "json", cwd=ROOT).stdout)["situations"]["unhealed"]
+
+    assert (row["runs"], row["lost_writes"], row["conflicts"]) == (1, True, False)
+    assert row["findings"]["lost_writes"]["timeline"] in command(*arguments, cwd=ROOT).stdout
+    assert command(*arguments[:-1], "partition", cwd=ROOT).returncode == 2
+
+
+def test_rehearsal_runs_and_draws_inside_an_event_loop():
+    async def cell():
+        return rehearse(on_disks(2), "unhealed", seconds=0).rows["unhealed"].findings["lost_writes"].story
+
+    story = anyio.run(cell)
+
+    assert story.played.reached(story.evidence[0]) == {"b"}
+    assert "DESTROYED" in story.svg()
+
+
+def test_guide_examples_run_as_shown(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    (_, session), (_, program) = code_blocks(PAGE)
+    line, _, output = session.partition("\n")
+
+    assert command(*line.split()[2:], "--seconds", "inf").stdout == output
+    exec(program, {})
