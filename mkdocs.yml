@@ -17,6 +17,7 @@ nav:
           - guide/replica-requirements.md
           - guide/storage-backends.md
           - guide/testing-kit.md
+          - guide/replicator.md
           - guide/state-machine.md
           - guide/crash-testing.md
       - Using a volume:

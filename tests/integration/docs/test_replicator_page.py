@@ -1,0 +1,33 @@
+"""The code of docs/guide/replicator.md runs, and produces the report and the picture that the page shows."""
+
+import re
+
+import pytest
+
+from tests.support.docs import code_blocks
+from tests.support.paths import ROOT
+from volgraph.testing import CheckFailed, check_consistency
+
+BLOCKS = code_blocks("docs/guide/replicator.md")
+
+
+def whole_seconds(text):
+    """Drop fractions, which depend on the number of simulated packets."""
+    return re.sub(r"(?<=\d)\.\d+", "", text.rstrip())
+
+
+def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "examples")
+    monkeypatch.chdir(tmp_path)
+    names = {"__name__": "tutorial"}
+    for language, text in BLOCKS:
+        if language == "python":
+            exec(text, names)
+        else:
+            assert whole_seconds(str(names["failure"])) == whole_seconds(text)
+
+    drawn, shown = tmp_path / "replicator.svg", ROOT / "docs/guide/replicator.svg"
+    assert whole_seconds(drawn.read_text()) == whole_seconds(shown.read_text()), f"outdated: cp {drawn} {shown}"
+    with pytest.raises(CheckFailed) as caught:
+        check_consistency(lambda bricks: names["Buggy"]("quorum", bricks), copies=3, replay=names["failure"].replay)
+    assert str(caught.value) == str(names["failure"])
