@@ -22,12 +22,6 @@ CHANGING_FOPS = frozenset(
 """The fops that can change what another client reads. `open` may truncate."""
 
 
-class DefersChanges:
-    """Marks a node that may send a change to its child after the fop has returned."""
-
-    __slots__ = ()
-
-
 class RunningChanges:
     """Defers actions until earlier changes have ended. Later changes do not delay an action, so none starves."""
 

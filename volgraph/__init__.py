@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from .sharing.export import to_spec
     from .sync.volume import VolumeSync
     from .trash import RestoredItems, TrashItem
+    from .vfs.refusals import nothing_changed
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
 
@@ -62,6 +63,7 @@ _HOMES = {
     **dict.fromkeys(("ProtocolError", "Seams", "Translator", "fail", "link", "option"), ".graph"),
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "convert": ".conversion",
+    "nothing_changed": ".vfs.refusals",
     "open": ".opening",
     "to_spec": ".sharing.export",
     "RestoredItems": ".trash",
@@ -105,6 +107,7 @@ __all__ = [
     "graph",
     "link",
     "load",
+    "nothing_changed",
     "open",
     "open_sync",
     "option",

@@ -23,6 +23,7 @@ from . import copy as copying
 from .errors import StrPath
 from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
+from .vfs.refusals import reports_refusal
 
 if TYPE_CHECKING:
     from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
@@ -49,8 +50,8 @@ class Volume(VolumeFiles):
     Errors are `OSError` with an errno, and name the path. Besides those listed for each method, expect:
 
     - ENOENT, ENOTDIR, ELOOP or EACCES if a path cannot be resolved, and ValueError if it contains a NUL.
-    - ENOTCONN if too few replicas are reachable, in which case a change may or may not have been applied. It is also
-      raised after the volume is closed, and in a forked child.
+    - ENOTCONN if too few replicas are reachable. A change may have been applied, unless `nothing_changed` is true.
+      It is also raised after the volume is closed, and in a forked child.
     - EIO if no replica can be trusted, as in a conflict, or if a brick's disk failed.
     - EDEADLK if the volume is used from another thread's event loop.
     """
@@ -75,6 +76,7 @@ class Volume(VolumeFiles):
 
     # --- trees -----------------------------------------------------------------------------------------------------
 
+    @reports_refusal
     async def copy_in(
         self,
         source: StrPath,

@@ -18,6 +18,7 @@ class Files(VolumeFiles):
     def __init__(self, node: Translator, call: Call | None = None, umask: int = 0o022) -> None:
         """Act as the user, groups and pid of `call`, or as this process. `Call()` stands for root."""
         super().__init__(_graph_of(node).subgraph(node), umask)
+        self._caller.reports_refusals = False
         if call is not None:
             own = self._caller.call
             own.uid, own.gid, own.groups, own.pid = call.uid, call.gid, call.groups, call.pid

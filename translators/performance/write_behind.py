@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 import attrs
 
@@ -35,7 +35,6 @@ from volgraph.graph import (
 )
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, size
-from volgraph.graph.running import DefersChanges
 
 from .pass_through import UNLESS_ACTIVE, OptIn
 
@@ -88,7 +87,7 @@ class _Write:
 
 
 @attrs.define(eq=False)
-class WriteBehind(OptIn, DefersChanges):
+class WriteBehind(OptIn):
     """Acknowledge writes immediately, and send them to the child in the background.
 
         volume buffered
@@ -108,6 +107,9 @@ class WriteBehind(OptIn, DefersChanges):
     The first write to an open file is not deferred, nor is one with O_APPEND, O_SYNC, O_DSYNC or O_DIRECT. Below a
     mirror or a cipher no write is deferred.
     """
+
+    defers_changes: ClassVar[bool] = True
+    """A write may reach the child after its call has failed, so `volgraph.nothing_changed` must not vouch for it."""
 
     window: Converted[int] = option(
         size(low=4096, high=1 << 30),

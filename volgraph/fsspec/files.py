@@ -251,7 +251,10 @@ class StreamedFile:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        if isinstance(error, asyncio.CancelledError):
+            await await_on(self._loop, self._file.__aexit__, kind, error, trace)
+        else:
+            await self.close()
 
 
 @contextmanager

@@ -143,6 +143,7 @@ class SharedVolume:
                     named = ", ".join(uses[:NAMED_MAX]) + " and others" * (len(uses) > NAMED_MAX)
                     raise OSError(errno.EBUSY, EDITED.format(named), self.spec) from error
                 raise
+            volume._wrapped._caller.reports_refusals = False
             self._opened.append(Opened(volume, version, meaning))
             return self._opened[-1]
 

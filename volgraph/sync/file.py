@@ -7,7 +7,7 @@ import gc
 import io
 import os
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter, index
@@ -20,6 +20,7 @@ from volgraph.graph.logs import best_effort, get_logger
 from ..errors import StrPath, Unpicklable
 from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.portal import Blocking, blocking
+from ..vfs.refusals import note_possible_change
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -149,18 +150,38 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             self._left_behind.append((self.tell(), kept))
             self.seek(len(kept), os.SEEK_CUR)
             return len(kept)
-        return sum(self._wait(self._wrapped.write, piece) for piece in immutable_chunks(data))
+        return self._write_pieces(immutable_chunks(data))
+
+    def writelines(self, lines: Iterable[ReadableBuffer], /) -> None:
+        self._wrapped._tell()  # raises ValueError if closed
+        self._write_pieces(piece for line in lines for piece in immutable_chunks(line))
 
     def pwrite(self, data: ReadableBuffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes."""
+        return self._write_pieces(immutable_chunks(data), index(offset))
+
+    def _write_pieces(self, pieces: Iterable[bytes], offset: int | None = None) -> int:
         done = 0
-        for piece in immutable_chunks(data):
-            done += self._wait(self._wrapped.pwrite, piece, offset + done)
+        try:
+            for piece in pieces:
+                if offset is None:
+                    done += self._wait(self._wrapped.write, piece)
+                else:
+                    done += self._wait(self._wrapped.pwrite, piece, offset + done)
+        except OSError as error:
+            if done or self._layers:  # a buffer may have written a part of its caller's data, and keeps the rest
+                note_possible_change(error)
+            raise
         return done
 
     def truncate(self, size: int | None = None) -> int:
         """Resize the file to `size`, by default the current position, and return the size. The position stays."""
-        return self._wait(self._wrapped.truncate, size)
+        try:
+            return self._wait(self._wrapped.truncate, size)
+        except OSError as error:
+            if self._layers:  # a buffer writes its data first
+                note_possible_change(error)
+            raise
 
     # --- position and locks ----------------------------------------------------------------------------------------
 

@@ -1,12 +1,14 @@
 """The path-based file API of `Volume`, built on fops.
 
 client     the identity of a volume's calls, and how it winds fops
+refusals   the evidence that a failed call has changed nothing
 resolver   path resolution
 attr_ops   the attribute methods of `Volume`
 entry_ops  its namespace methods
 file_ops   its methods that open, read and write files
 file       open files
 dirs       directory listings
+watch      the paths that other clients change
 portal     event loop threads and blocking wrappers
 bricks     overlapping bricks and unresponsive brick owners
 """

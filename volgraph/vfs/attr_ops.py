@@ -12,6 +12,7 @@ from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail
 from ..errors import StrPath, at_path, retry_stale
 from .client import Caller, is_mode, process_umask
 from .dirs import stat_result
+from .refusals import reports_refusal
 from .resolver import PathResolver
 
 HIDDEN_KEYS = "trusted.afr."
@@ -91,12 +92,14 @@ class VolumeAttributes:
         access, change = (NOW_NS, NOW_NS) if ns is None else map(index, ns)
         await self._setattr(path, NewAttributes(atime_ns=access, mtime_ns=change), follow_symlinks)
 
+    @reports_refusal
     @retry_stale
     async def _setattr(self, path: StrPath, new: NewAttributes, follow: bool) -> None:
         place = await self._paths.find(path, follow=follow)
         if not new.empty:
-            await self._caller.wind(self._caller.top.setattr, self._caller.call, place.loc, new)
+            await self._caller.wind(self._caller.changing(self._caller.top.setattr), self._caller.call, place.loc, new)
 
+    @reports_refusal
     @retry_stale
     async def truncate(self, path: StrPath, size: int) -> None:
         """Shrink or extend a file to `size` bytes.
@@ -112,7 +115,7 @@ class VolumeAttributes:
             raise fail(errno.EISDIR)
         if not place.found.is_file:
             raise fail(errno.EINVAL)
-        await self._caller.wind(self._caller.top.truncate, self._caller.call, place.loc, size)
+        await self._caller.wind(self._caller.changing(self._caller.top.truncate), self._caller.call, place.loc, size)
 
     # --- extended attributes ---------------------------------------------------------------------------------------
 
@@ -134,6 +137,7 @@ class VolumeAttributes:
         place = await self._paths.find(path, follow=follow)
         return (await self._caller.wind(self._caller.top.getxattr, self._caller.call, place.loc, name)).values
 
+    @reports_refusal
     @retry_stale
     async def setxattr(
         self, path: StrPath, name: str | bytes, value: bytes, flags: int = 0, follow_symlinks: bool = True
@@ -146,14 +150,17 @@ class VolumeAttributes:
         key, data = self._settable(name), bytes(memoryview(value))  # bytes(5) would be five zeros
         flags = index(flags)
         place = await self._paths.find(path, follow=follow_symlinks)
-        await self._caller.wind(self._caller.top.setxattr, self._caller.call, place.loc, {key: data}, flags)
+        await self._caller.wind(
+            self._caller.changing(self._caller.top.setxattr), self._caller.call, place.loc, {key: data}, flags
+        )
 
+    @reports_refusal
     @retry_stale
     async def removexattr(self, path: StrPath, name: str | bytes, follow_symlinks: bool = True) -> None:
         """Remove an extended attribute. Raise ENODATA if it is absent, and EPERM as for `setxattr`."""
         key = self._settable(name)
         place = await self._paths.find(path, follow=follow_symlinks)
-        await self._caller.wind(self._caller.top.removexattr, self._caller.call, place.loc, key)
+        await self._caller.wind(self._caller.changing(self._caller.top.removexattr), self._caller.call, place.loc, key)
 
     def _settable(self, name: str | bytes) -> str:
         key = os.fsdecode(name)

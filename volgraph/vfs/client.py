@@ -31,6 +31,7 @@ from volgraph.graph.xdata import fresh_gfid_xdata
 
 from ..errors import OTHER_LOOP, StrPath, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
+from .refusals import current_attempt, note_possible_change, wind_while_down
 
 log = get_logger()
 
@@ -82,7 +83,9 @@ class Caller:
     locking: set[Fd] = field(init=False, factory=set)
     """The open files on which a lock has been requested."""
     running_changes: RunningChanges = field(init=False, factory=RunningChanges)
-    """The changes to any open file while there are such files, since a lock may guard other files."""
+    """The changes to any object while there are such files, since a lock may guard other objects."""
+    reports_refusals: bool = field(init=False, default=True)
+    """False if the calls are steps of larger operations, for which `nothing_changed` would be wrong."""
     operations: int = field(init=False, default=0)
     """The number of fops up to the last yield, which commands show as progress."""
     _fops: int = field(init=False, default=0)
@@ -125,6 +128,8 @@ class Caller:
         process that has the whole volume open. The error's own remedies get the name of this volume's spec.
         """
         with_errno(error)
+        if current_attempt.get() is None:  # the verdict of another call does not apply to this one
+            note_possible_change(error)
         if remedies := remedies_of(error):
             with_remedies(error, remedies, self.spec)
         if error.errno == errno.ENOTCONN and self._ended:
@@ -166,6 +171,24 @@ class Caller:
         if self.yield_due():
             await self.yield_now()
         return await fop(*args, **kwargs)
+
+    def changing(self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+        """Return the function to call for a fop that changes the volume, and record it for `nothing_changed`.
+
+        A change that a lock may guard runs as a task that the unlock waits for. Translators finish a cancelled change
+        in the background, so only its reply shows when it has ended. `fop` may also be a function that winds one.
+        """
+        if (attempt := current_attempt.get()) is not None:
+            if self.graph.top.state is State.DOWN:
+                fop = partial(wind_while_down, self.graph, attempt, fop)
+            else:
+                attempt.may_have_changed = True
+        return partial(self._start_guarded, fop) if self.locking else fop
+
+    def _start_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+        reply = started(fop(*args, **kwargs), self.graph.tasks)
+        self.running_changes.track(reply, (self.call,))
+        return reply
 
     def yield_due(self) -> bool:
         """Count one fop. Return True if the caller must first await `yield_now`, which may also reject the call."""

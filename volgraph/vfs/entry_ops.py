@@ -18,6 +18,7 @@ from . import dirs
 from .attr_ops import VolumeAttributes
 from .client import is_mode
 from .dirs import DirEntry
+from .refusals import reports_refusal
 from .resolver import ENCODING, ERRORS, as_bytes, as_given
 
 log = get_logger()
@@ -152,6 +153,7 @@ class VolumeEntries(VolumeAttributes):
 
     # --- creating --------------------------------------------------------------------------------------------------
 
+    @reports_refusal
     @retry_stale
     async def mkdir(self, path: StrPath, mode: int = 0o777) -> None:
         """Create a directory with `mode`, masked by the umask.
@@ -164,8 +166,9 @@ class VolumeEntries(VolumeAttributes):
             raise fail(errno.EINVAL)
         place = await self._paths.place_to_create(path, directory=True)
         allowed = mode & 0o1777 & ~caller.umask  # like mkdir(2), ignore the set-id bits
-        await caller.wind(caller.top.mkdir, caller.making(), place.loc, allowed, caller.umask)
+        await caller.wind(caller.changing(caller.top.mkdir), caller.making(), place.loc, allowed, caller.umask)
 
+    @reports_refusal
     async def makedirs(self, path: StrPath, mode: int = 0o777, exist_ok: bool = False) -> None:
         """Create a directory and any missing ancestors. The ancestors get `mode` plus full access for the owner.
 
@@ -187,6 +190,7 @@ class VolumeEntries(VolumeAttributes):
             if not (exist_ok and mode_bits.S_ISDIR((await self.stat(path)).st_mode)):
                 raise
 
+    @reports_refusal
     @retry_stale
     async def mknod(self, path: StrPath, mode: int = 0o600, device: int = 0) -> None:
         """Create a fifo, socket, device or empty file. `mode` includes the type, as in `stat.S_IFIFO | 0o600`.
@@ -197,8 +201,11 @@ class VolumeEntries(VolumeAttributes):
         caller, mode, device = self._caller, index(mode), index(device)
         place = await self._paths.place_to_create(path)
         mode = mode if mode_bits.S_IFMT(mode) else mode | mode_bits.S_IFREG
-        await caller.wind(caller.top.mknod, caller.making(), place.loc, mode & ~caller.umask, device, caller.umask)
+        await caller.wind(
+            caller.changing(caller.top.mknod), caller.making(), place.loc, mode & ~caller.umask, device, caller.umask
+        )
 
+    @reports_refusal
     @retry_stale_pair
     async def link(self, old: StrPath, new: StrPath) -> None:
         """Create `new` as a hard link to `old`. If `old` is a symlink, link the symlink itself.
@@ -209,7 +216,7 @@ class VolumeEntries(VolumeAttributes):
         target = await self._paths.place_to_create(new)
         if source.found.is_dir:
             raise fail(errno.EPERM)
-        await self._caller.wind(self._caller.top.link, self._caller.call, source.loc, target.loc)
+        await self._caller.wind(self._caller.changing(self._caller.top.link), self._caller.call, source.loc, target.loc)
 
     async def symlink(self, target: StrPath, path: StrPath) -> None:
         """Create a symlink at `path` that points to `target`.
@@ -218,11 +225,12 @@ class VolumeEntries(VolumeAttributes):
         """
         await self._symlink(path, as_bytes(target))
 
+    @reports_refusal
     @retry_stale
     async def _symlink(self, path: StrPath, target: bytes) -> None:
         caller = self._caller
         place = await self._paths.place_to_create(path)
-        await caller.wind(caller.top.symlink, caller.making(), target, place.loc, caller.umask)
+        await caller.wind(caller.changing(caller.top.symlink), caller.making(), target, place.loc, caller.umask)
 
     async def readlink(self, path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
         """Return a symlink's target, as bytes if `path` is. Raise EINVAL if the path is not a symlink."""
@@ -237,6 +245,7 @@ class VolumeEntries(VolumeAttributes):
 
     # --- moving and removing ---------------------------------------------------------------------------------------
 
+    @reports_refusal
     @retry_stale_pair
     async def rename(self, old: StrPath, new: StrPath) -> None:
         """Rename `old` to `new`, replacing any object there. If both are links to one file, do nothing.
@@ -251,7 +260,7 @@ class VolumeEntries(VolumeAttributes):
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
             return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
-        await caller.graph.front.rename(caller.call, source.loc, target.loc)
+        await caller.changing(caller.graph.front.rename)(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
         """An alias of `rename`, as in `os`."""
@@ -261,6 +270,7 @@ class VolumeEntries(VolumeAttributes):
         """An alias of `unlink`, as in `os`."""
         await self.unlink(path)
 
+    @reports_refusal
     @retry_stale
     async def unlink(self, path: StrPath) -> None:
         """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
@@ -270,8 +280,9 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
-        await caller.graph.front.unlink(caller.call, place.loc)
+        await caller.changing(caller.graph.front.unlink)(caller.call, place.loc)
 
+    @reports_refusal
     @retry_stale
     async def rmdir(self, path: StrPath) -> None:
         """Remove an empty directory.
@@ -285,7 +296,7 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if not place.found.is_dir:
             raise fail(errno.ENOTDIR)
-        await self._caller.wind(self._caller.top.rmdir, self._caller.call, place.loc)
+        await self._caller.wind(self._caller.changing(self._caller.top.rmdir), self._caller.call, place.loc)
 
     async def removedirs(self, path: StrPath) -> None:
         """Remove an empty directory, then each ancestor until one cannot be removed.
@@ -298,6 +309,7 @@ class VolumeEntries(VolumeAttributes):
             while above := os.path.dirname(above).rstrip(b"/"):
                 await self.rmdir(above)
 
+    @reports_refusal
     async def rmtree(self, path: StrPath) -> None:
         """Remove a directory and everything below it. The root is emptied but not removed.
 

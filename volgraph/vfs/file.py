@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from weakref import ref
 
+import anyio
 import attrs
 
 from volgraph.graph import (
@@ -23,16 +24,20 @@ from volgraph.graph import (
     LockCommand,
     LockType,
     NewAttributes,
+    ReplyFuture,
+    State,
     Translator,
     fail,
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.futures import all_settled
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
 from .dirs import stat_result
+from .refusals import note_possible_change, reports_refusal
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -46,6 +51,8 @@ IO_BYTES_MAX = 1 << 20
 """The largest read in one fop. On most volumes it is also the largest write; see `Features.max_write`."""
 OFFSET_MAX = (1 << 63) - 1
 """The largest offset of a byte in a file."""
+ITERATION_BYTES = 128 << 10
+"""How much `async for` reads at a time."""
 
 KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE, for fallocate."""
@@ -96,11 +103,21 @@ def octets(data: ReadableBuffer) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(b"")
 
 
+def is_cancellation(error: BaseException | None) -> bool:
+    if error is None or isinstance(error, Exception | GeneratorExit):  # these also occur without an event loop
+        return False
+    return isinstance(error, anyio.get_cancelled_exc_class())
+
+
 class File(Unpicklable):
     """An open, unbuffered binary file of a volume, with its own position and lock owner.
 
     Use `async with vol.open(path, mode) as file`, or `file = await vol.open(path, mode)` followed by `await
-    file.close()`. If a file is garbage-collected while open, the volume closes it and issues a ResourceWarning.
+    file.close()`. If a file is garbage-collected while open, the volume closes it and issues a ResourceWarning. A
+    block that is left by cancellation does not wait: the file is flushed in the background, and an error is logged.
+
+    `async for line in file` yields lines from the current position on. It reads ahead, so it may miss what other open
+    files write during the loop, until this one seeks, writes or locks.
 
     Errors are `OSError` and name the path. EBADF means that the open mode does not permit the operation, and EINVAL
     that a size or offset is negative. See `Volume` for ENOTCONN and EIO. Using a closed file raises ValueError.
@@ -109,6 +126,10 @@ class File(Unpicklable):
     closed = False
     _volume: object = None
     """Keeps the volume alive while the file is in use."""
+    _read_ahead: tuple[int, bytes] | None = None
+    """The offset and the data of the last block that `async for` has read."""
+    _unlocks: tuple[ReplyFuture[None], ...] = ()
+    """The unlocks that may still be running. They would also release a later lock, which has the same owner."""
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
@@ -134,7 +155,32 @@ class File(Unpicklable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        if not is_cancellation(error):
+            await self.close()
+        elif not self.closed:
+            self._mark_closed()
+            self._close_in_background()
+
+    def __aiter__(self) -> File:
+        self._check(self._mode.readable)
+        self._read_ahead = None
+        return self
+
+    async def __anext__(self) -> bytes:
+        self._check(self._mode.readable)
+        line = bytearray()
+        while not line.endswith(b"\n"):
+            offset = self._position + len(line)
+            start, block = self._read_ahead or (0, b"")
+            if not start <= offset < start + len(block):
+                start, block = self._read_ahead = offset, await self.pread(ITERATION_BYTES, offset)
+                if not block:
+                    break
+            line += block[offset - start : block.find(b"\n", offset - start) + 1 or None]
+        if not line:
+            raise StopAsyncIteration
+        self._position += len(line)
+        return bytes(line)
 
     # --- reading and writing ---------------------------------------------------------------------------------------
 
@@ -159,7 +205,12 @@ class File(Unpicklable):
         most = IO_BYTES_MAX if len(view) <= IO_BYTES_MAX else features_of(self._top).max_write
         while done < len(view):
             piece = view[done : done + most]
-            reply = await self._change(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
+            try:
+                reply = await self._change(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
+            except OSError as error:
+                if done:
+                    note_possible_change(error)
+                raise
             if not 0 < reply.count <= len(piece):
                 raise self._named(fail(errno.EIO, f"{reply.count} of {len(piece)} bytes written"))
             done += reply.count
@@ -241,7 +292,7 @@ class File(Unpicklable):
     def _move_to(self, target: int) -> int:
         if not 0 <= target <= OFFSET_MAX:
             raise self._named(fail(errno.EINVAL))
-        self._position = target
+        self._position, self._read_ahead = target, None
         return target
 
     async def tell(self) -> int:
@@ -313,7 +364,8 @@ class File(Unpicklable):
 
         All locks of one open file have the same owner. Where two overlap, the later replaces the earlier, and releasing
         either unlocks the overlap. If the task is cancelled, whether waiting for the lock or holding it, no lock is
-        left behind.
+        left behind. The task does not wait for that: the lock is released in the background, once the changes that the
+        volume has begun have ended.
         """
         self._check(True, start, length)
         if start + max(length, 1) - 1 > OFFSET_MAX:
@@ -327,10 +379,13 @@ class File(Unpicklable):
             self._caller.locking.add(self._fd)
         await self._caller.changes_ended()
         await self._wind(self._top.lk, self._fd, command, flock)
+        self._read_ahead = None
 
-    def _start(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
-        """Run work as a task of the graph, so that it continues if the caller is cancelled."""
-        return self._caller.graph.tasks.start(work)
+    def _start_unlock(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
+        """Run an unlock as a task of the graph, so that it continues if the caller is cancelled."""
+        unlock = self._caller.graph.tasks.start(work)
+        self._unlocks = (*(each for each in self._unlocks if not each.settled), unlock)
+        return unlock
 
     # --- closing ---------------------------------------------------------------------------------------------------
 
@@ -343,24 +398,34 @@ class File(Unpicklable):
             return
         self._mark_closed()
         try:
+            if self._has_locked:
+                await self._caller.changes_ended()
             if self._must_flush:
-                await self._flush_and_unlock()
+                await self._wind(self._top.flush, self._fd)
         except Exception:
             self._top.release(self._fd)
             raise
-        except BaseException:  # cancelled: let a task of the graph flush the file
-            self._start(self._flush_and_release())
+        except BaseException:  # a cancellation
+            self._close_in_background()
             raise
         self._top.release(self._fd)
 
-    async def _flush_and_unlock(self) -> None:
-        if self._has_locked:
-            await self._caller.changes_ended()
-        await self._wind(self._top.flush, self._fd)
+    async def aclose(self) -> None:
+        """An alias of `close`, as `contextlib.aclosing` expects."""
+        await self.close()
+
+    def _close_in_background(self) -> None:
+        if self._must_flush:
+            self._caller.graph.tasks.start(self._flush_and_release())
+        else:
+            self._top.release(self._fd)
 
     async def _flush_and_release(self) -> None:
         try:
-            await self._flush_and_unlock()
+            await self._caller.changes_ended()
+            await self._top.flush(self._call, self._fd)  # `_wind` would refuse once the volume is closing
+        except OSError as error:
+            log.warning("flush failed after a cancellation: %s", self._named(error))
         finally:
             self._top.release(self._fd)
 
@@ -397,16 +462,17 @@ class File(Unpicklable):
     def _change(
         self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        """Like `_wind`, but a change that a lock may guard runs as a task that the unlock waits for.
+        """Like `_wind`, for a fop that changes the file. Only a volume that is down can show that it was refused."""
+        caller, self._read_ahead = self._caller, None
+        if caller.graph.top.state is State.DOWN:
+            return self._change_while_down(fop, *args, **kwargs)
+        return caller.changing(self._wind)(fop, *args, **kwargs)
 
-        Translators finish a cancelled change in the background, so only its reply shows when it has ended.
-        """
-        caller, change = self._caller, self._wind(fop, *args, **kwargs)
-        if not caller.locking:
-            return change
-        reply = self._start(change)
-        caller.running_changes.track(reply, (self._call, self._fd))
-        return reply
+    @reports_refusal
+    async def _change_while_down(
+        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        return await self._wind(self._caller.changing(fop), *args, **kwargs)
 
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Caller.wind`, with this file's call. Errors name the file."""
@@ -428,12 +494,13 @@ class Locking:
         self._command = command
 
     async def __aenter__(self) -> None:
+        await all_settled(list(self._file._unlocks))
         try:
             await self._file._change_lock(self._command, self._flock)
         except OSError:
             raise
         except BaseException:  # a cancellation
-            self._file._start(self._withdraw())
+            self._file._start_unlock(self._withdraw())
             raise
 
     async def __aexit__(
@@ -441,8 +508,11 @@ class Locking:
     ) -> None:
         if self._file.closed:  # close has released the lock
             return
+        unlock = self._file._start_unlock(self._file._change_lock(LockCommand.SET, self._unlock))
+        if is_cancellation(error):
+            return
         try:
-            await self._file._start(self._file._change_lock(LockCommand.SET, self._unlock))
+            await unlock
         except OSError:
             if error is None:  # an error from the `async with` body takes precedence
                 raise
@@ -486,4 +556,4 @@ class Opening:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert self._file is not None
-        await self._file.close()
+        await self._file.__aexit__(kind, error, trace)

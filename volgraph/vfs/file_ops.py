@@ -22,6 +22,7 @@ from .client import NO_XDATA, Caller
 from .entry_ops import VolumeEntries
 from .file import File, Mode, Opening, octets
 from .portal import track_eager_locks
+from .refusals import reports_refusal
 from .resolver import Place, as_bytes, wants_directory
 
 NO_XATTRS: Mapping[str, bytes] = {}
@@ -62,6 +63,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if self._caller.has_remote:
             track_eager_locks(graph)
 
+    @reports_refusal
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
         """Create a file or overwrite its contents. Return the number of bytes written.
 
@@ -131,7 +133,12 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         a directory, and EACCES if access is denied.
         """
         parsed = Mode.parse(mode)
-        return Opening(lambda: self._open(path, parsed, permissions))
+        start = self._open_for_writing if parsed.writable else self._open
+        return Opening(lambda: start(path, parsed, permissions))
+
+    @reports_refusal
+    async def _open_for_writing(self, path: StrPath, mode: Mode, permissions: int) -> File:
+        return await self._open(path, mode, permissions)
 
     @retry_stale
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
@@ -183,13 +190,15 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if free := self._paths.checked_create_args(path):
             loc, check = free
             with _unless_declined():
-                await caller.wind(caller.top.mknod, caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0)
+                await caller.wind(
+                    caller.changing(caller.top.mknod), caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0
+                )
                 return True
         place = await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
-            await caller.top.mknod(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
+            await caller.changing(caller.top.mknod)(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.EOPNOTSUPP):
                 raise
@@ -213,7 +222,9 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         caller, fd = self._caller, Fd(flags=mode.flags)
         making, flags = caller.making(xdata), fd.flags | os.O_CREAT | os.O_EXCL
         permissions &= 0o7777 & ~caller.umask
-        made = await caller.wind_open(fd, caller.top.create, making, loc, flags, permissions, caller.umask, fd)
+        made = await caller.wind_open(
+            fd, caller.changing(caller.top.create), making, loc, flags, permissions, caller.umask, fd
+        )
         fd.gfid = made.iatt.gfid
         return self._file(path, fd, mode)
 

@@ -17,7 +17,7 @@ from volgraph.sync.volume import FileSync, VolumeSync
 from volgraph.translators import Memory
 from volgraph.vfs.file import File
 
-INNER = {"drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs"}
+INNER = {"aclose", "drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs"}
 """Methods of File that only volgraph itself uses."""
 
 
