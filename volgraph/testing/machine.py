@@ -211,7 +211,8 @@ class StackMachine(RuleBasedStateMachine):
 
         with no_threads("asyncio"), _only_errors_logged():
             try:
-                return self._loop.run_until_complete(bounded())
+                result: R = self._loop.run_until_complete(bounded())
+                return result
             finally:
                 if self._client is not None and self._client.done():
                     self._client.result()  # a background task of the stack has raised

@@ -513,7 +513,7 @@ def _healed(graph: Graph, heal: Callable[[Graph], Awaitable[str]]) -> str:
     assert isinstance(graph.seams.clock, ManualClock)
     graph.seams.clock.allow_sleep(HEAL_SECONDS)
     with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` would cost as much as a typical heal
-        healed = loop.run_until_complete(heal(graph))
+        healed: str = loop.run_until_complete(heal(graph))
         assert not asyncio.all_tasks(loop), "a heal has left tasks behind"
         return healed
 
