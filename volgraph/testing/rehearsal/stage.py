@@ -122,7 +122,7 @@ class SpecStage(Stage):
                 volume.close()
 
     def _link_spec(self, host: str) -> Graph:
-        types = {**self.deployment.types, MEMORY: LocalBrick}
+        types: dict[str, type[Translator]] = {**self.deployment.types, MEMORY: LocalBrick}
         graph = link(self.deployment.spec, types, seams=self.client_seams(host), serve=False)
         for brick in graph.find(LocalBrick):
             disk = self.hosts[self.deployment.disks[brick.name]]
