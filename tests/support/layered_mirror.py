@@ -25,7 +25,8 @@ class Stall(volgraph.Translator):
             return super().relay(fop, *args, **kwargs)
 
         async def later(resumed):
-            await resumed
+            with anyio.move_on_after(60):  # so that a failing test ends
+                await resumed
             return await getattr(self.child, fop.__name__)(*args, **kwargs)
 
         return self.tasks.start(later(self._resumed))
