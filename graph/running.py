@@ -34,7 +34,7 @@ class RunningChanges:
     def track(self, reply: Awaitable[Any], args: Iterable[object]) -> None:
         """Record the fop with these arguments as running until its reply is settled."""
         if isinstance(reply, ReplyFuture):
-            self._running[reply] = _scope(args)
+            self._running[reply] = scope_of(args)
             reply.when_settled(partial(self._ended, reply))
 
     def after_client(self, client: str, action: Callable[[], None]) -> None:
@@ -58,7 +58,7 @@ class RunningChanges:
 
     def _preceding(self, *args: object) -> set[ReplyFuture[Any]]:
         """Return the changes that share their client and an object with a fop that has these arguments."""
-        client, objects = _scope(args)
+        client, objects = scope_of(args)
         return {reply for reply, (whose, gfids) in self._running.items() if whose == client and gfids & objects}
 
     def _after(self, changes: set[ReplyFuture[Any]], action: Callable[[], None]) -> None:
@@ -77,7 +77,7 @@ class RunningChanges:
             action()
 
 
-def _scope(args: Iterable[object]) -> tuple[str, set[Gfid]]:
+def scope_of(args: Iterable[object]) -> tuple[str, set[Gfid]]:
     """Return the client and the objects that a fop's arguments name."""
     client, gfids = "", set[Gfid]()
     for each in args:

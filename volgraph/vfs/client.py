@@ -17,13 +17,13 @@ from weakref import ref
 import anyio
 import anyio.lowlevel
 
-from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
+from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.running import RunningChanges
-from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.running import RunningChanges, scope_of
+from volgraph.graph.runtime.futures import all_settled, running_loop
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
@@ -84,6 +84,8 @@ class Caller:
     """The open files on which a lock has been requested."""
     running_changes: RunningChanges = field(init=False, factory=RunningChanges)
     """The changes to any object while there are such files, since a lock may guard other objects."""
+    _unfinished: dict[ReplyFuture[Any], set[Gfid]] = field(init=False, factory=dict)
+    """The changes, unlocks and flushes that cancelled callers have left running, each with its objects."""
     reports_refusals: bool = field(init=False, default=True)
     """False if the calls are steps of larger operations, for which `nothing_changed` would be wrong."""
     operations: int = field(init=False, default=0)
@@ -183,12 +185,26 @@ class Caller:
                 fop = partial(wind_while_down, self.graph, attempt, fop)
             else:
                 attempt.may_have_changed = True
-        return partial(self._start_guarded, fop) if self.locking else fop
+        return partial(self._run_guarded, fop) if self.locking or self._unfinished else fop
 
-    def _start_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+    async def _run_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
+        _, gfids = scope_of(args)
+        await self.wait_for_unfinished(gfids)
         reply = started(fop(*args, **kwargs), self.graph.tasks)
         self.running_changes.track(reply, (self.call,))
-        return reply
+        try:
+            return await reply
+        finally:
+            self.leave_unfinished(reply, gfids)
+
+    def leave_unfinished(self, work: Awaitable[Any], gfids: set[Gfid]) -> None:
+        """Let work continue without its cancelled caller, ahead of all later changes and locks of these objects."""
+        if isinstance(work, ReplyFuture) and not work.settled:
+            self._unfinished[work] = gfids
+            work.when_settled(partial(self._unfinished.__delitem__, work))
+
+    async def wait_for_unfinished(self, gfids: set[Gfid]) -> None:
+        await all_settled([work for work, objects in self._unfinished.items() if objects & gfids])
 
     def yield_due(self) -> bool:
         """Count one fop. Return True if the caller must first await `yield_now`, which may also reject the call."""

@@ -24,7 +24,6 @@ from volgraph.graph import (
     LockCommand,
     LockType,
     NewAttributes,
-    ReplyFuture,
     State,
     Translator,
     fail,
@@ -32,7 +31,6 @@ from volgraph.graph import (
 from volgraph.graph._attrs import frozen
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.runtime.futures import all_settled
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
@@ -128,8 +126,6 @@ class File(Unpicklable):
     """Keeps the volume alive while the file is in use."""
     _read_ahead: tuple[int, bytes] | None = None
     """The offset and the data of the last block that `async for` has read."""
-    _unlocks: tuple[ReplyFuture[None], ...] = ()
-    """The unlocks that may still be running. They would also release a later lock, which has the same owner."""
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
@@ -381,11 +377,11 @@ class File(Unpicklable):
         await self._wind(self._top.lk, self._fd, command, flock)
         self._read_ahead = None
 
-    def _start_unlock(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
-        """Run an unlock as a task of the graph, so that it continues if the caller is cancelled."""
-        unlock = self._caller.graph.tasks.start(work)
-        self._unlocks = (*(each for each in self._unlocks if not each.settled), unlock)
-        return unlock
+    def _clean_up(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
+        """Run an unlock or flush as a task of the graph, so that it continues if the caller is cancelled."""
+        cleanup = self._caller.graph.tasks.start(work)
+        self._caller.leave_unfinished(cleanup, {self._fd.gfid})
+        return cleanup
 
     # --- closing ---------------------------------------------------------------------------------------------------
 
@@ -416,7 +412,7 @@ class File(Unpicklable):
 
     def _close_in_background(self) -> None:
         if self._must_flush:
-            self._caller.graph.tasks.start(self._flush_and_release())
+            self._clean_up(self._flush_and_release())
         else:
             self._top.release(self._fd)
 
@@ -494,13 +490,13 @@ class Locking:
         self._command = command
 
     async def __aenter__(self) -> None:
-        await all_settled(list(self._file._unlocks))
+        await self._file._caller.wait_for_unfinished({self._file._fd.gfid})  # a late unlock would release this lock
         try:
             await self._file._change_lock(self._command, self._flock)
         except OSError:
             raise
         except BaseException:  # a cancellation
-            self._file._start_unlock(self._withdraw())
+            self._file._clean_up(self._withdraw())
             raise
 
     async def __aexit__(
@@ -508,7 +504,7 @@ class Locking:
     ) -> None:
         if self._file.closed:  # close has released the lock
             return
-        unlock = self._file._start_unlock(self._file._change_lock(LockCommand.SET, self._unlock))
+        unlock = self._file._clean_up(self._file._change_lock(LockCommand.SET, self._unlock))
         if is_cancellation(error):
             return
         try:

@@ -15,7 +15,7 @@ from tests.support.layered_mirror import LayeredMirror, Stall
 from volgraph.copy.trees import CLEAN_UP_SECONDS
 from volgraph.fsspec.files import StreamedFile
 from volgraph.testing import FaultInjector, Where, failing
-from volgraph.translators import Memory, WriteBehind
+from volgraph.translators import DelayGen, Memory, WriteBehind
 
 pytestmark = pytest.mark.anyio
 
@@ -201,3 +201,22 @@ async def test_copy_waits_only_to_remove_its_partial_file(library, tmp_path):
         stack.stall.stalls = lambda name: sent.add(name) or "writev" in sent
         assert await times_out(library, vol.copy_in(tmp_path / "source", "/f"), 1.1 + CLEAN_UP_SECONDS)
         stack.stall.resume()
+
+
+@timeouts
+@pytest.mark.parametrize("relocks", [False, True])
+async def test_next_change_or_lock_follows_the_cleanup(library, relocks):
+    slow = DelayGen("slow", [Memory("a")], enable="writev", delay_percentage=100, delay_duration=3_000_000)
+    async with volgraph.open(slow) as vol:
+
+        async def write():
+            async with vol.open("/f", "wb") as file, file.lock():
+                await file.write(b"old")
+
+        assert await times_out(library, write())
+        if relocks:
+            async with vol.open("/f", "r+b") as other, other.lock(wait=False):
+                assert await other.read() == b"old"
+        await vol.truncate("/f", 0)
+        await anyio.sleep(10)
+        assert await vol.read_bytes("/f") == b""
