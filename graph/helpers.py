@@ -253,6 +253,7 @@ REPORTED = CHANGING | BLAMING | {"open"}
 REPEAT_SECONDS = tuple(0.1 * 3**step for step in range(10))
 """The pauses between the reports of a cancelled change, which a node below may still finish. They outlast a frame
 timeout."""
+REPEATS_MAX = 64
 
 
 class ChangeSource(ABC):
@@ -345,20 +346,36 @@ async def _await_and_report(node: Translator, client: str, args: tuple[Any, ...]
         return await answer
     except BaseException as error:
         if not isinstance(error, Exception | GeneratorExit) and node._graph is not None:
-            targets = tuple(each for each in args if isinstance(each, Loc | Fd))
-            node.tasks.start_daemon(_repeat_report(node, client, targets))
+            _repeat_report(node, _objects_of(args))
         raise
     finally:
         _report_change(node, client, args)
 
 
-async def _repeat_report(node: Translator, client: str, targets: tuple[Loc | Fd, ...]) -> None:
-    for seconds in REPEAT_SECONDS:
-        await node.seams.clock.sleep(seconds)
-        _report_change(node, client, targets)
+def _repeat_report(node: Translator, objects: tuple[tuple[Gfid, bytes], ...]) -> None:
+    """Report a cancelled change repeatedly. Beyond `REPEATS_MAX` of them, report that anything may have changed."""
+    repeats = node._repeated_reports
+    if objects not in repeats and len(repeats) >= REPEATS_MAX:
+        objects = ()
+
+    async def repeat() -> None:
+        for seconds in REPEAT_SECONDS:
+            await node.seams.clock.sleep(seconds)
+            node.rise(ObjectsChanged(node, objects))
+        if repeats.get(objects) is work:
+            del repeats[objects]
+
+    if objects in repeats:
+        node.tasks.end_daemon(repeats[objects])
+    work = repeats[objects] = repeat()
+    node.tasks.start_daemon(work)
 
 
 def _report_change(node: Translator, client: str, args: tuple[Any, ...]) -> None:
+    node.rise(ObjectsChanged(node, _objects_of(args), client))
+
+
+def _objects_of(args: tuple[Any, ...]) -> tuple[tuple[Gfid, bytes], ...]:
     objects = []
     for each in args:
         if isinstance(each, Loc):
@@ -368,7 +385,7 @@ def _report_change(node: Translator, client: str, args: tuple[Any, ...]) -> None
                 objects.append((each.gfid, b""))
         elif isinstance(each, Fd) and each.gfid != NULL_GFID:  # a `create` is reported by its name
             objects.append((each.gfid, b""))
-    node.rise(ObjectsChanged(node, tuple(objects), client))
+    return tuple(objects)
 
 
 # --- clock skew -------------------------------------------------------------------------------------------------------

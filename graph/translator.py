@@ -7,7 +7,7 @@ availability to each other through events. `Translator.notify` is synchronous.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from reprlib import recursive_repr
 from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
@@ -176,6 +176,8 @@ class Translator(Fops, RetiredHooks):
     """The type as written in the spec. For a node built in Python: the class's `type_name`, or else its name."""
     _change_subscribers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
     """Invalidation callbacks, each with the client whose own changes it skips. See `subscribe_changes`."""
+    _repeated_reports: dict[object, Coroutine[Any, Any, None]] = attrs.field(init=False, factory=dict, repr=False)
+    """The daemons that report cancelled changes to those subscribers, by the changed objects."""
     _fop_interceptors: tuple[Callable[[FopTable], FopTable], ...] = attrs.field(init=False, default=(), repr=False)
     _feature_source: _FeatureSource | None = attrs.field(init=False, default=None, repr=False)
     _graph: GraphServices | None = attrs.field(init=False, default=None, repr=False)

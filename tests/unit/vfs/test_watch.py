@@ -13,7 +13,7 @@ from volgraph import Graph, Translator, Volume
 from volgraph.graph import ROOT_GFID, Call, ChangesWanted, ChildChanged, Fd, Loc, ObjectsChanged, fail
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.testing.simulation.cluster import PORT, server_of, to_brick
-from volgraph.translators import Afr, Client, Memory, ReadOnly, Server, Shard, Trash
+from volgraph.translators import Afr, Client, DelayGen, Memory, ReadOnly, Server, Shard, Trash
 from volgraph.translators.protocol import Session
 from volgraph.translators.protocol.wire.handshake import Limits
 from volgraph.vfs import watch
@@ -193,6 +193,19 @@ async def test_cancelled_change_is_reported_after_it_ends():
             await vol.chmod("/", 0o701)
         while (await vol.stat("/")).st_mode & 0o777 != 0o701:
             assert await changes.get(60) == {"/"}
+
+
+async def test_cancelled_changes_leave_a_bounded_number_of_tasks(monkeypatch):
+    monkeypatch.setattr("volgraph.graph.helpers.REPEATS_MAX", 2)
+    slow = DelayGen("slow", [Memory("a")], enable="mkdir", delay_percentage=100, delay_duration=3_000_000)
+    async with volgraph.open(slow) as vol, vol.watch("/") as changes:
+        before = len(anyio.get_running_tasks())
+        for number in range(20):
+            with anyio.move_on_after(0.01):
+                await vol.mkdir(f"/{number}")
+        await anyio.sleep(1)
+        assert len(anyio.get_running_tasks()) <= before + 3
+        assert await changes.get(1) == {"/"}
 
 
 async def test_conflict_resolved_by_own_client_is_reported():
