@@ -93,6 +93,7 @@ class CheckFailed(AssertionError):
     """
 
     __module__ = "volgraph.testing"  # the public import path, which tracebacks show
+    _was_displayed = False
 
     def __init__(self, report: str, replay: str, call: str = "", timeline: Drawable | None = None) -> None:
         """`call` is Python source that reproduces the failure."""
@@ -114,7 +115,9 @@ class CheckFailed(AssertionError):
         return None if self.timeline is None else self.svg()
 
     def _display(self) -> list[str]:
-        import_module("IPython.display").display({"image/svg+xml": self.svg()}, raw=True)
+        if not self._was_displayed:  # IPython calls this again for its history
+            self._was_displayed = True
+            import_module("IPython.display").display({"image/svg+xml": self.svg()}, raw=True)
         return "".join(format_exception(type(self), self, None)).splitlines()
 
     def __reduce__(self) -> tuple[type[CheckFailed], tuple[str, str, str]]:

@@ -326,7 +326,8 @@ class StackMachine(RuleBasedStateMachine):
                 for each in failed:
                     each.online = each is not absent
                 await self._start()
-                await self._compare("fsync-durable", may_fail=True, when=f" with brick {absent.name} offline")
+                when = f" after a restart with brick {absent.name} offline"
+                await self._compare("fsync-durable", may_fail=True, when=when)
                 await self._stop()
         await self._heal("fsync-durable")
 

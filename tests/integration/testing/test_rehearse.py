@@ -342,3 +342,10 @@ def test_guide_examples_run_as_shown(monkeypatch):
 
     assert command(*line.split()[2:], "--seconds", "inf").stdout == output
     exec(program, {})
+
+
+def test_option_without_effect_is_reported_once(caplog):
+    bricks = "".join(f"volume {name}\n type storage/memory\nend-volume\n" for name in "ab")
+    mirror = "volume m\n type cluster/afr\n option quorum-count 2\n subvolumes a b\nend-volume\n"
+    testing.rehearse(bricks + mirror, situations=["healthy"])
+    assert len([message for message in caplog.messages if "quorum-count" in message]) == 1

@@ -75,7 +75,8 @@ def test_picture_escapes_the_text_of_errors():
 def test_notebook_gets_the_picture_of_a_caught_or_uncaught_failure(monkeypatch):
     failure, shown = failure_of(AnyDisk), []
     monkeypatch.setitem(sys.modules, "IPython.display", SimpleNamespace(display=lambda data, raw: shown.append(data)))
-    assert failure.replay in failure._render_traceback_()[-1]
+    for _ in range(2):
+        assert failure.replay in failure._render_traceback_()[-1]
     assert shown == [{"image/svg+xml": failure._repr_svg_()}]
     assert pickle.loads(pickle.dumps(failure)).report == failure.report
 

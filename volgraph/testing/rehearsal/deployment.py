@@ -17,6 +17,7 @@ from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.registry import BUILT_IN, Types, is_overridden
 from volgraph.graph.translator import is_server
+from volgraph.opening import warn_of_options
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 
 from ..simulation.cluster import PORT
@@ -81,6 +82,7 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
     volumes = spec.volumes
     types = {name: cls for name, cls in types.items() if name not in (CLIENT, MEMORY)}
     graph = link(spec, types, serve=False)
+    warn_of_options(graph)
     if is_server(graph.top):
         hint = f"choose one with --top: {', '.join(child.name for child in graph.top.children)}"
         raise SpecError([spec.problem("the server exports several volumes", None, graph.top.name, hint)])

@@ -266,7 +266,8 @@ def _refusal(case: Case, played: Played) -> Violation | None:
     probes = [last[line.who, line.what] for line in case.lines if line.does == "put" and line.seconds == case.last_step]
     written = {put.key for put in probes if put.acked}
     if refused := [put for put in probes if put.key not in written]:
-        return Violation("refused", f"{refused[0].key} cannot be written: {refused[0].error or 'no reply'}", refused)
+        key, error = refused[0].key, refused[0].error or "no reply"
+        return Violation("refused", f"writing {key}, or syncing it or its directory, fails: {error}", refused)
     return None
 
 
