@@ -17,8 +17,8 @@ from tests.support.gluster.mounts import abort, errno_of, prepare_workdir, requi
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.fuse.abi import Request
 from volgraph.fuse.channel import Device
+from volgraph.fuse.inodes import Nodes
 from volgraph.fuse.mount import Invalidator
-from volgraph.fuse.session import Nodes
 from volgraph.sync.volume import VolumeSync
 
 OBSERVE_SECONDS = 1.0

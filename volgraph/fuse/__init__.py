@@ -6,7 +6,9 @@ Suggested reading order:
     mountpoint  the mount table, mount and unmount calls, validation of mount points
     channel     the request loop on `/dev/fuse`, and the handler table
     abi         the FUSE opcodes and message layouts
-    session     shared state: the volume, the inode table and the callers' credentials
+    session     the state that all requests share
+    inodes      the inode table
+    credentials the callers' users and groups
     entry_ops   handlers for directory entries and attributes
     readdir     handlers for open directories
     file_ops    handlers for open files and locks

@@ -28,12 +28,14 @@ from volgraph.volspec.errors import printable
 
 from . import abi
 from .abi import ANSWER, REQUEST, Request
+from .credentials import Caller
 from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
+from .inodes import Node
 from .interrupts import Interrupts
 from .readdir import Directories
 from .self_copy import SelfCopyGuard
-from .session import Caller, Node, Session, SharedMemory
+from .session import Session, SharedMemory
 
 # --- busy polling -----------------------------------------------------------------------------------------------------
 # The next request usually arrives within microseconds of a reply. A CPU that sleeps in between wakes up slowly and with

@@ -26,10 +26,12 @@ from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_se
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
+from .credentials import Caller
 from .handles import lookup_dots, require_path
+from .inodes import Node
 from .readdir import DOTS, LS_KEYS
 from .self_copy import SelfCopyGuard
-from .session import Caller, Node, Session, SharedMemory
+from .session import Session, SharedMemory
 
 TARGET_BYTES_MAX = 4096
 SET_ID = stat.S_ISUID | stat.S_ISGID

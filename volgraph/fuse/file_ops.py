@@ -17,9 +17,11 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
+from .credentials import Caller
 from .entry_ops import Attributes
 from .handles import require_path
-from .session import Caller, Node, OpenFile, Session, SharedMemory
+from .inodes import Node, OpenFile
+from .session import Session, SharedMemory
 
 # --- locks ------------------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,9 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, fail
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import PATH_KEY
 
-from .session import Caller, Node, Session
+from .credentials import Caller
+from .inodes import Node
+from .session import Session
 
 MISSING = (*ABSENT, errno.ENOTDIR)
 

@@ -18,8 +18,9 @@ from volgraph.graph._attrs import define, field
 
 from . import abi
 from .abi import Request
+from .inodes import Node
 from .processes import has_fatal_signal
-from .session import Node, Session
+from .session import Session
 
 POLL_SECONDS = 0.1
 """How often an interrupted process is checked. The kernel reports only the first signal during a request."""

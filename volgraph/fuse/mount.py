@@ -35,8 +35,9 @@ from volgraph.graph.runtime.seams import Pool
 from ..text import SpecWords
 from . import CACHE_SECONDS, abi, watchdog
 from .channel import Device
+from .inodes import Node, Place
 from .mountpoint import TYPE, MountPoint, mount, mounted_at, open_abort_file, refuse_overlaps, unmount, usable
-from .session import Node, Place, Session
+from .session import Session
 from .status import liveness_socket
 
 # --- kernel cache invalidation ----------------------------------------------------------------------------------------

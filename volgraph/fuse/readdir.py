@@ -24,8 +24,10 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.translators.storage.permissions import ACCESS
 
 from . import abi
+from .credentials import Caller
 from .handles import require_path
-from .session import Caller, Node, OpenFile, Session
+from .inodes import Node, OpenFile
+from .session import Session
 
 DOTS = (b".", b"..")
 REMEMBERED_MAX = 100_000

@@ -17,8 +17,10 @@ from volgraph.graph.status.diagnosis import absences
 from volgraph.volspec.errors import printable
 
 from ..vfs.bricks import bricks_of
+from .credentials import Caller
+from .inodes import Node
 from .processes import first_open_files, has_open_below, is_unread_input
-from .session import Caller, Node, Session
+from .session import Session
 
 log = get_logger("mount")
 

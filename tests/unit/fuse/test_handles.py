@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.clock import backend_options
 from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel, mount_graph
-from volgraph.fuse import abi, session
+from volgraph.fuse import abi, inodes
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
 from volgraph.translators import Memory
@@ -48,7 +48,7 @@ async def test_handles_survive_directory_rename_by_another_client() -> None:
 
 
 async def test_oldest_handles_expire_until_next_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "EVICTED_MAX", 1)
+    monkeypatch.setattr(inodes, "EVICTED_MAX", 1)
     async with fake_kernel(Memory("brick")) as mount:
         old, new = await mknod(mount, b"old"), await mknod(mount, b"new")
         forget(mount, old, new)

@@ -3,7 +3,7 @@
 import pytest
 
 from volgraph.fuse import abi
-from volgraph.fuse.session import Nodes
+from volgraph.fuse.inodes import Nodes
 from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Iatt, Stat
 
 
