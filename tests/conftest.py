@@ -5,7 +5,9 @@ import inspect
 import logging
 import os
 import signal
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -109,6 +111,14 @@ def _restore_ignored_signals() -> None:
 def _forget_secret_parameters() -> None:
     """The record of secret parameters is process-wide."""
     redaction._parameters.clear()
+
+
+@pytest.fixture
+def public_path():
+    """A directory that other users can enter. Any concurrent pytest run makes the parent of `tmp_path` private."""
+    with tempfile.TemporaryDirectory() as directory:
+        os.chmod(directory, 0o755)
+        yield Path(directory)
 
 
 class _InternalErrors(logging.Handler):

@@ -3,9 +3,7 @@
 import os
 import sqlite3
 import subprocess
-import tempfile
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -52,14 +50,6 @@ db = sqlite3.connect(sys.argv[1], isolation_level=None)
 db.executescript("create table t (n); pragma journal_mode=wal;" + "insert into t values (1);" * 10)
 os._exit(0)
 """
-
-
-@pytest.fixture
-def public_path():
-    """A directory that other users can enter. Any concurrent pytest run makes the parent of `tmp_path` private."""
-    with tempfile.TemporaryDirectory() as directory:
-        os.chmod(directory, 0o755)
-        yield Path(directory)
 
 
 @contextmanager
