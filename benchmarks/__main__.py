@@ -28,6 +28,7 @@ from benchmarks import (
     io_modes,
     jobs,
     listings,
+    mount_messages,
     offsite,
     paths,
     sharing,
@@ -75,6 +76,7 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "strict-writes": strict.strict_writes,
     "tiers": tiers.tiers,
     "slow link": slow_link.slow_link,
+    "mount messages": mount_messages.mount_messages,
 }
 """These run their own event loops, mostly simulated ones."""
 TABLES = [*LOCAL, *SIMULATED, WIRE]

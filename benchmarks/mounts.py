@@ -1,7 +1,8 @@
 """Common tools in a mounted mirror, against a GlusterFS mount: `python -m benchmarks.mounts [--quick]` (as root).
 
-Each volume has two replicas in `/dev/shm`. GlusterFS has its defaults: glusterd creates the volume, and the mount uses
-its client volfile and the default kernel caching. volgraph runs with local bricks, and with one server per brick.
+The replicas are in `/dev/shm`. GlusterFS has its defaults: glusterd creates the volume, and the mount uses its client
+volfile and the default kernel caching. With two replicas, volgraph runs with local bricks, and with one server per
+brick. With three, it runs on servers with `strict-writes`, and with `strict-reads` in addition.
 """
 
 from __future__ import annotations
@@ -11,17 +12,20 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.support.gluster.glusterd import running_cluster
-from tests.support.gluster.mounts import afr_volume, mounted, served
+from tests.support.gluster.mounts import mounted, served
 from tests.support.gluster.real_gluster import Gluster
+from tests.support.gluster.volfiles import volume
 
 TURNS = 2
 BLOCKS = 200
 SOURCE = Path(__file__).parents[1]
+STRICT_WRITES = {"strict-writes": "on"}
 
 Seconds = dict[str, float]
 Mounter = Callable[[Path], AbstractContextManager[Path]]
@@ -51,10 +55,11 @@ def time_commands(mount: Path, source: Path, mib: int) -> Seconds:
 
 
 @contextmanager
-def gluster_mounted(workdir: Path) -> Iterator[Path]:
+def gluster_mounted(workdir: Path, replicas: int = 2) -> Iterator[Path]:
     workdir.mkdir()
     with running_cluster(workdir) as cluster, Gluster(workdir) as gluster:
-        yield gluster.mount("mnt", cluster.volume("bench", "replica", "2", bricks=2).volfile, "all").path
+        created = cluster.volume("bench", "replica", str(replicas), bricks=replicas)
+        yield gluster.mount("mnt", created.volfile, "all").path
 
 
 @contextmanager
@@ -65,15 +70,31 @@ def ours_mounted(workdir: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def served_mounted(directory: Path) -> Iterator[Path]:
-    for name in "ab":
-        (directory / name).mkdir(parents=True)
-    with (
-        served(directory / "a", "a") as a,
-        served(directory / "b", "b") as b,
-        mounted(directory, spec=a + b + afr_volume("mirror", "ab")) as mount,
-    ):
+def served_mirror(workdir: Path, names: str, options: Mapping[str, str]) -> Iterator[str]:
+    """Start one server per letter, and yield the spec of their mirror with these afr options."""
+    for name in names:
+        (workdir / name).mkdir(parents=True)
+    with ExitStack() as stack:
+        clients = "".join(stack.enter_context(served(workdir / name, name)) for name in names)
+        yield clients + volume("mirror", "cluster/afr", dict(options), *names)
+
+
+@contextmanager
+def served_mounted(names: str, options: Mapping[str, str], workdir: Path) -> Iterator[Path]:
+    with served_mirror(workdir, names, options) as spec, mounted(workdir, spec=spec) as mount:
         yield mount.path
+
+
+TWO_REPLICAS: dict[str, Mounter] = {
+    "GlusterFS": gluster_mounted,
+    "local": ours_mounted,
+    "served": partial(served_mounted, "ab", {}),
+}
+THREE_REPLICAS: dict[str, Mounter] = {
+    "GlusterFS": partial(gluster_mounted, replicas=3),
+    "strict-writes": partial(served_mounted, "abc", STRICT_WRITES),
+    "strict-reads": partial(served_mounted, "abc", {**STRICT_WRITES, "strict-reads": "on"}),
+}
 
 
 def is_quick(description: str | None) -> bool:
@@ -97,14 +118,18 @@ def compare(mounters: Mapping[str, Mounter], turns: int, quick: bool) -> None:
                 with mounter(Path(temporary, f"{name}-{number}")) as mount:
                     durations[name].append(time_commands(mount, source, 1 if quick else BLOCKS))
     peer, *ours = mounters
-    print(f"{'seconds':20}{peer:>10}" + "".join(f"{name:>12}{'ratio':>7}" for name in ours))
+    print(f"{'seconds':20}{peer:>10}" + "".join(f"{name:>15}{'ratio':>7}" for name in ours))
     for command in durations[peer][0]:
         base, *others = (min(turn[command] for turn in results) for results in durations.values())
-        print(f"{command:20}{base:10.2f}" + "".join(f"{other:12.2f}{other / base:7.2f}" for other in others))
+        print(f"{command:20}{base:10.2f}" + "".join(f"{other:15.2f}{other / base:7.2f}" for other in others))
 
 
 def main() -> int:
-    compare({"GlusterFS": gluster_mounted, "local": ours_mounted, "served": served_mounted}, TURNS, is_quick(__doc__))
+    quick = is_quick(__doc__)
+    print("two replicas; targets on servers: 0.8 for cp -r and git clone, 1 for git status and rm -rf")
+    compare(TWO_REPLICAS, TURNS, quick)
+    print("\nthree replicas; target with strict-writes: 1 for the same commands", flush=True)
+    compare(THREE_REPLICAS, TURNS, quick)
     return 0
 
 

@@ -137,10 +137,10 @@ def served(workdir: Path, names: str, changed: Callable[[str], str] = str) -> It
 
 
 @contextmanager
-def mounted(workdir: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted]:
+def mounted(workdir: Path, *options: str, spec: str = MIRROR, program: Sequence[str] = VOLGRAPH) -> Iterator[Mounted]:
     require_fuse()
     prepare_workdir(workdir, spec)
-    command = [*VOLGRAPH, "mount", *options, str(workdir / "mirror.vol"), str(workdir / "mnt")]
+    command = [*program, "mount", *options, str(workdir / "mirror.vol"), str(workdir / "mnt")]
     with open(workdir / "log", "w") as log:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
     mount, finished = Mounted(workdir, process), threading.Event()

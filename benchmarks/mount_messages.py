@@ -1,0 +1,161 @@
+"""Messages per file that a mount sends to all its servers, including the unlocks and sweeps that follow a command.
+
+`python -m benchmarks.mount_messages default|strict [--nocto]` (as root) runs one turn, and lists the procedures.
+
+To be independent of the machine, the mount has `--cache 3600`, and its caches are expired before each command,
+as after a pause with the default of a second. A command that runs "again" keeps them. Eager locks still end by a timer,
+and the replicas' mtimes differ by chance, so the table has the best of three turns.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import attrs
+import pytest
+
+from benchmarks.measure import QUICK, Scale
+from benchmarks.mounts import STRICT_WRITES, served_mirror
+from benchmarks.tables import Row, Table
+from tests.support.gluster.mounts import Mounted, mounted, require_fuse
+
+FILES = 200
+TURNS = 3
+SETTLE_SECONDS = 2.3
+"""The time after a change in which eager locks end."""
+RELEASE_SECONDS = 0.2
+"""The time after a read in which its file is released."""
+
+MIRRORS = {"default": ("ab", {}), "strict": ("abc", STRICT_WRITES)}
+BOUNDS = {
+    "cp -r": {"default": 10.5, "strict": 16},
+    "git clone": {"default": 20, "strict": 29},
+    "git status": {"default": 3, "strict": 5.8},
+    "git status again, nocto": {"default": 0.5, "strict": 0.7},
+    "import again, nocto": {"default": 0.5, "strict": 0.7},
+}
+COUNTED = (sys.executable, "-m", "benchmarks.counted_mount")
+GIT_SETTINGS = ("user.name=a", "user.email=a@example.org", "gc.auto=0", "core.preloadIndex=true")
+GIT = ("git", *(word for setting in GIT_SETTINGS for word in ("-c", setting)))
+IMPORT = "import sys; sys.path.insert(0, sys.argv[1]); [__import__(name) for name in sys.argv[2:]]"
+
+Command = Sequence[str | Path]
+_busy = threading.RLock()
+"""Held while a command runs. Mounts are measured concurrently, but only their pauses overlap."""
+
+
+def mount_messages(scale: Scale) -> Table:
+    files, turns, settle = (10, 1, RELEASE_SECONDS) if scale is QUICK else (FILES, TURNS, SETTLE_SECONDS)
+    table = Table("mount messages", f"per file of {files}, to two default or three strict servers", "wall", [])
+    try:
+        require_fuse()
+    except pytest.skip.Exception as reason:
+        return attrs.evolve(table, rows=[Row("all", not_run=str(reason).removeprefix("NOT RUN: "))])
+
+    def best_rows(mirror: str, nocto: bool) -> list[Row]:
+        results = [count_turn(mirror, nocto, files, settle) for _ in range(turns)]
+        best = {step: min(each[step].total() for each in results) / files for step in results[0]}
+        return [_row(mirror, f"{step}, nocto" if nocto else step, count) for step, count in best.items()]
+
+    with ThreadPoolExecutor() as pool:
+        for rows in [pool.submit(best_rows, mirror, nocto) for mirror in MIRRORS for nocto in (False, True)]:
+            table.rows.extend(rows.result())
+    return table
+
+
+def _row(mirror: str, step: str, count: float) -> Row:
+    row = Row(f"{mirror}: {step}", figure=f"{count:.2f}")
+    if step not in BOUNDS:
+        return row
+    return attrs.evolve(row, bound=f"<= {BOUNDS[step][mirror]}", met=count <= BOUNDS[step][mirror])
+
+
+def count_turn(mirror: str, nocto: bool, files: int, settle: float) -> dict[str, Counter[str]]:
+    """Return the messages of each step on a new volume, by procedure."""
+    modules = [f"pkg.p{number // 100}.q{number // 10 % 10}.m{number % 10}" for number in range(files)]
+    with TemporaryDirectory(dir="/dev/shm") as name, ExitStack() as stack:
+        with _busy:
+            _make_source(source := Path(name, "source"), modules)
+            spec = stack.enter_context(served_mirror(Path(name), *MIRRORS[mirror]))
+            options = "cache=3600,nocto" if nocto else "cache=3600"
+            mount = stack.enter_context(mounted(Path(name), "-o", options, spec=spec, program=COUNTED))
+        return dict(_count_steps(mount, source, modules, settle))
+
+
+def _make_source(source: Path, modules: Sequence[str]) -> None:
+    """Commit a Python package of modules of 1 to 16 KiB to git."""
+    rng = random.Random(1)
+    for module in modules:
+        path = source / f"{module.replace('.', '/')}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"# {rng.randbytes(rng.randrange(500, 8000)).hex()}\n")
+    for command in ("init -q", "add .", "commit -qm all", "repack -adq"):
+        _run([*GIT, "-C", source, *command.split()])
+
+
+def _count_steps(
+    mount: Mounted, source: Path, modules: Sequence[str], settle: float
+) -> Iterator[tuple[str, Counter[str]]]:
+    def count(command: Command, pause: float = settle, *, again: bool = False) -> Counter[str]:
+        if again:  # the first repeat fetches the access times that reading has changed
+            _run(command)
+            time.sleep(pause)
+        with _busy:
+            _take_counts(mount, expire=not again)
+            _run(command)
+        time.sleep(pause)
+        return _take_counts(mount)
+
+    tree, clone = mount.path / "tree", mount.path / "clone"
+    status: Command = [*GIT, "-C", clone, "status"]
+    imports: Command = [sys.executable, "-B", "-S", "-c", IMPORT, tree, *modules]
+    tree.mkdir()
+    time.sleep(settle)
+    yield "cp -r", count(["cp", "-r", source / "pkg", tree])
+    yield "git clone", count([*GIT, "clone", "-q", "--no-hardlinks", source, clone])
+    for _ in range(2):  # git rereads the files that are as new as its index
+        _run(status)
+    time.sleep(settle)
+    yield "git status", count(status)
+    yield "git status again", count(status, again=True)
+    yield "import", count(imports, RELEASE_SECONDS)
+    yield "import again", count(imports, RELEASE_SECONDS, again=True)
+    yield "rm -rf", count(["rm", "-rf", tree])
+
+
+def _run(command: Command) -> None:
+    with _busy:
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+
+def _take_counts(mount: Mounted, *, expire: bool = False) -> Counter[str]:
+    assert mount.process.stdout is not None
+    mount.process.send_signal(signal.SIGUSR2 if expire else signal.SIGUSR1)
+    return Counter(json.loads(next(line for line in mount.process.stdout if line.startswith("{"))))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("mirror", choices=MIRRORS, help="two default servers, or three with strict-writes")
+    parser.add_argument("--nocto", action="store_true", help="mount with this option")
+    options = parser.parse_args()
+    for step, counts in count_turn(options.mirror, options.nocto, FILES, SETTLE_SECONDS).items():
+        procedures = ", ".join(f"{count} {name}" for name, count in counts.most_common() if count)
+        print(f"{step:17}{counts.total() / FILES:6.2f}  {procedures}")
+
+
+if __name__ == "__main__":
+    main()
