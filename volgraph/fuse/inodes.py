@@ -63,6 +63,8 @@ class Node:
     """The directory entries under which the kernel has seen it. A file with hard links may have several."""
     opened: tuple[OpenFile, ...] = ()
     is_directory: bool = False
+    files: dict[bytes, Node] | None = None
+    """For a directory, its known entries other than subdirectories. The least recently looked up come first."""
     locked: bool = False
     """True once a lock has been requested on it, so that a close may have to release locks."""
 
@@ -197,6 +199,10 @@ class Nodes:
                 self.leave(place)
             self._seen[place] = node
             node.places += (place,)
+        if not node.is_directory:
+            files = parent.files = parent.files or {}
+            files.pop(name, None)
+            files[name] = node
         return node
 
     def _added(self, iatt: Iatt) -> Node:
@@ -237,6 +243,11 @@ class Nodes:
     def leave(self, place: Place) -> None:
         if (node := self._seen.pop(place, None)) is not None:
             node.places = tuple(each for each in node.places if each != place)
+            self._unlist(*place)
+
+    def _unlist(self, number: int, name: bytes) -> None:
+        if (parent := self._by_number.get(number)) is not None and parent.files:
+            parent.files.pop(name, None)
 
     def forgotten(self, number: int, lookups: int) -> None:
         node = self._by_number.get(number)
@@ -249,6 +260,7 @@ class Nodes:
             return
         for place in node.places:
             del self._seen[place]
+            self._unlist(*place)
         del self._by_number[node.number], self._by_gfid[node.gfid]
         if node.places:
             self._evicted[node.number] = marshal.dumps((bytes(node.gfid), node.places))
