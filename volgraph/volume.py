@@ -124,7 +124,13 @@ class Volume(VolumeFiles):
 
     @asynccontextmanager
     async def mounted(
-        self, directory: StrPath, *, cache: float = 1.0, read_only: bool = False, allow_other: bool = False
+        self,
+        directory: StrPath,
+        *,
+        cache: float = 1.0,
+        read_only: bool = False,
+        allow_other: bool = False,
+        nocto: bool = False,
     ) -> AsyncIterator[str]:
         """Mount the volume for the duration of a block: `async with vol.mounted("photos")`. Yield the mount point.
 
@@ -138,8 +144,9 @@ class Volume(VolumeFiles):
         from .fuse.mount import mounted
 
         place, spec = os.fsdecode(directory), self._caller.label or self.graph.top.name
+        flags = ["nocto"] if nocto else []
         async with mounted(
-            self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other
+            self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other, flags=flags
         ) as mount:
             yield mount.point.directory
 

@@ -23,8 +23,8 @@ from .reload import run_service
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
 # misspelt `ro` would allow writes.
 
-OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "allow_other", "cache", "wait")
-OPPOSITES = {"rw": "ro", "exec": "noexec", "async": "sync", "symfollow": "nosymfollow"}
+OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "nocto", "allow_other", "cache", "wait")
+OPPOSITES = {"rw": "ro", "exec": "noexec", "async": "sync", "symfollow": "nosymfollow", "cto": "nocto"}
 """Each option that clears a mount flag, and that flag."""
 UNSUPPORTED = ("suid", "dev", "mand", "context", "fscontext", "defcontext", "rootcontext")
 """Accepted with a warning."""

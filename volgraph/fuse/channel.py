@@ -32,7 +32,7 @@ from .credentials import Caller
 from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
 from .inodes import Node
-from .interrupts import Interrupts
+from .interrupts import READING, RELEASING, Interrupts
 from .readdir import Directories
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -75,6 +75,9 @@ class BusyPoller:
 
 RequestHandler: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
 """A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
+RENAMING = (Request.RENAME, Request.RENAME2)
+REVOKING = (Request.UNLINK, Request.RMDIR, *RENAMING, Request.SETATTR, Request.SETXATTR, Request.REMOVEXATTR)
+"""The requests after which a deferred open might fail."""
 
 
 def answering(session: Session) -> dict[int, RequestHandler]:
@@ -89,7 +92,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
         SharedMemory(session),
     )
     names, files = Names(session, memory), Files(session, locks, memory, attributes)
-    return {
+    handlers: dict[int, RequestHandler] = {
         Request.LOOKUP: names.lookup,
         Request.GETATTR: attributes.getattr,
         Request.SETATTR: attributes.setattr,
@@ -126,6 +129,9 @@ def answering(session: Session) -> dict[int, RequestHandler]:
         Request.SETLK: locks.setlk,
         Request.SETLKW: locks.setlkw,
     }
+    if session.results.seconds:
+        handlers.update({kind: session.deferred.revoking(handlers[kind]) for kind in REVOKING})
+    return handlers
 
 
 # --- the request loop -------------------------------------------------------------------------------------------------
@@ -160,6 +166,7 @@ CHECKED_XATTRS = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 """The xattrs for which the kernel checks the right capability. Others may be commands to a translator."""
 WRITING = frozenset((Request.WRITE, Request.FALLOCATE, Request.COPY_FILE_RANGE))
 """The requests that are never repeated as root, whose writes would keep a file's set-id bits."""
+UNCHANGING = READING | RELEASING | {Request.FLUSH}
 REQUESTS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 0.0005
 """Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
@@ -237,6 +244,7 @@ class Device:
         if self._tasks:
             await asyncio.wait(self._tasks)
         self._interrupts.stop()
+        await self.session.deferred.stop()
 
     # --- leader and followers ----------------------------------------------------------------------------------------
 
@@ -341,11 +349,7 @@ class Device:
         except Exception as error:
             answer = _log_fault(kind, error)
         finally:
-            if kind in DESCRIBING:
-                session.describing.discard(unique)
-                session.overtaken.discard(unique)
-            elif kind == SETLKW:
-                del self._waiting[unique]
+            self._finish(kind, unique, number, body)
         if interrupts.running.pop(unique, None) is None:
             if (opened := interrupts.finished(unique, answer)) is not None:
                 await self._release(kind, who, opened)
@@ -358,12 +362,27 @@ class Device:
         except Exception as error:  # not bytes, or rejected by the kernel; the mount must keep running
             self._send(unique, _log_fault(kind, error))
 
+    def _finish(self, kind: int, unique: int, number: int, body: Buffer) -> None:
+        """End a request before its reply. Even a change that has failed may have outdated cached results."""
+        session = self.session
+        if kind in DESCRIBING:
+            session.describing.discard(unique)
+            session.overtaken.discard(unique)
+        elif kind == SETLKW:
+            del self._waiting[unique]
+        if kind in UNCHANGING or not session.results.seconds:
+            return
+        if (node := session.nodes.recall(number)) is not None:
+            session.discard_cached(node.gfid)
+        if kind in RENAMING and (target := session.nodes.recall(abi.NODE.unpack_from(body)[0])) is not None:
+            _, name = abi.two_names(bytes(body), NAME_AT[Request(kind)])
+            session.discard_cached(target.gfid, name)  # a moved directory lists another `..`
+
     async def _release(self, kind: int, who: tuple[int, int, int], number: int) -> None:
         """Release a file that an abandoned request has opened."""
         release = self._answering[Request.RELEASEDIR if kind == Request.OPENDIR else Request.RELEASE]
         with best_effort(log):
-            node = self.session.nodes.file(number).node
-            await release(self.session.callers.of(who), node, abi.RELEASE.pack(number, 0, 0, 0))
+            await release(self.session.callers.of(who), self.session.nodes.root, abi.RELEASE.pack(number, 0, 0, 0))
 
     def _log_conflict(self, error: ReplicasDiffer, kind: int, number: int, body: Buffer) -> None:
         """Log a conflict once per file, because the application only sees an I/O error."""

@@ -9,6 +9,7 @@ from contextlib import nullcontext, suppress
 
 from volgraph.graph import (
     NOW_NS,
+    NULL_GFID,
     ROOT_LOC,
     Changed,
     Fd,
@@ -50,16 +51,25 @@ class Names:
             return await lookup_dots(self.session, caller, node, name)
         iatt = self.session.resolve_entry(caller, node, name)
         if iatt is None:
-            try:
-                iatt = await self.session.lookup(caller, Loc(parent=node.gfid, name=name))
-            except FileNotFoundError:
-                iatt = NO_OBJECT
+            iatt = await self._look_up(caller, node, name)
         if iatt is NO_OBJECT:
             self.session.nodes.gone(node, name)
             return errno.ENOENT
         if iatt.is_dir:
             await self._drop_old_entries(iatt.gfid, node)
         return self.session.found(iatt, node, name)
+
+    async def _look_up(self, caller: Caller, parent: Node, name: bytes) -> Iatt:
+        """Return an entry's attributes or `NO_OBJECT`. With `nocto`, the latter is cached until the name is seen."""
+        session, results, now = self.session, self.session.results, self.session.now()
+        if results.get(caller.brief, parent.gfid, name, now) and session.nodes.loc(parent, name).gfid == NULL_GFID:
+            return NO_OBJECT
+        ticket = results.ticket(caller.brief, parent.gfid, now)
+        try:
+            return await session.lookup(caller, Loc(parent=parent.gfid, name=name))
+        except FileNotFoundError:
+            results.put(ticket, name)
+            return NO_OBJECT
 
     async def _drop_old_entries(self, gfid: Gfid, parent: Node) -> None:
         """Drop the kernel's entries for a directory that another client has moved here from another parent.
@@ -271,7 +281,8 @@ class Attributes:
     async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         flags, _, number = abi.GETATTR.unpack_from(body)
         if flags & abi.GETATTR_BY_FILE:
-            iatt = (await self.session.top.fstat(caller.full, self.session.nodes.file(number).fd)).iatt
+            file = await self.session.file(number)
+            iatt = (await self.session.top.fstat(caller.full, file.fd)).iatt
         elif node is self.session.nodes.root:
             iatt = await self._found_root(caller)
         else:
@@ -356,7 +367,7 @@ class Attributes:
         top = self.session.top
         node.written = True
         if number:
-            return await top.ftruncate(caller.full, self.session.nodes.file(number).fd, size)
+            return await top.ftruncate(caller.full, (await self.session.file(number)).fd, size)
         try:
             return await top.truncate(caller.full, node.loc, size)
         except OSError as error:

@@ -21,6 +21,7 @@ from .credentials import Caller
 from .entry_ops import Attributes
 from .handles import require_path
 from .inodes import Node, OpenFile
+from .nocto import FIRST_DEFERRED, Query
 from .session import Session, SharedMemory
 
 # --- locks ------------------------------------------------------------------------------------------------------------
@@ -38,20 +39,20 @@ class Locks:
         return caller.brief.owned_by(kind + owner.to_bytes(8, "big"))
 
     async def getlk(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        file, call, flock = self._asked(caller, body)
+        file, call, flock = await self._asked(caller, body)
         found = (await self.session.top.lk(call, file.fd, LockCommand.GET, flock)).flock
         end = found.start + found.length - 1 if found.length else abi.OFFSET_MAX
         return abi.LOCK_REPLY.pack(found.start, end, found.type, max(found.pid, 0))
 
     async def setlk(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        file, call, flock = self._asked(caller, body)
+        file, call, flock = await self._asked(caller, body)
         node.locked = True
         await self._change(call, file, LockCommand.SET, flock)
         return b""
 
     async def setlkw(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """Like `setlk`, but block until the lock is free. A signal to the application cancels this call."""
-        file, call, flock = self._asked(caller, body)
+        file, call, flock = await self._asked(caller, body)
         node.locked = True
         try:
             await self._change(call, file, LockCommand.WAIT, flock)
@@ -71,6 +72,7 @@ class Locks:
             self._held.unlocked(call.client, call.lk_owner, file.fd.gfid, flock)
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
+            self.session.discard_cached()
             if self.session.outdated is not None:  # the application is about to read what the previous holder wrote
                 await self.session.outdated.lock_granted(file.node)
 
@@ -114,11 +116,11 @@ class Locks:
         with best_effort(log):  # releasing the fd also releases the lock
             await self.session.top.lk(call, file.fd, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
 
-    def _asked(self, caller: Caller, body: bytes) -> tuple[OpenFile, Call, Flock]:
+    async def _asked(self, caller: Caller, body: bytes) -> tuple[OpenFile, Call, Flock]:
         number, owner, start, end, type, pid, flags, _ = abi.LOCK.unpack_from(body)
         call = self._owned(caller, owner, b"flock" if flags & abi.LOCK_BY_FLOCK else b"fcntl")
         length = 0 if end >= abi.OFFSET_MAX else end - start + 1
-        return self.session.nodes.file(number), call, Flock(type, start, length, pid, call.lk_owner)
+        return await self.session.file(number), call, Flock(type, start, length, pid, call.lk_owner)
 
 
 # --- open files -------------------------------------------------------------------------------------------------------
@@ -141,6 +143,8 @@ class Files:
         """Open a file. To execute one, the kernel reads it even for a user who may not, which only root can do."""
         flags = abi.OPEN.unpack_from(body)[0]
         await require_path(self.session, caller, node)
+        if flags & abi.FLAGS_OF_FILES == os.O_RDONLY and (number := self.session.defer_open(caller, node)):
+            return abi.OPENED.pack(number, abi.KEEP_CACHE, 0)
         try:
             return await self._open(caller, node, flags)
         except PermissionError:
@@ -152,8 +156,11 @@ class Files:
     async def _open(self, caller: Caller, node: Node, requested: int) -> bytes:
         flags = requested & abi.FLAGS_OF_FILES
         fd = Fd(node.gfid, flags)
+        results = self.session.results
+        ticket = results.ticket(caller.brief, node.gfid, self.session.now()) if flags == os.O_RDONLY else None
         try:
             await self.session.top.open(caller.brief, node.loc, flags, fd)
+            results.put(ticket, Query.OPEN)
         except OSError as error:
             shared = _file_with_access(node, flags)
             if error.errno != errno.ESTALE or shared is None:
@@ -164,7 +171,7 @@ class Files:
     async def read(self, caller: Caller, node: Node, body: bytes) -> Buffer:
         """Read the whole range, because the kernel treats a short reply as the end of the file."""
         number, offset, size, *_ = abi.IO.unpack_from(body)
-        file = self.session.nodes.file(number)
+        file = await self.session.file(number)
         top, call, fd = self.session.top, file.reader or caller.brief, file.fd
         reply = await top.readv(call, fd, size, offset)
         if len(reply.data) == size or reply.end or not reply.data:
@@ -210,7 +217,9 @@ class Files:
         If the file was neither written nor locked, the fop is skipped. `touch`, for example, closes each file twice.
         """
         number, _, _, owner = abi.FLUSH.unpack_from(body)
-        file = self.session.nodes.file(number)
+        if number >= FIRST_DEFERRED and not node.locked:
+            return b""
+        file = await self.session.file(number)
         if (file.writable and file.node.written) or node.locked:
             await self.locks.flush(caller, file, owner)
         return b""
@@ -218,7 +227,8 @@ class Files:
     async def release(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """Release an open file after its last reference is closed."""
         number, _, how, owner = abi.RELEASE.unpack_from(body)
-        file = self.session.nodes.file(number)
+        if (file := self.session.deferred.close(number)) is None:
+            return b""
         try:
             if how & abi.RELEASE_FLOCK:
                 await self.locks.release_flock(caller, file, owner)
@@ -229,7 +239,8 @@ class Files:
 
     async def fsync(self, caller: Caller, node: Node, body: bytes) -> bytes:
         number, flags, _ = abi.FSYNC.unpack_from(body)
-        await self.session.top.fsync(caller.brief, self.session.nodes.file(number).fd, flags & abi.FSYNC_DATA)
+        file = await self.session.file(number)
+        await self.session.top.fsync(caller.brief, file.fd, flags & abi.FSYNC_DATA)
         return b""
 
     async def fallocate(self, caller: Caller, node: Node, body: bytes) -> bytes:
@@ -267,7 +278,7 @@ class Files:
         number, offset, whence, _ = abi.LSEEK.unpack_from(body)
         if whence not in SOUGHT:
             raise fail(errno.EINVAL, f"whence {whence}")
-        top, fd = self.session.top, self.session.nodes.file(number).fd
+        top, fd = self.session.top, (await self.session.file(number)).fd
         if not node.may_have_dirty_pages:
             return abi.SOUGHT.pack((await top.seek(caller.brief, fd, offset, SOUGHT[whence])).offset)
         size = (await top.fstat(caller.full, fd)).iatt.size
@@ -277,7 +288,7 @@ class Files:
 
     async def copy_file_range(self, caller: Caller, node: Node, body: bytes) -> bytes:
         source, start, _, target, end, length, _ = abi.COPY_FILE_RANGE.unpack_from(body)
-        files = self.session.nodes.file(source), self.session.nodes.file(target)
+        files = await self.session.file(source), self.session.nodes.file(target)
         files[1].node.written = True
         length = min(length, COPY_RANGE_BYTES_MAX)
         reply = await self.session.top.copy_file_range(caller.brief, files[0].fd, start, files[1].fd, end, length)

@@ -141,6 +141,7 @@ class Invalidator:
         self._session.overtaken |= self._session.describing
         for each in event.objects or (ANYTHING,):
             self._session.nodes.changed(*each)
+            self._session.discard_cached(*each)
             self._schedule_invalidation(each)
 
     def _schedule_invalidation(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
@@ -235,14 +236,14 @@ async def mounted(
     `source` is the spec's name, as `df` shows it, and `options` are the command-line options for reading that spec,
     such as `--set`. `cache` is the number of seconds for which the kernel may cache directory entries and attributes.
     `allow_other` admits all users, each with their own permissions. `flags` are keys of `mountpoint.FLAGS`, such as
-    `noexec`.
+    `noexec`, or `nocto`.
     """
     if not cache >= 0:  # also rejects NaN
         raise OSError(errno.EINVAL, f"cache={cache} is not a number of seconds: write 0 or more")
     place = usable(graph, directory)
     all_flags = frozenset((*flags, "ro") if read_only else flags)
     session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
-    file = mount(place, source, all_flags, allow_other=allow_other)
+    file = mount(place, source, all_flags - {"nocto"}, allow_other=allow_other)
     drop_on_fork(file)  # if a child inherited it, the kernel would wait for replies after this process exits
     _disable_vfork()
     check = partial(anyio.to_thread.run_sync, partial(refuse_overlaps, place, directory))  # it may access the mount

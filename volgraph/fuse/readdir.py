@@ -26,7 +26,8 @@ from volgraph.translators.storage.permissions import ACCESS
 from . import abi
 from .credentials import Caller
 from .handles import require_path
-from .inodes import Node, OpenFile
+from .inodes import Node
+from .nocto import Query, Ticket
 from .session import Session
 
 DOTS = (b".", b"..")
@@ -108,12 +109,19 @@ class Directories:
     _open: dict[int, Listing] = field(init=False, factory=dict)
     """The current pass of each open directory, by handle."""
     _recent: RecentListings = field(init=False, factory=RecentListings)
+    _tickets: dict[int, Ticket | None] = field(init=False, factory=dict)
+    """By handle, the ticket for caching its listing. It dates from the open, when a translator may start to list."""
 
     async def opendir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         await require_path(self.session, caller, node)
-        fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
-        await self.session.top.opendir(caller.brief, node.loc, fd)
-        return abi.OPENED.pack(self.session.nodes.opened(node, fd).number, 0, 0)
+        ticket = self.session.results.ticket(caller.brief, node.gfid, self.session.now())
+        if (number := self.session.defer_open(caller, node)) is None:
+            fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+            await self.session.top.opendir(caller.brief, node.loc, fd)
+            self.session.results.put(ticket, Query.OPEN)
+            number = self.session.nodes.opened(node, fd).number
+        self._tickets[number] = ticket
+        return abi.OPENED.pack(number, 0, 0)
 
     async def readdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         return await self._page(caller, node, body, plus=False)
@@ -125,30 +133,34 @@ class Directories:
     async def _page(self, caller: Caller, node: Node, body: bytes, *, plus: bool) -> bytes:
         """Return the recorded entries from the requested position on, followed by new ones from the volume."""
         number, offset, size, *_ = abi.IO.unpack_from(body)
-        file, top = self.session.nodes.file(number), self.session.top
-        listing = self._open[number] = await self._listing_at(caller, file, offset)
+        listing = self._open[number] = await self._listing_at(caller, node, number, offset)
         page = Page(size, offset >> CHECKSUM_BITS, abi.NO_ENTRY if plus else b"")
         if page.add_recorded(listing) and listing.reader == number:
+            file, top = await self.session.file(number), self.session.top
             fop, call = (top.readdirp, caller.full.with_xdata(dict(LS_KEYS))) if plus else (top.readdir, caller.brief)
             reply = await fop(call, file.fd, page.free_bytes, listing.resume_at)
             if listing.reader == number and page.position == len(listing.dirents):
                 self._extend(listing, page, node, reply.entries, plus=plus)
+                if not reply.entries and (ticket := self._tickets.get(number)):
+                    complete = Listing(node.gfid, None, dirents=listing.dirents[:], offsets=listing.offsets[:])
+                    self.session.results.put(ticket, Query.LISTING, complete, len(complete.dirents))
             else:  # another request has extended or completed the pass meanwhile
                 page.add_recorded(listing)
         self._recent.store(listing)
         return b"".join(page.parts)
 
-    async def _listing_at(self, caller: Caller, file: OpenFile, offset: int) -> Listing:
+    async def _listing_at(self, caller: Caller, node: Node, number: int, offset: int) -> Listing:
         """Return the pass that an offset refers to: the descriptor's own, a recent one, or else a new one."""
         if offset == 0:
-            self._recent.expire(file.node.gfid)  # this reader may resume an older pass, and must see the latest entries
-            return _new_listing(file)
-        listing = self._open.get(file.number)
+            self._recent.expire(node.gfid)  # this reader may resume an older pass, and must see the latest entries
+            cached = self.session.results.get(caller.brief, node.gfid, Query.LISTING, self.session.now())
+            return cached if isinstance(cached, Listing) else _new_listing(node, number)
+        listing = self._open.get(number)
         if listing is not None and listing.has(offset):
             return listing
-        listing = self._recent.find(file.node.gfid, offset) or _new_listing(file)
+        listing = self._recent.find(node.gfid, offset) or _new_listing(node, number)
         if not self._recent.is_valid(listing, self.session.now()):
-            self._complete(listing, file.node, await entries_of(self.session.top, caller.brief, file.node.gfid))
+            self._complete(listing, node, await entries_of(self.session.top, caller.brief, node.gfid))
         return listing
 
     def _extend(self, listing: Listing, page: Page, node: Node, entries: Sequence[Entry], *, plus: bool) -> None:
@@ -198,22 +210,24 @@ class Directories:
         return abi.dirent(gfid.ino or UNKNOWN, offset, entry.kind, entry.name)
 
     async def releasedir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        file = self.session.nodes.file(abi.RELEASE.unpack_from(body)[0])
-        self._open.pop(file.number, None)
-        if self.session.nodes.closed(file):
+        number = abi.RELEASE.unpack_from(body)[0]
+        self._open.pop(number, None)
+        self._tickets.pop(number, None)
+        file = self.session.deferred.close(number)
+        if file is not None and self.session.nodes.closed(file):
             self.session.top.release(file.fd)
         return b""
 
     async def fsyncdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         number, flags, _ = abi.FSYNC.unpack_from(body)
-        await self.session.top.fsyncdir(caller.brief, self.session.nodes.file(number).fd, flags & abi.FSYNC_DATA)
+        file = await self.session.file(number)
+        await self.session.top.fsyncdir(caller.brief, file.fd, flags & abi.FSYNC_DATA)
         return b""
 
 
-def _new_listing(file: OpenFile) -> Listing:
-    node = file.node
+def _new_listing(node: Node, reader: int) -> Listing:
     parent = node.places[-1][0] if node.places else node.number
-    listing = Listing(node.gfid, file.number)
+    listing = Listing(node.gfid, reader)
     for name, inode in zip(DOTS, (node.number, parent), strict=True):
         offset = listing.next_offset(name)
         listing.append(abi.dirent(inode, offset, DIRECTORY, name), offset)

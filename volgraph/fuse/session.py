@@ -12,6 +12,7 @@ from typing import Protocol
 import attrs
 
 from volgraph.graph import (
+    NULL_GFID,
     Call,
     Fd,
     Flock,
@@ -34,6 +35,7 @@ from ..text import SpecWords
 from . import abi
 from .credentials import Caller, Callers
 from .inodes import Node, Nodes, OpenFile, Place
+from .nocto import FIRST_DEFERRED, DeferredOpens, Query, ResultCache
 
 # --- the session ------------------------------------------------------------------------------------------------------
 
@@ -68,6 +70,8 @@ class Session:
     now: Callable[[], float] = field(init=False)
     nodes: Nodes = field(init=False)
     callers: Callers = field(init=False)
+    results: ResultCache = field(init=False)
+    deferred: DeferredOpens = field(init=False)
     outdated: InvalidatorProtocol | None = field(init=False, default=None)
     describing: set[int] = field(init=False, factory=set)
     """The IDs of the in-flight requests whose replies contain attributes."""
@@ -85,11 +89,22 @@ class Session:
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
         self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), self.now)
+        self.results = ResultCache(self.cache if "nocto" in self.flags else 0)
+        self.deferred = DeferredOpens(self.top, self.nodes)
         self._answers = abi.Answers(self.cache)
 
     @property
     def answers(self) -> abi.Answers:
         return NOT_CACHED if self.overtaken else self._answers
+
+    def discard_cached(self, gfid: Gfid = NULL_GFID, name: bytes = b"") -> None:
+        """Discard what the mount itself has cached of an object and its entry `name`, or by default of all objects."""
+        if gfid == NULL_GFID:
+            self.results.clear()
+            return
+        self.results.drop(gfid)
+        if name and (parent := self.nodes.known(gfid)) is not None:
+            self.results.drop(self.nodes.loc(parent, name).gfid)
 
     def creating(self, caller: Caller) -> Call:
         """Return a call that supplies the gfid for one new object."""
@@ -120,11 +135,18 @@ class Session:
         return self.entry(iatt, self.nodes.found(iatt, parent, name))
 
     def entry(self, iatt: Iatt, node: Node) -> bytes:
+        self._reporting(node, iatt)
         node.named_until = self.named_until
         return self.answers.entry(node.number, iatt, node.ctime_ns(iatt))
 
     def attributes(self, node: Node, iatt: Iatt) -> bytes:
+        self._reporting(node, iatt)
         return self.answers.attributes(node.number, iatt, node.ctime_ns(iatt))
+
+    def _reporting(self, node: Node, iatt: Iatt) -> None:
+        """Discard the cached results that are older than attributes which the kernel is about to get."""
+        if self.results.seconds and node.is_directory:
+            self.results.check_mtime(iatt)
 
     def has_no_acl(self, gfid: Gfid) -> None:
         """Cache that a listing showed no ACL or SELinux label for the object, which `ls -l` queries next."""
@@ -150,6 +172,19 @@ class Session:
         """
         how = abi.DIRECT_IO if direct else abi.KEEP_CACHE if self.cache else 0
         return abi.OPENED.pack(file.number, how, 0)
+
+    def defer_open(self, caller: Caller, node: Node) -> int | None:
+        """Return a handle without a fop if the same read-only open has succeeded recently, and otherwise None."""
+        if not self.results.get(caller.brief, node.gfid, Query.OPEN, self.now()) or caller.acts_for or node.locked:
+            return None
+        is_unlinked = not node.places and node is not self.nodes.root
+        if is_unlinked or any(name.endswith(ENDINGS) for _, name in node.places):
+            return None
+        return self.deferred.defer(caller.brief, node)
+
+    async def file(self, number: int) -> OpenFile:
+        """Return the open file for a handle that may be read-only, and whose open may thus have been deferred."""
+        return self.nodes.file(number) if number < FIRST_DEFERRED else await self.deferred.open(number)
 
     async def sync_entries(self, *directories: Node) -> None:
         """With `dirsync` or `sync`, make changed directory entries durable."""

@@ -1,0 +1,103 @@
+"""`-o nocto` under a real kernel. Notifications are ignored where a test needs them lost."""
+
+import errno
+import fcntl
+import os
+from contextlib import ExitStack
+
+import pytest
+
+import volgraph
+from tests.support.gluster.mounts import abort, errno_of, mounted, require_fuse, served
+from tests.support.gluster.volfiles import volume
+from tests.support.waiting import wait_until
+from volgraph.fuse import nocto
+from volgraph.fuse.mount import Invalidator
+
+
+@pytest.fixture(scope="module", params=["default", "strict"])
+def spec(request, tmp_path_factory):
+    require_fuse()
+    workdir = tmp_path_factory.mktemp("nocto")
+    names, options = ("abc", {"strict-writes": "on"}) if request.param == "strict" else ("ab", {})
+    with served(workdir, names) as clients:
+        (workdir / "client.vol").write_text(clients + volume("mirror", "cluster/afr", options, *names))
+        yield workdir / "client.vol"
+
+
+@pytest.fixture
+def unnotified(spec, tmp_path, monkeypatch):
+    """Yield one directory with a cached file `f`, as two mounts see it. The first has `nocto`."""
+    monkeypatch.setattr(Invalidator, "_heard", lambda *_: None)
+    monkeypatch.setattr(nocto, "DEFER_SECONDS", 3600)
+    with ExitStack() as stack:
+        for name, options in {"ours": {"cache": 600, "nocto": True}, "theirs": {"cache": 0}}.items():
+            (tmp_path / name).mkdir()
+            stack.callback(abort, tmp_path / name)
+            stack.enter_context(stack.enter_context(volgraph.open_sync(spec)).mounted(tmp_path / name, **options))
+        ours, theirs = (tmp_path / name / tmp_path.name for name in ("ours", "theirs"))
+        theirs.mkdir()
+        (theirs / "f").write_bytes(b"old")
+        assert (ours / "f").read_bytes() == b"old"
+        yield ours, theirs
+
+
+def read_uncached(file):
+    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    return os.pread(file.fileno(), 9, 0)
+
+
+def replace(path, data):
+    path.with_name("new").write_bytes(data)
+    path.with_name("new").replace(path)
+
+
+def test_lock_refreshes_absent_names_and_listings(unnotified):
+    ours, theirs = unnotified
+    os.utime(theirs, (1, 1))
+    for _ in range(2):  # the second makes the kernel fetch the mtime
+        os.listdir(ours)
+    assert ((ours / "g").exists(), os.listdir(ours)) == (False, ["f"])
+    (theirs / "g").touch()
+    os.utime(theirs, (1, 1))  # a new mtime would also refresh them
+    assert ((ours / "g").exists(), os.listdir(ours)) == (False, ["f"])
+    with (ours / "f").open() as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        assert ((ours / "g").exists(), sorted(os.listdir(ours))) == (True, ["f", "g"])
+
+
+def test_changes_find_names_that_are_cached_as_absent(unnotified):
+    ours, theirs = unnotified
+
+    def hidden(name):
+        assert not (ours / name).exists()
+        (theirs / name).write_bytes(b"theirs")
+        return ours / name
+
+    assert errno_of(os.open, hidden("exclusive"), os.O_CREAT | os.O_EXCL) == errno.EEXIST
+    assert (ours / "exclusive").read_bytes() == b"theirs"
+    with hidden("log").open("ab") as file:
+        file.write(b", ours")
+    assert (theirs / "log").read_bytes() == b"theirs, ours"
+    (ours / "f").replace(hidden("target"))
+    assert (theirs / "target").read_bytes() == b"old"
+
+
+def test_deferred_open_survives_own_replacement_but_not_anothers(unnotified):
+    ours, theirs = unnotified
+    with (ours / "f").open("rb") as file:
+        replace(ours / "f", b"new")
+        assert read_uncached(file) == b"old"
+    assert (ours / "f").read_bytes() == b"new"
+    with (ours / "f").open("rb") as file:
+        replace(theirs / "f", b"bad")
+        assert errno_of(read_uncached, file) == errno.ESTALE
+
+
+def test_command_line_mount_follows_invalidations(spec, tmp_path):
+    with mounted(tmp_path, "-o", "nocto,cache=600", spec=spec.read_text()) as mount, volgraph.open_sync(spec) as other:
+        assert not (mount.path / "late").exists()
+        assert "late" not in os.listdir(mount.path)
+        other.write_bytes("/late", b"")
+        wait_until((mount.path / "late").exists, "the name to appear")
+        assert "late" in os.listdir(mount.path)
