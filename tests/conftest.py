@@ -31,6 +31,8 @@ settings.register_profile("ci", _no_deadline, max_examples=100, derandomize=True
 settings.register_profile("soak", _no_deadline, max_examples=5000, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
+os.environ["VOLGRAPH_CACHE_DIR"] = ""  # neither a test nor its child processes use the user's cache
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
