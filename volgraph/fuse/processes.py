@@ -1,11 +1,12 @@
 """What `/proc` knows about a calling process and a FUSE request omits: groups, capabilities, signals, open files.
 
-A process that has exited, or that runs in a container which is not visible from here, has none of them.
+Nothing is known about a process that has exited, or that runs outside the mount's PID namespace.
 """
 
 from __future__ import annotations
 
 import os
+from functools import cache
 from signal import Signals
 
 FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 2, 3, 21, 27, 31))
@@ -18,9 +19,10 @@ FIRST_FDS = (0, *range(3, 12))
 """Standard input, and the descriptors at which a copying tool has its source."""
 
 
-def groups_of(pid: int) -> tuple[int, ...]:
-    """Return a process's supplementary groups."""
-    return tuple(map(int, _field(_read(pid, "status"), b"Groups").split()))
+def groups_of(pid: int) -> tuple[int, ...] | None:
+    """Return a process's supplementary groups, or None if they are unknown."""
+    status = _read(pid, "status")
+    return tuple(map(int, _field(status, b"Groups").split())) if status else None
 
 
 def has_file_capabilities(pid: int) -> bool:
@@ -75,8 +77,17 @@ def _path_of(pid: int, fd: int) -> bytes:
         return b""
 
 
+@cache
+def _proc_has_our_pids() -> bool:
+    """After `unshare --pid` without `--mount-proc`, the same numbers in `/proc` belong to other processes."""
+    with open("/proc/self/status", "rb") as file:
+        return len(_field(file.read(), b"NSpid").split()) <= 1
+
+
 def _read(pid: int | str, name: str) -> bytes:
     try:
+        if not _proc_has_our_pids():
+            return b""
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()
     except OSError:
