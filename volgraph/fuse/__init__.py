@@ -12,6 +12,7 @@ Suggested reading order:
     entry_ops   handlers for directory entries and attributes
     readdir     handlers for open directories
     file_ops    handlers for open files and locks
+    siblings    batched revalidation of expired entries
     nocto       cached absent names and listings, and deferred opens
     status      `volgraph status DIR`, and liveness sockets
     watchdog    the child process that disconnects a killed mount

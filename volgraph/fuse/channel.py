@@ -370,7 +370,7 @@ class Device:
             session.overtaken.discard(unique)
         elif kind == SETLKW:
             del self._waiting[unique]
-        if kind in UNCHANGING or not session.results.seconds:
+        if kind in UNCHANGING:
             return
         if (node := session.nodes.recall(number)) is not None:
             session.discard_cached(node.gfid)

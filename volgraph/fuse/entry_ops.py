@@ -51,6 +51,8 @@ class Names:
             return await lookup_dots(self.session, caller, node, name)
         iatt = self.session.resolve_entry(caller, node, name)
         if iatt is None:
+            if node.files and name in node.files and (reply := await self._revalidate(caller, node, name)):
+                return reply
             iatt = await self._look_up(caller, node, name)
         if iatt is NO_OBJECT:
             self.session.nodes.gone(node, name)
@@ -58,6 +60,14 @@ class Names:
         if iatt.is_dir:
             await self._drop_old_entries(iatt.gfid, node)
         return self.session.found(iatt, node, name)
+
+    async def _revalidate(self, caller: Caller, parent: Node, name: bytes) -> bytes | None:
+        """Return the reply for a known file that was fetched together with its siblings, or None."""
+        session = self.session
+        if (found := await session.siblings.revalidate(caller.brief, parent, name, session.now())) is None:
+            return None
+        iatt, requested_at = found
+        return session.entry(iatt, session.nodes.found(iatt, parent, name), session.now() - requested_at)
 
     async def _look_up(self, caller: Caller, parent: Node, name: bytes) -> Iatt:
         """Return an entry's attributes or `NO_OBJECT`. With `nocto`, the latter is cached until the name is seen."""

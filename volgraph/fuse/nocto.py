@@ -152,6 +152,7 @@ class DeferredOpens:
 
     top: Translator
     nodes: Nodes
+    results: ResultCache
     _handles: dict[int, DeferredOpen] = field(init=False, factory=dict)
     _pending: set[int] = field(init=False, factory=set)
     """The handles that the volume has neither opened nor refused."""
@@ -193,6 +194,7 @@ class DeferredOpens:
             if error.errno not in ABSENT and not isinstance(error, PermissionError):
                 raise
             self._pending.discard(number)
+            self.results.drop(node.gfid)
             raise fail(errno.ESTALE, f"node {node.number}") from error
         return fd
 

@@ -36,12 +36,11 @@ from . import abi
 from .credentials import Caller, Callers
 from .inodes import Node, Nodes, OpenFile, Place
 from .nocto import FIRST_DEFERRED, DeferredOpens, Query, ResultCache
+from .siblings import PATH_WALK_SECONDS, Siblings
 
 # --- the session ------------------------------------------------------------------------------------------------------
 
 NOT_CACHED = abi.Answers(0)
-PATH_WALK_SECONDS = 1.0
-"""The time allowed between the kernel's check of a cached entry and its request for the object."""
 
 
 class InvalidatorProtocol(Protocol):
@@ -70,6 +69,7 @@ class Session:
     now: Callable[[], float] = field(init=False)
     nodes: Nodes = field(init=False)
     callers: Callers = field(init=False)
+    siblings: Siblings = field(init=False)
     results: ResultCache = field(init=False)
     deferred: DeferredOpens = field(init=False)
     outdated: InvalidatorProtocol | None = field(init=False, default=None)
@@ -89,8 +89,9 @@ class Session:
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
         self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), self.now)
+        self.siblings = Siblings(self.top, self.nodes, self.cache)
         self.results = ResultCache(self.cache if "nocto" in self.flags else 0)
-        self.deferred = DeferredOpens(self.top, self.nodes)
+        self.deferred = DeferredOpens(self.top, self.nodes, self.results)
         self._answers = abi.Answers(self.cache)
 
     @property
@@ -99,6 +100,7 @@ class Session:
 
     def discard_cached(self, gfid: Gfid = NULL_GFID, name: bytes = b"") -> None:
         """Discard what the mount itself has cached of an object and its entry `name`, or by default of all objects."""
+        self.siblings.clear()
         if gfid == NULL_GFID:
             self.results.clear()
             return
@@ -134,10 +136,12 @@ class Session:
         """Register an object that was looked up or created under a name, and return the reply."""
         return self.entry(iatt, self.nodes.found(iatt, parent, name))
 
-    def entry(self, iatt: Iatt, node: Node) -> bytes:
+    def entry(self, iatt: Iatt, node: Node, age: float = 0.0) -> bytes:
+        """Return the reply for an entry. The kernel's timeout is shortened by the `age` of `iatt`, in seconds."""
         self._reporting(node, iatt)
-        node.named_until = self.named_until
-        return self.answers.entry(node.number, iatt, node.ctime_ns(iatt))
+        node.named_until = self.named_until - age
+        answers = abi.Answers(max(self.cache - age, 0)) if age and not self.overtaken else self.answers
+        return answers.entry(node.number, iatt, node.ctime_ns(iatt))
 
     def attributes(self, node: Node, iatt: Iatt) -> bytes:
         self._reporting(node, iatt)
@@ -145,6 +149,7 @@ class Session:
 
     def _reporting(self, node: Node, iatt: Iatt) -> None:
         """Discard the cached results that are older than attributes which the kernel is about to get."""
+        self.siblings.drop(node)
         if self.results.seconds and node.is_directory:
             self.results.check_mtime(iatt)
 
