@@ -44,7 +44,7 @@ class OpenFile:
     appends_directly: bool = False
     """True if writes bypass the page cache, which would split an append at a page boundary.
 
-    Another client's append could land between the pieces. A readable file keeps the cache, which mmap needs.
+    Another client's append could land between the pieces.
     """
 
     @property
@@ -73,6 +73,10 @@ class Node:
 
     guard: Fd | None = None
     """The fd through which this mount holds the `SharedMemory` lock."""
+
+    permissions: int = 0
+    acl: bytes = b""
+    """The `permissions_of` the attributes, and the access ACL, that were last reported to the kernel."""
 
     named_until: float = 0.0
     """The time until which a path is known to lead to the object."""
@@ -127,6 +131,12 @@ class Node:
 def _rest_of(iatt: Iatt) -> int:
     st = iatt.st
     return hash((st.st_size, st.st_mode, st.st_nlink, st.st_uid, st.st_gid))
+
+
+def permissions_of(iatt: Iatt) -> int:
+    """Return the owner, group and mode as one number, which takes less memory than a tuple."""
+    st = iatt.st
+    return st.st_uid << 48 | st.st_gid << 16 | st.st_mode
 
 
 class Nodes:
