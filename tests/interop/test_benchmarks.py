@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import mounts
+from benchmarks import mount_messages, mounts
 from tests.support.benchmarks import quick_run
 from tests.support.gluster.real_gluster import require_fuse
 
@@ -47,3 +47,18 @@ def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
     (command_line,) = (line for line in log.splitlines() if "--process-name fuse" in line)
     assert "-timeout" not in command_line
     assert all(f"performance/{name}" in log for name in ("write-behind", "open-behind", "quick-read", "md-cache"))
+
+
+def test_message_benchmark_counts_every_replica():
+    counts = mount_messages.count_turn("default", False, files=10, settle=0)
+
+    assert counts["cp -r"].total() >= 2 * 2 * 10, "a create and a write on each replica"
+    assert counts["rm -rf"].total() >= 2 * 10
+
+
+@pytest.mark.soak
+def test_message_benchmark_has_every_bound(tmp_path):
+    require_fuse()
+    _, tables = quick_run(tmp_path, "mount messages")
+
+    assert sum(bool(row["bound"]) for row in tables["mount messages"].values()) == 10

@@ -1,7 +1,8 @@
-"""Mounts of three servers: locks while a link is cut, and mounts that are killed."""
+"""Mounts of three servers: the partition test, locks while a link is cut, and mounts that are killed."""
 
 import fcntl
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -12,17 +13,68 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.gluster.mounts import VOLGRAPH, abort, mounted, python, require_fuse
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
+from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
+from tests.support.partitions.history import OK
 from tests.support.partitions.notifications import drop_notifications
+from tests.support.partitions.runner import Plan, Violation, run_plan
+from tests.support.partitions.workloads import MOUNT_WORKLOADS
 from tests.support.waiting import HANG_SECONDS, wait_until
+
+# --- the partition test -----------------------------------------------------------------------------------------------
+
+FLAGS = {"cto": (), "nocto": ("nocto",)}
+STRICT = {"strict_writes": True, "wait_for_heal": False, "faults": tuple(FAULTS)}
+PROTOCOLS = {"default": {"faults": SINGLE_OUTAGES}, "strict": STRICT, "strict reads": {**STRICT, "strict_reads": True}}
+
+
+@pytest.mark.parametrize(("caching", "strict"), [("cto", False), ("nocto", True)])
+def test_history_of_mounts_with_a_cut_link_meets_the_guarantees(caching, strict, tmp_path):
+    require_fuse()
+    plan = Plan(1, faults=("cut-link",), workloads=("catalog", "mutex"), mount=FLAGS[caching], strict_writes=strict)
+
+    assert run_plan(plan, tmp_path).counts["inspect", OK]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("caching", FLAGS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("workloads", [tuple(MOUNT_WORKLOADS), ("catalog",), ("mutex", "maildir")], ids="-".join)
+def test_long_history_of_mounts_meets_the_guarantees(caching, protocol, workloads, tmp_path):
+    """Workloads also run apart, because the lock of one refreshes the caches of all."""
+    require_fuse()
+    plan = Plan(random.randrange(10**6), seconds=120, workloads=workloads, mount=FLAGS[caching], **PROTOCOLS[protocol])
+
+    counts = run_plan(plan, tmp_path).counts
+
+    assert all(counts[MOUNT_WORKLOADS[name], OK] for name in workloads), counts
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("caching", FLAGS)
+def test_partition_run_detects_a_stale_kernel_cache(caching, tmp_path):
+    require_fuse()
+    bug = "tests.proofs.partitions:mount_sends_no_invalidation"
+    plan = Plan(1, faults=("cut-link",) * 20, workloads=("catalog",), mount=FLAGS[caching], planted_bug=bug)
+    with pytest.raises(Violation) as caught:
+        run_plan(plan, tmp_path)
+
+    assert "stale-entry" in caught.value.codes, caught.value
+
 
 # --- locks ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture(params=["cache=600", soak("cache=600,nocto")])
+def options(request):
+    return request.param
+
+
 @pytest.fixture
-def paths(request, cluster, monkeypatch):
+def paths(request, options, cluster, monkeypatch):
     """A cached file on two mounts. The second reads from `a`, which the first has lost."""
     if getattr(request, "param", None) != "with notifications":
         drop_notifications(monkeypatch)
@@ -30,7 +82,7 @@ def paths(request, cluster, monkeypatch):
     for name, ports in (("one", {**cluster.ports, "a": link.port}), ("two", cluster.ports)):
         (cluster.root / name).mkdir()
         spec = mirror_spec(ports, "read-subvolume a", "self-heal-daemon off")
-        mounts.append(cluster.enter_context(mounted(cluster.root / name, "--cache", "600", spec=spec)))
+        mounts.append(cluster.enter_context(mounted(cluster.root / name, "-o", options, spec=spec)))
     paths = [mount.path / "f" for mount in mounts]
     paths[0].write_bytes(b"0000")
     assert [path.read_bytes() for path in paths] == [b"0000"] * 2
@@ -121,7 +173,8 @@ NOBODY = (
 RECORD = "a record that stalls"
 APPEND = f"""
 import fcntl, os, sys
-fd = os.open(sys.argv[2] + "/log", os.O_RDWR | os.O_APPEND)  # readable, so that it uses the page cache
+fd = os.open(sys.argv[2] + "/log", os.O_RDWR)  # O_APPEND would bypass the page cache
+os.lseek(fd, 0, os.SEEK_END)
 fcntl.lockf(fd, fcntl.LOCK_EX)
 print("locked", flush=True)
 sys.stdin.readline()

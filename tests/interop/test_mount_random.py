@@ -1,23 +1,26 @@
 """Random steps give the same results and the same final tree on a mount as in a plain directory."""
 
+import fcntl
 import mmap
 import os
 import random
 import stat
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import attrs
 import pytest
 
 from tests.support.cases import soak, soak_except
-from tests.support.gluster.mounts import STACKS, Mounted, stack_mounted, volgraph
+from tests.support.gluster.mounts import STACKS, Mounted, mounted, served, stack_mounted, volgraph
+from tests.support.gluster.volfiles import volume
 
 NAMES = ("a", "b", "c", "d/a", "d/b", "d/e/a", "d", "d/e", "f")
 SIZE_MAX = 300_000
 
 MOUNTS = soak_except(
-    [f"{stack}, cache {cache}" for stack in STACKS for cache in "01"],
+    [f"{stack}, cache {cache}" for stack in STACKS for cache in ("0", "1", "1,nocto", "600,nocto")],
     ci=["disks, cache 0", "disks, cache 1", "a disk and a server, cache 1", "a unify of mirrors, cache 0"],
 )
 each_length = pytest.mark.parametrize("steps", [1200, soak(4000)])
@@ -26,7 +29,7 @@ each_length = pytest.mark.parametrize("steps", [1200, soak(4000)])
 @pytest.fixture(scope="module", params=MOUNTS)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     stack, cache = request.param.split(", cache ")
-    with stack_mounted(stack, tmp_path_factory.mktemp("random"), "--cache", cache) as running:
+    with stack_mounted(stack, tmp_path_factory.mktemp("random"), "-o", f"cache={cache}") as running:
         yield running
 
 
@@ -205,6 +208,62 @@ def test_mount_matches_directory_through_outages_and_heals(mount: Mounted, steps
     )
 
 
+def survey(root: Path, order: list[tuple[str, Callable[[Path], object]]]) -> list[object]:
+    """Return the result or errno of each query, with its name."""
+    results: list[object] = []
+    for name, query in order:
+        try:
+            results.append((name, query(root / name)))
+        except OSError as error:
+            results.append((name, error.errno))
+    return results
+
+
+QUERIES = (
+    lambda path: comparable(path.lstat()),
+    lambda path: hash(path.read_bytes()),
+    lambda path: sorted(os.listdir(path)),
+)
+
+
+@pytest.mark.parametrize("turns", [20, soak(200)])
+@pytest.mark.parametrize("options", [soak("cache=600"), "cache=600,nocto"])
+@pytest.mark.parametrize("strict", ["off", soak("on")])
+def test_mounts_that_take_turns_under_a_lock_match_plain_directory(tmp_path, strict, options, turns) -> None:
+    """Each turn ends with a survey, which caches the attributes, contents, listings and absence of all names."""
+    rng, order = random.Random(3), [(name, query) for name in ("", *NAMES) for query in QUERIES]
+    with served(tmp_path, "abc") as clients, ExitStack() as stack:
+        spec, mounts = clients + volume("mirror", "cluster/afr", {"strict-writes": strict}, *"abc"), []
+        for workdir in (tmp_path / "one", tmp_path / "two"):
+            workdir.mkdir()
+            mounts.append(stack.enter_context(mounted(workdir, "-o", options, spec=spec)))
+        (mounts[0].path / "tree").mkdir()
+        for turn in range(turns):
+            mount = mounts[turn % 2]
+            mount.steps += 1
+            plain, root = tmp_path / "plain", mount.path / "tree"
+            players = [Player(each, random.Random(turn)) for each in (plain, root)]
+            rng.shuffle(order)
+            with root.with_name("lock").open("a") as lock, closing_files(players):
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                if rng.random() < 0.5:  # otherwise the steps are the first to use the caches
+                    assert survey(root, order) == survey(plain, order), f"before turn {turn}"
+                for number in range(20):
+                    expected, found = (player.step() for player in players)
+                    assert found == expected, f"step {number} of turn {turn}"
+                assert survey(root, order) == survey(plain, order), f"after turn {turn}"
+
+
+@contextmanager
+def closing_files(players: list[Player]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        for player in players:
+            for file in player.files:
+                os.close(file)
+
+
 def compare(mount: Mounted, seed: int, steps: int, events: Mapping[int, Callable[[], None]]) -> None:
     """`events`: what happens before the step of each number."""
     players = []
@@ -212,16 +271,12 @@ def compare(mount: Mounted, seed: int, steps: int, events: Mapping[int, Callable
         root = parent / f"{seed}-{steps}"
         root.mkdir()
         players.append(Player(root, random.Random(seed)))
-    try:
+    with closing_files(players):
         for number in range(steps):
             if number in events:
                 events[number]()
             expected, found = (player.step() for player in players)
             assert found == expected, f"step {number}"
-    finally:
-        for player in players:
-            for file in player.files:
-                os.close(file)
     left = [
         {path.relative_to(player.root): comparable(path.lstat()) for path in player.root.rglob("*")}
         for player in players

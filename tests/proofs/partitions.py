@@ -3,6 +3,7 @@
 from contextlib import contextmanager
 from unittest import mock
 
+from volgraph.fuse.mount import Invalidator
 from volgraph.translators.cluster.afr.default import fops
 from volgraph.translators.cluster.afr.default.read.inode_read import read
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
@@ -22,6 +23,11 @@ def lock_keeps_cached_state():
 
     with mock.patch.object(CallerLocks, "_revalidate"), mock.patch.object(fops, "read_shared_file", read_cached_copy):
         yield
+
+
+def mount_sends_no_invalidation():
+    """A new lock holder finds the entries and attributes that its kernel cached earlier."""
+    return mock.patch.object(Invalidator, "_send", return_value=True)
 
 
 def write_ignores_abandoned_change():

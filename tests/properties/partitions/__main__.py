@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support.partitions.availability import SLOW_SECONDS
 from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.runner import Plan, Violation, run_plan
-from tests.support.partitions.workloads import WORKLOADS
+from tests.support.partitions.workloads import MOUNT_WORKLOADS, WORKLOADS
 
 
 def main():
@@ -20,7 +20,8 @@ def main():
     parser.add_argument("--min-faults", type=int, default=1, help="the minimum number of faults")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="determines the faults")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, help="inject only these")
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=tuple(WORKLOADS), help="run only these")
+    parser.add_argument("--workloads", nargs="+", choices=MOUNT_WORKLOADS, help="run only these")
+    parser.add_argument("--mount", nargs="*", metavar="FLAG", help="work through mounts with these flags (as root)")
     parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
     parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
     parser.add_argument("--progress", action="store_true", help="check that calls with a majority succeed")
@@ -30,6 +31,12 @@ def main():
     arguments = vars(parser.parse_args())
     if arguments["progress"] and not arguments["strict_writes"]:
         parser.error("--progress needs --strict-writes")
+    if arguments["progress"] and arguments["mount"] is not None:
+        parser.error("--progress cannot judge the calls of a mount")
+    workloads = WORKLOADS if arguments["mount"] is None else MOUNT_WORKLOADS
+    arguments["workloads"] = arguments["workloads"] or tuple(workloads)
+    if not workloads.keys() >= set(arguments["workloads"]):
+        parser.error("the catalog needs --mount")
     if arguments["seconds"] is None:
         arguments["seconds"] = 0 if arguments["min_faults"] > 1 else 1200
     if arguments["faults"] is None:

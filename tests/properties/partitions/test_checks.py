@@ -5,7 +5,7 @@ import pytest
 from tests.support.partitions.availability import judge_failures, measure
 from tests.support.partitions.checks import check, check_bricks
 from tests.support.partitions.history import OK, History, Op, Recorder
-from tests.support.partitions.workloads import INITIAL_FILES, counter_value
+from tests.support.partitions.workloads import INITIAL_FILES, catalog_line, counter_value
 from volgraph.testing.simulation.progress import Downtime, Exemption
 
 OLD = INITIAL_FILES["/register"]
@@ -167,3 +167,24 @@ def test_call_is_recorded_before_it_returns(tmp_path):
         (tmp_path / "missing").read_bytes()
     assert history.read() == history.ops
     assert [op.outcome for op in history.ops] == ["ENOENT"]
+
+
+FIRST, SECOND = [1, 32], [2, 32]
+REPLACED = [ok("publish", ["n", FIRST]), ok("publish", ["n", SECOND])]
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"),
+    [
+        ([ok("inspect", result=[["n", SECOND], ["n", True], ["other", False]])], set()),
+        ([failed("publish", ["n", False]), ok("inspect", result=[["n", False], ["n", SECOND]])], set()),
+        ([ok("inspect", result=[["n", FIRST]])], {"stale-entry"}),
+        ([ok("inspect", result=[["n", False]])], {"stale-entry"}),
+        ([ok("inspect", result=[["other", True]])], {"stale-entry"}),
+        ([ok("publish", ["n", False])], {"stale-entry"}),
+        ([ok("held-read", 1, catalog_line(1)), failed("held-read", 1, "ESTALE")], set()),
+        ([ok("held-read", 1, catalog_line(2))], {"wrong-file"}),
+    ],
+)
+def test_catalog_check_allows_only_the_last_version(later, expected):
+    assert codes([*REPLACED, *later], {"/catalog/n": catalog_line(2)}) == expected

@@ -10,7 +10,14 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from tests.support.partitions.history import OK, Op
-from tests.support.partitions.workloads import INITIAL_FILES, count_of, message_of
+from tests.support.partitions.workloads import (
+    CATALOG,
+    INITIAL_FILES,
+    catalog_line,
+    catalog_version,
+    count_of,
+    message_of,
+)
 from volgraph.testing import linearizable
 from volgraph.testing.linearizable import NEVER
 
@@ -31,6 +38,7 @@ def check(ops, files, *, strict_reads, outages_overlap=False):
         *check_log(ops, files["/log"]),
         *check_mutex(ops, files),
         *check_maildir(ops, files),
+        *check_catalog(ops, files),
         *(check_strict_reads(ops, outages_overlap) if strict_reads else ()),
     ]
 
@@ -141,6 +149,28 @@ def check_maildir(ops, files):
     for op in acknowledged(ops, "fetch"):
         if not message_of(op.value).startswith(op.result):
             yield Anomaly("invented-value", op)
+
+
+def check_catalog(ops, files):
+    """A lock holder sees the last published version of each name. An open file never has another file's bytes.
+
+    A version is [inode, size], or False for an absent name. A listing shows only True or False.
+    """
+    changes = grouped(calls(ops, "publish"), lambda op: op.value[0])
+    paths = {name: f"{CATALOG}/{name}" for name in changes}
+    stored = [(name, path in files and catalog_version(files[path])) for name, path in paths.items()]
+    for read in (*acknowledged(ops, "inspect"), final_read(stored)):
+        for name, seen in read.result:
+            begun = [op for op in changes[name] if op.called < read.returned]
+            last = max((op.called for op in begun if op.ok and op.returned < read.called), default=None)
+            allowed = [op.value[1] for op in begun if last is None or not op.ok or op.returned >= last]
+            if last is None:
+                allowed.append(False)
+            if not (any(allowed) if seen is True else seen in allowed):
+                yield Anomaly("stale-entry", f"{name} is {seen} and not one of {allowed} in {read}")
+    for op in acknowledged(ops, "held-read"):
+        if not catalog_line(op.value).startswith(op.result):
+            yield Anomaly("wrong-file", op)
 
 
 def check_strict_reads(ops, outages_overlap):

@@ -24,6 +24,7 @@ import anyio
 import volgraph
 from tests.support.partitions.cluster import REPLICAS, active_replicas
 from tests.support.partitions.history import Recorder
+from tests.support.partitions.mounted import mounted_workloads
 from tests.support.partitions.workloads import INITIAL_FILES, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 
@@ -33,8 +34,8 @@ USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
 
 
 class Client:
-    def __init__(self, workloads):
-        self.workloads, self.running = workloads, False
+    def __init__(self, vol, workloads):
+        self.vol, self.workloads, self.running = vol, workloads, False
         self.busy = {}  # when each running step began
 
     async def back_off(self):
@@ -58,7 +59,7 @@ class Client:
                 del self.busy[step]
 
     async def watch(self, replica):
-        vol = self.workloads.vol
+        vol = self.vol
         while True:
             while replica in active_replicas(vol):
                 await vol.graph.next_change()
@@ -67,10 +68,10 @@ class Client:
                     await vol.graph.next_change()
 
     async def run(self):
-        await until(lambda: active_replicas(self.workloads.vol) == set(REPLICAS), "all replicas")
+        await until(lambda: active_replicas(self.vol) == set(REPLICAS), "all replicas")
         if not self.running:
             for path in INITIAL_FILES:  # caches that all copies are good, which the next fault makes untrue
-                await self.workloads.vol.stat(path)
+                await self.vol.stat(path)
         self.running = True
 
     async def pause(self):
@@ -83,13 +84,23 @@ async def next_command():
     return os.read(0, 64).decode()  # the runner awaits each command before it sends the next
 
 
-async def main(spec, history, seed, workloads):
-    record = Recorder(history, history.stem)
-    async with volgraph.open(spec, wait=HANG_SECONDS) as vol, anyio.create_task_group() as tasks:
-        client = Client(Workloads(vol, record, random.Random(f"{seed} {history.stem}")))
+async def main(spec, history, plan):
+    record, rng = Recorder(history, history.stem), random.Random(f"{plan['seed']} {history.stem}")
+
+    def workloads_on(vol):
+        if plan["mount"] is None:
+            return nullcontext(Workloads(vol, record, rng))
+        return mounted_workloads(vol, spec.with_name(history.stem), plan["mount"], record, rng)
+
+    async with (
+        volgraph.open(spec, wait=HANG_SECONDS) as vol,
+        workloads_on(vol) as workloads,
+        anyio.create_task_group() as tasks,
+    ):
+        client = Client(vol, workloads)
         for name in REPLICAS:
             tasks.start_soon(client.watch, name)
-        for name in workloads:
+        for name in plan["workloads"]:
             tasks.start_soon(client.repeat, getattr(client.workloads, name))
         while command := await next_command():
             with record(command):
@@ -109,4 +120,4 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     logging.root.handlers[0].setFormatter(MonotonicFormatter(logging.BASIC_FORMAT))
     with pkgutil.resolve_name(plan["planted_bug"])() if plan["planted_bug"] else nullcontext():
-        anyio.run(main, spec, history, plan["seed"], plan["workloads"])
+        anyio.run(main, spec, history, plan)

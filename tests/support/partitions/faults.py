@@ -12,7 +12,14 @@ from tests.support.partitions.relay import Direction
 
 # The program, version and procedure in an RPC header.
 UNLINK, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (5, 8))
-PATTERNS = {"register": b"register=", "counter": b"counter=", "log": b"record=", "mutex": UNLINK, "maildir": RENAME}
+PATTERNS = {
+    "register": b"register=",
+    "counter": b"counter=",
+    "log": b"record=",
+    "mutex": UNLINK,
+    "maildir": RENAME,
+    "catalog": b"inode=",
+}
 
 FAULTS = {}
 

@@ -19,13 +19,14 @@ from typing import NamedTuple
 import attrs
 
 import volgraph
+from tests.support.gluster.mounts import abort
 from tests.support.partitions.availability import Availability, judge_failures, measure
 from tests.support.partitions.checks import Anomaly, check, check_bricks
 from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_spec, volume_block
 from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
-from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS, is_served
+from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, MOUNT_WORKLOADS, WORKLOADS, is_served
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
@@ -48,6 +49,7 @@ class Plan:
     strict_writes: bool = False
     progress: bool = False  # a call with a majority may fail only where the guarantees of strict-writes allow it
     options: tuple[str, ...] = ()  # further afr options
+    mount: tuple[str, ...] | None = None  # if set, the clients work through mounts with these flags
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
 
@@ -89,6 +91,8 @@ class ClientProcess:
         if self.process is not None:
             with self.process:
                 self.process.kill()
+                if self._plan.mount is not None:
+                    abort(self._directory / self.name)
             self.process = None
 
 
@@ -175,7 +179,7 @@ class Run(ExitStack):
         self.wait(all_completed, missing)
 
     def wait_for_progress(self, clients):
-        self._wait_for_calls(clients, [WORKLOADS[name] for name in self.plan.workloads], time.monotonic())
+        self._wait_for_calls(clients, [MOUNT_WORKLOADS[name] for name in self.plan.workloads], time.monotonic())
 
     def command(self, command):
         sent = time.monotonic()
@@ -205,7 +209,8 @@ class Run(ExitStack):
         with self.record("heal"):
             self.wait(self._heal, "a clean heal", "not-healed")
         bricks = {name: read_brick(self.directory / name) for name in REPLICAS}
-        rules = {"strict_reads": self.plan.strict_reads, "outages_overlap": not self.plan.wait_for_heal}
+        strict_reads = self.plan.strict_reads and self.plan.mount is None  # the kernel's cache may lag
+        rules = {"strict_reads": strict_reads, "outages_overlap": not self.plan.wait_for_heal}
         anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[REPLICAS[0]], **rules)]
         if self.plan.progress:
             failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.strict_reads))

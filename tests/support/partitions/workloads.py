@@ -27,9 +27,23 @@ def message_of(name):
     return name.partition(":")[0]
 
 
+def catalog_line(inode):
+    """Return the line that a file of the catalog repeats, so that its bytes show which file they belong to."""
+    return f"inode={inode}".ljust(WIDTH - 1) + "\n"
+
+
+def catalog_version(content):
+    """Return a catalog file's [inode, size], with an inode of None if the content is damaged."""
+    inode = content[:WIDTH].removeprefix("inode=").strip()
+    is_intact = inode.isdigit() and not content.replace(catalog_line(inode), "")
+    return [int(inode) if is_intact else None, len(content)]
+
+
 # Each workload, with the kind of call that shows its progress.
 WORKLOADS = {"register": "write", "counter": "increment", "log": "append", "mutex": "acquire", "maildir": "deliver"}
-DIRECTORIES = "/mutex", "/tmp", "/new", "/cur"
+MOUNT_WORKLOADS = {**WORKLOADS, "catalog": "publish"}
+CATALOG = "/catalog"
+DIRECTORIES = "/mutex", "/tmp", "/new", "/cur", CATALOG
 INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_value(0), "/log": ""}
 CALLS = {
     "register": ("read", "write"),
@@ -37,6 +51,7 @@ CALLS = {
     "log": ("tail", "append"),
     "mutex": ("acquire", "release"),
     "maildir": ("list", "deliver", "claim", "fetch", "delete"),
+    "catalog": ("inspect", "publish"),
 }
 
 
@@ -53,7 +68,7 @@ def is_served(op):
 
 
 def shows_progress(op):
-    return op.kind in WORKLOADS.values() and is_served(op)
+    return op.kind in MOUNT_WORKLOADS.values() and is_served(op)
 
 
 class Workloads:
