@@ -2,7 +2,9 @@
 
 import errno
 import fcntl
+import mmap
 import os
+import re
 import signal
 import sqlite3
 import subprocess
@@ -291,3 +293,46 @@ def test_concurrent_appends_from_two_machines_lose_nothing(two_machines: tuple[P
     assert [each.wait(TIMEOUT_SECONDS) for each in running] == [0, 0]
     lines = (two_machines[1] / "log").read_text().splitlines()
     assert sorted(lines) == [f"{name} {number:02}" for name in ("one", "two") for number in range(100)]
+
+
+APPENDER = """
+import mmap, sys
+with open(sys.argv[1], "a+b", buffering=0) as log:
+    print(flush=True), input()
+    for _ in range(60):
+        log.write(sys.argv[2].encode() * 2999 + b"\\n")
+    assert mmap.mmap(log.fileno(), 3000)[2999:] == b"\\n"
+"""
+
+
+def test_appends_through_readable_descriptors_stay_whole(two_machines: tuple[Path, Path]) -> None:
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 6):
+        pytest.skip("NOT RUN: appends through O_RDWR, which need Linux 6.6")
+    (two_machines[0] / "a+").touch()
+    running = [
+        subprocess.Popen(
+            [sys.executable, "-I", "-c", APPENDER, where / "a+", letter],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+        )
+        for where, letter in zip(two_machines, "ab", strict=True)
+    ]
+    assert all(each.stdout.readline() for each in running)
+    for each in running:
+        each.stdin.write(b"\n")
+    for each in running:
+        each.communicate(timeout=TIMEOUT_SECONDS)
+        assert each.returncode == 0
+    wait_until(lambda: (two_machines[0] / "a+").stat().st_size == 120 * 3000)
+    assert set((two_machines[0] / "a+").read_text().splitlines()) == {"a" * 2999, "b" * 2999}
+
+
+def test_mapping_of_an_appended_file_writes_in_place(mount: Mounted) -> None:
+    with open(mount.path / "mapped log", "a+b", buffering=0) as log:
+        log.write(b"first")
+        with mmap.mmap(log.fileno(), 0) as mapped:
+            mapped[:1] = b"F"
+            log.write(b" second")
+            assert os.pread(log.fileno(), 99, 0) == b"First second"
+    assert (mount.workdir / "a" / "mapped log").read_bytes() == b"First second"

@@ -9,6 +9,7 @@ Suggested reading order:
     session     the state that all requests share
     inodes      the inode table
     credentials the callers' users and groups
+    groups      callers whose groups do not all reach the bricks
     entry_ops   handlers for directory entries and attributes
     readdir     handlers for open directories
     file_ops    handlers for open files and locks

@@ -80,7 +80,7 @@ INIT_REPLY = Struct("=IIIIHHIIHH8I")
 """The four fields of `INIT`, followed by the limits.
 
 These are the maximum number of background requests, the congestion threshold, the maximum write size, the time
-granularity in ns and the maximum pages per request. The remaining fields are 0.
+granularity in ns and the maximum pages per request. After an unused field come the features from bit 32 on.
 """
 
 WRITE_BYTES_MAX = 1 << 20
@@ -103,6 +103,8 @@ POSIX_ACL = 1 << 20
 MAX_PAGES = 1 << 22
 CACHE_SYMLINKS = 1 << 23
 HANDLE_KILLPRIV_V2 = 1 << 28
+INIT_EXT = 1 << 30
+DIRECT_IO_ALLOW_MMAP = 1 << 36
 
 FEATURES = (
     ASYNC_READ
@@ -118,8 +120,18 @@ FEATURES = (
     | PARALLEL_DIROPS
     | MAX_PAGES
     | CACHE_SYMLINKS
+    | INIT_EXT  # a second word of features
+    | DIRECT_IO_ALLOW_MMAP
 )
 """The features that are requested if the kernel offers them."""
+
+
+def init_request(body: bytes) -> tuple[int, int, int]:
+    """Return the kernel's minor version, maximum readahead and features."""
+    _, minor, read_ahead, offered = INIT.unpack_from(body)
+    if offered & INIT_EXT:
+        offered |= Struct("=I").unpack_from(body, INIT.size)[0] << 32
+    return minor, read_ahead, offered
 
 
 def init_reply(minor: int, read_ahead: int, offered: int) -> bytes:
@@ -129,9 +141,9 @@ def init_reply(minor: int, read_ahead: int, offered: int) -> bytes:
     writer's name, which only the owner may do, and would ask for the file's capabilities before every write.
     """
     killpriv = HANDLE_KILLPRIV_V2 if offered & HANDLE_KILLPRIV_V2 else HANDLE_KILLPRIV
-    features = (FEATURES | killpriv) & offered
+    high, low = divmod((FEATURES | killpriv) & offered, 1 << 32)
     limits = (WAITING_MAX, HOLD_BACK_FROM, WRITE_BYTES_MAX, 1, PAGES_MAX)
-    return INIT_REPLY.pack(MAJOR, min(minor, MINOR), read_ahead, features, *limits, *[0] * 9)
+    return INIT_REPLY.pack(MAJOR, min(minor, MINOR), read_ahead, low, *limits, 0, high, *[0] * 7)
 
 
 # --- request bodies ---------------------------------------------------------------------------------------------------

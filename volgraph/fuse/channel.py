@@ -31,6 +31,7 @@ from .abi import ANSWER, REQUEST, Request
 from .credentials import Caller
 from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
+from .groups import may_clear_set_gid, with_relevant_groups
 from .inodes import Node
 from .interrupts import READING, RELEASING, Interrupts
 from .readdir import Directories
@@ -85,12 +86,9 @@ def answering(session: Session) -> dict[int, RequestHandler]:
 
     Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
     """
-    attributes, directories, locks, memory = (
-        Attributes(session, SelfCopyGuard(session)),
-        Directories(session),
-        Locks(session),
-        SharedMemory(session),
-    )
+    attributes, directories = Attributes(session, SelfCopyGuard(session)), Directories(session)
+    memory = SharedMemory(session)
+    locks = Locks(session, memory)
     names, files = Names(session, memory), Files(session, locks, memory, attributes)
     handlers: dict[int, RequestHandler] = {
         Request.LOOKUP: names.lookup,
@@ -310,6 +308,8 @@ class Device:
                 body = buffers.pop()[BODY_AT:length]
             else:
                 body = buffers[0][BODY_AT:length].tobytes()
+            if not self.session.has_root_attributes:
+                self.session.has_root_attributes = kind in (Request.LOOKUP, Request.OPENDIR)
             if kind in self._answering:
                 return self._answer(kind, unique, number, (uid, gid, pid), body)
             self._handle_inline(kind, unique, number, body)
@@ -333,13 +333,12 @@ class Device:
             if interrupts.abandoned:
                 await interrupts.wait_for_predecessors(kind, number, body)
             handler, caller = self._answering[kind], session.callers.of(who)
+            if caller.lacks_groups and may_clear_set_gid(caller, kind, body):
+                caller = await with_relevant_groups(session, caller, kind, session.nodes[number], bytes(body)) or caller
             try:
                 answer = await handler(caller, session.nodes[number], body)
             except PermissionError as error:
-                root = session.callers.privileged(caller) if _may_repeat_as_root(kind, body, error) else None
-                if root is None:
-                    raise
-                answer = await handler(root, session.nodes[number], body)
+                answer = await self._repeat(error, caller, kind, session.nodes[number], body)
         except OSError as error:
             if isinstance(error, ReplicasDiffer):
                 self._log_conflict(error, kind, number, body)
@@ -378,6 +377,17 @@ class Device:
             _, name = abi.two_names(bytes(body), NAME_AT[Request(kind)])
             session.discard_cached(target.gfid, name)  # a moved directory lists another `..`
 
+    async def _repeat(
+        self, refusal: PermissionError, caller: Caller, kind: int, node: Node, body: Buffer
+    ) -> Buffer | int:
+        """Repeat a refused request if the process has capabilities or groups that the bricks did not see."""
+        session = self.session
+        if _may_repeat(kind, body, refusal):
+            root = session.callers.privileged(caller)
+            if entitled := root or await with_relevant_groups(session, caller, kind, node, bytes(body)):
+                return await self._answering[kind](entitled, node, body)
+        raise refusal
+
     async def _release(self, kind: int, who: tuple[int, int, int], number: int) -> None:
         """Release a file that an abandoned request has opened."""
         release = self._answering[Request.RELEASEDIR if kind == Request.OPENDIR else Request.RELEASE]
@@ -414,7 +424,8 @@ class Device:
             if (task := self._waiting.get(interrupted)) is not None:
                 task.cancel()
         elif kind == Request.INIT:
-            _, minor, read_ahead, offered = abi.INIT.unpack_from(body)
+            minor, read_ahead, offered = abi.init_request(bytes(body))
+            self.session.maps_direct_files = bool(offered & abi.DIRECT_IO_ALLOW_MMAP)
             self._send(unique, 0, abi.init_reply(minor, read_ahead, offered))
             self.ready.resolve(None)
         else:
@@ -432,8 +443,8 @@ class Device:
                 raise
 
 
-def _may_repeat_as_root(kind: int, body: Buffer, refusal: PermissionError) -> bool:
-    """Return whether a refused request may be repeated for a process with capabilities."""
+def _may_repeat(kind: int, body: Buffer, refusal: PermissionError) -> bool:
+    """Return whether a refused request may be repeated with other credentials."""
     if kind in WRITING or is_outcome_unknown(refusal):
         return False
     return kind not in XATTR_NAME_AT or bytes(body).startswith(CHECKED_XATTRS, XATTR_NAME_AT[Request(kind)])

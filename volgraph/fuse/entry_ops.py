@@ -23,6 +23,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import NO_OBJECT
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
@@ -33,6 +34,8 @@ from .inodes import Node
 from .readdir import DOTS, LS_KEYS
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
+
+log = get_logger("mount")
 
 TARGET_BYTES_MAX = 4096
 SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -64,6 +67,8 @@ class Names:
     async def _revalidate(self, caller: Caller, parent: Node, name: bytes) -> bytes | None:
         """Return the reply for a known file that was fetched together with its siblings, or None."""
         session = self.session
+        if caller.lacks_groups or caller.is_vouched_for:
+            return None
         if (found := await session.siblings.revalidate(caller.brief, parent, name, session.now())) is None:
             return None
         iatt, requested_at = found
@@ -71,10 +76,10 @@ class Names:
 
     async def _look_up(self, caller: Caller, parent: Node, name: bytes) -> Iatt:
         """Return an entry's attributes or `NO_OBJECT`. With `nocto`, the latter is cached until the name is seen."""
-        session, results, now = self.session, self.session.results, self.session.now()
-        if results.get(caller.brief, parent.gfid, name, now) and session.nodes.loc(parent, name).gfid == NULL_GFID:
+        session, results = self.session, self.session.results
+        if session.cached(caller, parent, name) and session.nodes.loc(parent, name).gfid == NULL_GFID:
             return NO_OBJECT
-        ticket = results.ticket(caller.brief, parent.gfid, now)
+        ticket = results.ticket(caller.brief, parent.gfid, session.now())
         try:
             return await session.lookup(caller, Loc(parent=parent.gfid, name=name))
         except FileNotFoundError:
@@ -145,14 +150,14 @@ class Names:
         """Create and open a file.
 
         The kernel assumes that every reply describes a new, empty file. If another client has created the file in the
-        meantime, O_TRUNC must therefore be applied here. The kernel has not checked that file's permissions, so root
-        must not open it for a process.
+        meantime, O_TRUNC must therefore be applied here. The kernel has not checked that file's permissions, so it
+        must not be opened for a caller that the kernel vouches for.
         """
         flags, mode, umask, _ = abi.CREATE.unpack_from(body)
         name = abi.name_of(body, abi.CREATE.size)
         top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
         fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
-        how = kept | os.O_CREAT | (os.O_EXCL if caller.acts_for else flags & os.O_EXCL)
+        how = kept | os.O_CREAT | (os.O_EXCL if caller.is_vouched_for else flags & os.O_EXCL)
         call = self.session.creating(caller)
         made = await top.create(call, loc, how, _initial_mode(caller, mode) & 0o7777, umask, fd)
         fd.gfid = made.iatt.gfid
@@ -270,8 +275,8 @@ class Names:
 
 
 def _initial_mode(caller: Caller, mode: int) -> int:
-    """Return the mode for a new file. One that root creates for a process must never be set-id root."""
-    return mode & ~SET_ID if caller.acts_for else mode
+    """Return the mode for a new file, which must not be set-id for a user or group that is not the process's."""
+    return mode & ~SET_ID if caller.is_vouched_for else mode
 
 
 # --- attributes, xattrs and statfs ------------------------------------------------------------------------------------
@@ -279,6 +284,7 @@ def _initial_mode(caller: Caller, mode: int) -> int:
 
 CAPABILITY = "security.capability"
 RAW_LS_KEYS, RAW_CAPABILITY = frozenset(map(str.encode, LS_KEYS)), CAPABILITY.encode()
+RAW_ACCESS = ACCESS.encode()
 
 
 @define(eq=False)
@@ -393,6 +399,9 @@ class Attributes:
 
     async def getxattr(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         raw = body[abi.GETXATTR.size : -1]
+        if raw == RAW_ACCESS:
+            node.acl = acl = b"" if self.session.now() < node.no_acl_until else await self._acl(caller, node)
+            return _sized(acl, abi.GETXATTR.unpack_from(body)[0]) if acl else errno.ENODATA
         lacking_until = node.no_capability_until if raw == RAW_CAPABILITY else raw in RAW_LS_KEYS and node.no_acl_until
         if lacking_until and self.session.now() < lacking_until:
             return errno.ENODATA
@@ -407,10 +416,16 @@ class Attributes:
             raise fail(errno.ENODATA, name)
         return _sized(values[name], size)
 
+    async def _acl(self, caller: Caller, node: Node) -> bytes:
+        with ignoring(log, errno.ENODATA):
+            return bytes((await self._xattrs(caller, node, ACCESS)).get(ACCESS, b""))
+        return b""
+
     async def listxattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """List xattr names. Bricks silently omit the `user.` xattrs of an object that the caller may not read."""
         size, _ = abi.GETXATTR.unpack_from(body)
-        root = self.session.callers.privileged(caller)
+        callers = self.session.callers
+        root = callers.root_for(caller) if caller.lacks_groups else callers.privileged(caller)
         names = [name for name in await self._xattrs(root or caller, node, None) if _is_shown(name)]
         if root is not None:
             names = [name for name in names if not name.startswith("trusted.")]

@@ -32,6 +32,7 @@ log = get_logger("mount")
 @define(eq=False)
 class Locks:
     session: Session
+    memory: SharedMemory
     _held: FdLocks = field(init=False, factory=FdLocks)
     """The locks that applications hold. They are tracked because withdrawing a request may release them."""
 
@@ -120,7 +121,10 @@ class Locks:
         number, owner, start, end, type, pid, flags, _ = abi.LOCK.unpack_from(body)
         call = self._owned(caller, owner, b"flock" if flags & abi.LOCK_BY_FLOCK else b"fcntl")
         length = 0 if end >= abi.OFFSET_MAX else end - start + 1
-        return await self.session.file(number), call, Flock(type, start, length, pid, call.lk_owner)
+        file = await self.session.file(number)
+        if type != LockType.UNLOCK:
+            await self.memory.check_lock(caller, file)
+        return file, call, Flock(type, start, length, pid, call.lk_owner)
 
 
 # --- open files -------------------------------------------------------------------------------------------------------
@@ -207,9 +211,14 @@ class Files:
                     break  # the next write will get the same error
                 raise
             done += reply.count
-        if file.appends_directly and self.session.outdated is not None:
-            await self.session.outdated.purge(file.node, offset, 0)  # older kernels keep a reader's cached last page
+        if file.appends_directly and not how & abi.WRITE_FROM_CACHE:
+            await self._drop_last_page(file.node, offset)
         return abi.WRITTEN.pack(done, 0)
+
+    async def _drop_last_page(self, node: Node, offset: int) -> None:
+        """Drop what a direct append has outdated. Linux 6.6 does so before the write, but a reader may refill it."""
+        if self.session.outdated is not None and (len(node.opened) > 1 or not self.session.maps_direct_files):
+            await self.session.outdated.purge(node, offset, 0)
 
     async def flush(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """Handle a close: report write errors and release the process's fcntl locks.

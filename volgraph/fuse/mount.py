@@ -136,8 +136,6 @@ class Invalidator:
         self._schedule_invalidation((gfid, b""))
 
     def _heard(self, event: ObjectsChanged) -> None:
-        if not self._device.ready.settled:
-            return  # nothing is cached yet, and Linux rejects notifications before the INIT reply
         self._session.overtaken |= self._session.describing
         for each in event.objects or (ANYTHING,):
             self._session.nodes.changed(*each)
@@ -170,6 +168,8 @@ class Invalidator:
 
     def _send(self, message: bytes) -> bool:
         """Send a notification. Return False if the kernel does not currently know the object or entry."""
+        if not self._session.has_root_attributes:
+            return True  # nothing is cached yet
         try:
             os.write(self._device.file, message)
         except OSError as error:

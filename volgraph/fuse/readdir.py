@@ -153,7 +153,7 @@ class Directories:
         """Return the pass that an offset refers to: the descriptor's own, a recent one, or else a new one."""
         if offset == 0:
             self._recent.expire(node.gfid)  # this reader may resume an older pass, and must see the latest entries
-            cached = self.session.results.get(caller.brief, node.gfid, Query.LISTING, self.session.now())
+            cached = self.session.cached(caller, node, Query.LISTING)
             return cached if isinstance(cached, Listing) else _new_listing(node, number)
         listing = self._open.get(number)
         if listing is not None and listing.has(offset):

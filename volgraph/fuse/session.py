@@ -34,8 +34,8 @@ from volgraph.volspec.errors import printable
 from ..text import SpecWords
 from . import abi
 from .credentials import Caller, Callers
-from .inodes import Node, Nodes, OpenFile, Place
-from .nocto import FIRST_DEFERRED, DeferredOpens, Query, ResultCache
+from .inodes import Node, Nodes, OpenFile, Place, permissions_of
+from .nocto import FIRST_DEFERRED, DeferredOpens, Query, ResultCache, Subject
 from .siblings import PATH_WALK_SECONDS, Siblings
 
 # --- the session ------------------------------------------------------------------------------------------------------
@@ -81,6 +81,13 @@ class Session:
     Their replies may predate the change, and the kernel cannot invalidate what it has not cached yet. So while this set
     is not empty, no reply may be cached.
     """
+    has_root_attributes: bool = field(init=False, default=False)
+    """True once a process has entered the root. Until then, its attributes are neither cached nor invalidated.
+
+    The kernel ignores attributes that an invalidation overtakes. It would keep the root's initial mode 0, and refuse.
+    """
+    maps_direct_files: bool = field(init=False, default=False)
+    """True if the kernel allows shared mappings of a file that bypasses the page cache (Linux 6.6)."""
     _answers: abi.Answers = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -96,7 +103,13 @@ class Session:
 
     @property
     def answers(self) -> abi.Answers:
-        return NOT_CACHED if self.overtaken else self._answers
+        return NOT_CACHED if self.overtaken or not self.has_root_attributes else self._answers
+
+    def cached(self, caller: Caller, node: Node, subject: Subject) -> object | None:
+        """Return a result that `nocto` has cached, unless the caller's credentials do not describe its process."""
+        if not self.results.seconds or caller.lacks_groups or caller.is_vouched_for:
+            return None
+        return self.results.get(caller.brief, node.gfid, subject, self.now())
 
     def discard_cached(self, gfid: Gfid = NULL_GFID, name: bytes = b"") -> None:
         """Discard what the mount itself has cached of an object and its entry `name`, or by default of all objects."""
@@ -148,7 +161,8 @@ class Session:
         return self.answers.attributes(node.number, iatt, node.ctime_ns(iatt))
 
     def _reporting(self, node: Node, iatt: Iatt) -> None:
-        """Discard the cached results that are older than attributes which the kernel is about to get."""
+        """Record attributes that the kernel is about to get, and discard the cached results that are older."""
+        node.permissions = permissions_of(iatt)
         self.siblings.drop(node)
         if self.results.seconds and node.is_directory:
             self.results.check_mtime(iatt)
@@ -172,15 +186,14 @@ class Session:
     def opened(self, file: OpenFile, *, direct: bool = False) -> bytes:
         """Return the reply for an opened file.
 
-        If `cache` is 0, the kernel discards the data that it has cached. With `direct` it caches no data and refuses
-        shared mappings.
+        If `cache` is 0, the kernel discards the data that it has cached. With `direct` it caches only mapped pages.
         """
         how = abi.DIRECT_IO if direct else abi.KEEP_CACHE if self.cache else 0
         return abi.OPENED.pack(file.number, how, 0)
 
     def defer_open(self, caller: Caller, node: Node) -> int | None:
         """Return a handle without a fop if the same read-only open has succeeded recently, and otherwise None."""
-        if not self.results.get(caller.brief, node.gfid, Query.OPEN, self.now()) or caller.acts_for or node.locked:
+        if not self.cached(caller, node, Query.OPEN) or node.locked:
             return None
         is_unlinked = not node.places and node is not self.nodes.root
         if is_unlinked or any(name.endswith(ENDINGS) for _, name in node.places):
@@ -232,7 +245,7 @@ class Session:
 # SQLite in WAL mode maps `NAME-shm` with mmap, and LMDB maps `lock.mdb`. Processes on one mount see each other's
 # changes immediately, but a process on another machine does not. It would overwrite committed rows or crash with
 # SIGBUS. So opening such a file for writing fails while another mount has it open for writing. A mount that only reads
-# the file cannot map it, because it uses direct I/O, for which the kernel refuses shared mappings.
+# the file cannot lock it meanwhile, which both databases do before they use the mapping.
 
 log = get_logger("mount")
 
@@ -257,8 +270,8 @@ class SharedMemory:
             if name.endswith(ENDINGS):
                 break
         else:
-            only_appends = flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
-            file.appends_directly = only_appends and any(each.remote for each in self.session.graph.nodes)
+            if flags & os.O_APPEND and file.writable:  # a readable file must stay mappable
+                file.appends_directly = self.session.maps_direct_files or flags & os.O_ACCMODE == os.O_WRONLY
             return self.session.opened(file, direct=file.appends_directly)
         if file.writable:
             try:
@@ -267,6 +280,14 @@ class SharedMemory:
                 self.closed(file)
                 raise
         return self.session.opened(file, direct=node.guard is None)
+
+    async def check_lock(self, caller: Caller, file: OpenFile) -> None:
+        """Raise EBUSY if the file is shared memory of the processes on another mount."""
+        node = file.node
+        if node.guard is None and any(name.endswith(ENDINGS) for _, name in node.places):
+            flock = attrs.evolve(GUARD, type=LockType.READ, owner=caller.brief.lk_owner)
+            if (await self.session.top.lk(caller.brief, file.fd, LockCommand.GET, flock)).flock.type != LockType.UNLOCK:
+                raise self._refused(node)
 
     def closed(self, file: OpenFile) -> set[Fd]:
         """Close an open file, release the fds that are no longer used and return them."""

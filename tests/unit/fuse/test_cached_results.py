@@ -37,6 +37,13 @@ def opens_stay_deferred(monkeypatch):
     monkeypatch.setattr(nocto, "DEFER_SECONDS", 3600)
 
 
+@pytest.fixture(autouse=True)
+def callers_have_no_groups(monkeypatch):
+    """The fake kernel names no process, so the groups would be unknown."""
+    for module in ("credentials", "groups"):
+        monkeypatch.setattr(f"volgraph.fuse.{module}.groups_of", lambda pid: ())
+
+
 class Link(Translator):
     """Stands for a server. It records messages in `sent`, and runs `meanwhile` once before the next reply."""
 

@@ -27,6 +27,7 @@ async def test_no_invalidation_is_sent_before_init() -> None:
             await two.create("before")
             await anyio.sleep(0.05)
             await one.request(Request.INIT, abi.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
+            await one.request(Request.OPENDIR, abi.OPEN.pack(0, 0))
             await two.create("after")
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.wait_readable(one.socket)

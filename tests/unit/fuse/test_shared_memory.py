@@ -85,3 +85,16 @@ async def test_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKerne
     with pytest.raises(Refused, match="EBUSY"):
         await two.create("q.db-shm")
     assert two.device.session.nodes.numbers == [abi.ROOT]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("kind", [Request.GETLK, Request.SETLK])
+async def test_reader_cannot_lock_the_shared_memory_of_another_mount(mounts, kind):
+    one, two = mounts
+    node, writer = await one.create("q.db-shm")
+    _, file, _ = await opened(two, "q.db-shm", os.O_RDONLY)
+    read_lock = abi.LOCK.pack(file, 1, 128, 128, 0, 1, 0, 0)
+    with pytest.raises(Refused, match="EBUSY"):
+        await two.request(kind, read_lock, node)
+    await close(one, node, writer)
+    await two.request(kind, read_lock, node)
