@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -30,6 +31,8 @@ MESSAGE_BYTES = 1 << 20
 """The write size that every node and server accepts."""
 LISTING_BYTES = 128 * 1024
 """The usual readdir size."""
+PRESUMED_SECONDS = 1.0
+"""How long `presumed_absence` may overlook an entry that was added out of band."""
 
 
 class Features(NamedTuple):
@@ -56,6 +59,10 @@ class Features(NamedTuple):
     """Only this graph can hold locks here, and a free lock is granted synchronously, so a mirror may defer locking."""
     compound: Compound | None = None
     """Sends several fops in one message. Call it through `send_compound`."""
+    presumed_absence: bool = False
+    """`lookup` accepts `PRESUME_ABSENT_KEY`, and may then report a free name without a round trip."""
+    lazy_close: bool = False
+    """`flush` accepts `LAZY_CLOSE_KEY`, and may then return before a mirror has unlocked the file."""
 
     # The remaining fields are facts that skip no fop. They are never masked or disabled.
 
@@ -69,6 +76,8 @@ class Features(NamedTuple):
     It is large only for a node that queries several bricks concurrently. A large page from one local brick would block
     all other tasks.
     """
+    batched_release: Callable[[], AbstractContextManager[None]] | None = None
+    """Returns a context whose releases share one message, which is sent at its end. Do not await within it."""
 
     def without(self, *names: str) -> Features:
         """Return the record with these fast paths turned off."""
@@ -94,6 +103,8 @@ MASKED_BY: Mapping[str, Collection[str]] = {
     "noop_flush": ("flush",),
     "local_locks": ("inodelk", "finodelk"),
     "compound": FOPS,
+    "presumed_absence": ("lookup", "create"),
+    "lazy_close": ("flush",),
 }
 """For each fast path, the fops that it skips or whose behaviour it relies on."""
 INTERCEPTORS = ("relay", "wrap_fops", "detours")

@@ -16,15 +16,18 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     fresh-gfid             any creation               gfid            vfs, mount        afr
     handle-time            getxattr                   decimal         afr               posix
     heal                   getxattr of the root       JSON            admin             server
+    final-ctime            stat, opendir, a change    any             mount             afr
     holder                 statfs                     child's name    copy              unify
     itself                 fsyncdir                   any             clusters, shard   posix
     last-equal             get/setxattr, setattr      baseline        afr               brick
+    lazy-close             flush                      any             mount             afr
     lost                   getxattr, unlink           empty, gfid     afr               unify
     marks-first            fsync                      any             afr               posix
     missed                 xattrop, get/removexattr   journal page    afr               brick
     missed-name            getxattr of the root       entry name      afr               brick
     missed-partial         getxattr of the root       any             (reply only)      distribute
     nameless               link, get/removexattr      any, page       unify             posix
+    presume-absent         lookup                     any             mount             afr
     remembered             getxattr of a file         size, mtime     afr               unify
     settle                 lookup                     bit set         afr               afr below it
     status                 getxattr of the root       JSON            status            server
@@ -232,6 +235,10 @@ REMEMBERED_KEY = "volgraph.remembered"
 HOLDER_KEY = "volgraph.holder"
 """In the xdata of a `statfs` of a file: a unify reports the space of the child that holds it, and that child's name."""
 
+FINAL_CTIME_KEY = "volgraph.final-ctime"
+"""In the xdata of stat, fstat or opendir, with any value: a mirror first ends its eager lock on the object, whose
+post-op would advance the ctime later. In that of a change of attributes or xattrs: it keeps no lock afterwards."""
+
 SETTLE_KEY = "volgraph.settle"
 """In the xdata of a healer's lookup: a bit for each kind of change (data 1, metadata 2, entry 4). A mirror first heals
 the object if such a change has an unknown outcome among its replicas, and replies EBUSY if it cannot.
@@ -262,6 +269,15 @@ the file, or a power loss may have dropped its latest stamp."""
 OUT_OF_BAND = "out-of-band"
 """A `Call.client` that starts with this bypasses the mirrors of the graph, so its changes count as edits. Tests use it
 to edit a brick below a running mirror, and a server for a client that attaches to a node below one."""
+
+PRESUME_ABSENT_KEY = "volgraph.presume-absent"
+"""In the xdata of a lookup, with any value: a mirror may answer ENOENT from its listing of an eagerly locked directory.
+If the name exists after all, this client's next attempt to add it changes nothing. A rename, or a create without
+O_EXCL, fails with ESTALE and the caller must look the name up again. Other fops fail with EEXIST."""
+
+LAZY_CLOSE_KEY = "volgraph.lazy-close"
+"""In the xdata of a flush, with any value: the caller's event loop keeps running, so a mirror that has nothing to sync
+or report may unlock and release the file a moment later."""
 
 BYPASS_KEY = "volgraph.bypass"
 """In the xdata of a change, with any value: an inner mirror makes it without the mirror above, which therefore has not

@@ -22,7 +22,7 @@ from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = pytest.mark.anyio
 
-FACTS = {"native_server": True, "max_write": 5, "readdir_size": 7}
+FACTS = {"native_server": True, "max_write": 5, "readdir_size": 7, "batched_release": print}
 ALL = Features(**dict.fromkeys(MASKED_BY, True), **FACTS)._replace(resolve=unresolved, compound=print)
 
 
@@ -57,7 +57,18 @@ def test_cluster_inherits_no_features():
 @pytest.mark.parametrize(
     ("fop", "lost"),
     [
-        ("lookup", {"resolve", "batched_resolve", "checked_lookup", "checked_create", "checked_rename", "compound"}),
+        (
+            "lookup",
+            {
+                "resolve",
+                "batched_resolve",
+                "checked_lookup",
+                "checked_create",
+                "checked_rename",
+                "compound",
+                "presumed_absence",
+            },
+        ),
         ("writev", {"inline_contents", "compound"}),
         ("finodelk", {"local_locks", "compound"}),
         ("statfs", {"compound"}),

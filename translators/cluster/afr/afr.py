@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import attrs
 
 from volgraph.graph import (
+    NULL_GFID,
     Acknowledged,
     Attributes,
     Buffer,
@@ -39,7 +40,7 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.graph.features import Features
-from volgraph.graph.xdata import MISSED_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import FINAL_CTIME_KEY, LAZY_CLOSE_KEY, MISSED_KEY, PRESUME_ABSENT_KEY, SUSPECT_KEY
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
 from .default.protocol import DefaultProtocol
@@ -55,6 +56,7 @@ from .mirror.scan import INDEX_AT, INDICES
 from .strict.protocol import StrictProtocol
 
 Q = TypeVar("Q")
+R = TypeVar("R")
 
 
 @attrs.define(eq=False, slots=False)  # see `AfrSettings`
@@ -122,26 +124,40 @@ class Afr(Assembly):
     # --- directory entries -------------------------------------------------------------------------------------------
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
+        if call.xdata and PRESUME_ABSENT_KEY in call.xdata:
+            return self.absence.lookup(call, loc)
         return self.protocol.fops.lookup(call, loc)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
+        if self.absence.is_active:
+            return self.absence.create(call, loc, flags, mode, umask, fd)
         return self.protocol.fops.create(call, loc, flags, mode, umask, fd)
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
+        if self.absence.is_active:
+            return self.absence.add(loc, self.protocol.fops.mknod, call, loc, mode, rdev, umask)
         return self.protocol.fops.mknod(call, loc, mode, rdev, umask)
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
+        if self.absence.is_active:
+            return self.absence.add(loc, self.protocol.fops.mkdir, call, loc, mode, umask)
         return self.protocol.fops.mkdir(call, loc, mode, umask)
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
+        if self.absence.is_active:
+            return self.absence.add(loc, self.protocol.fops.symlink, call, target, loc, umask)
         return self.protocol.fops.symlink(call, target, loc, umask)
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
+        if self.absence.is_active:
+            return self.absence.add(new, self.protocol.fops.link, call, old, new)
         return self.protocol.fops.link(call, old, new)
 
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
         if loc.parent in INDEX_AT:
             return self.indices.refuse_removal()
+        if self.lazy_close.batch:
+            self.lazy_close.send()  # an open fd would keep the file's space in use
         return self.protocol.fops.unlink(call, loc, xflags)
 
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
@@ -150,11 +166,17 @@ class Afr(Assembly):
         return self.protocol.fops.rmdir(call, loc, xflags)
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
+        if self.lazy_close.batch and new.gfid != NULL_GFID:
+            self.lazy_close.send()
+        if self.absence.is_active:
+            return self.absence.add(new, self.protocol.fops.rename, call, old, new, code=errno.ESTALE)
         return self.protocol.fops.rename(call, old, new)
 
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> Awaitable[Acknowledged]:
         if loc.gfid in INDEX_AT:
             return self.indices.open(fd, loc.gfid)
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            return self._after_post_op(self.protocol.fops.opendir, call, loc, fd)
         return self.protocol.fops.opendir(call, loc, fd)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
@@ -206,15 +228,25 @@ class Afr(Assembly):
         return self.protocol.fops.fsync(call, fd, datasync)
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+        if call.xdata and LAZY_CLOSE_KEY in call.xdata:
+            return self.lazy_close.flush(call, fd)
         return self.protocol.fops.flush(call, fd)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def stat(self, call: Call, loc: Loc) -> Awaitable[Attributes]:
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            return self._after_post_op(self.protocol.fops.stat, call, loc)
         return self.protocol.fops.stat(call, loc)
 
     def fstat(self, call: Call, fd: Fd) -> Awaitable[Attributes]:
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            return self._after_post_op(self.protocol.fops.stat, call, fd)
         return self.protocol.fops.stat(call, fd)
+
+    async def _after_post_op(self, fop: Callable[..., Awaitable[R]], call: Call, target: Loc | Fd, *args: Any) -> R:
+        await self.eager_locks.close_granted(target.gfid)
+        return await fop(call, target, *args)
 
     def access(self, call: Call, loc: Loc, mask: int) -> Awaitable[Acknowledged]:
         return self.protocol.fops.read(Translator.access, call, loc, mask)
@@ -294,4 +326,5 @@ class Afr(Assembly):
         return self.protocol.fops.lock(call, fd, self.caller_locks.lock_names, domain, lock, command)
 
     def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        self.lazy_close.exclude(fd)
         return self.protocol.fops.lock(call, fd, self.application_locks.lk, fd, command, flock)

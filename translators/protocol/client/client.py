@@ -868,6 +868,7 @@ class Client(
             inline_contents=self._accepts_contents,
             compound=self.chain if limits.chain else None,
             native_server=limits.chain,
+            batched_release=self._ready.batched_release if limits.releases else None,
         )
 
     @property

@@ -9,7 +9,8 @@ import errno
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -25,7 +26,17 @@ from volgraph.graph.status import Code
 from volgraph.graph.types import as_buffer
 
 from ..wire import handshake, rpc
-from ..wire.extensions import CHAIN, RESOLVE, encode_calls, encode_paths, read_results, read_seen
+from ..wire.extensions import (
+    CHAIN,
+    RELEASES,
+    RELEASES_MAX,
+    RESOLVE,
+    encode_calls,
+    encode_paths,
+    encode_releases,
+    read_results,
+    read_seen,
+)
 from ..wire.handshake import Limits
 from ..wire.procedures import BY_FOP, Procedure
 from ..wire.xdr import Reader, Records
@@ -45,7 +56,7 @@ IN_FLIGHT_BYTES_MAX = PAYLOAD_BYTES_MAX
 Further fops are queued in the client. A volgraph server accepts more than this, so it never has to stop reading and
 receives every ping.
 """
-FOLLOWED = frozenset((BY_FOP["create"].number, BY_FOP["release"].number, BY_FOP["releasedir"].number, CHAIN))
+FOLLOWED = frozenset((BY_FOP["create"].number, BY_FOP["release"].number, BY_FOP["releasedir"].number, CHAIN, RELEASES))
 """Procedures whose messages are held back briefly, because another message usually follows immediately.
 
 Replication locks a file after creating it and flushes a file after unlocking it. No caller waits for the reply to a
@@ -132,6 +143,8 @@ class Calls:
         self._late: set[int] = set()
         """The xids of calls that timed out. Their replies may still arrive."""
         self._waiting: deque[QueuedCall] = deque()
+        self.release_batch: list[int] | None = None
+        """Within `batched_release`: the numbers of the fds to release at its end."""
         self._calls_in_flight = 0
         self._bytes_in_flight = 0
         self._unsent = 0
@@ -286,6 +299,19 @@ class Calls:
         pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
         self._send_or_queue(pending, RESOLVE, call, owner, body, b"")
         return pending
+
+    @contextmanager
+    def batched_release(self) -> Iterator[None]:
+        """Send the releases of the block together. Their numbers are valid only on this connection."""
+        outer, numbers = self.release_batch, list[int]()
+        self.release_batch = numbers
+        try:
+            yield
+        finally:
+            self.release_batch = outer
+            while numbers and not self.ended.settled:
+                body, numbers = encode_releases(numbers[:RELEASES_MAX]), numbers[RELEASES_MAX:]
+                self._send_or_queue(Pending(_ignore, self._now(), size=0), RELEASES, Call(), b"", body, b"")
 
     def _check_size(self, what: str, body: bytes, payload: Buffer = b"") -> None:
         """Raise EMSGSIZE if the message exceeds the server's limit, or ENOTCONN if the connection has ended."""

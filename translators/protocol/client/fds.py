@@ -172,7 +172,9 @@ def _open_again(calls: Calls, slot: OpenFd) -> Pending:
 
 def release(calls: Calls, slot: OpenFd) -> None:
     """Ask the server to close an fd, without waiting for the reply."""
-    if slot.number >= 0 and not calls.ended.settled:
+    if calls.release_batch is not None and 0 <= slot.number < 2**32:
+        calls.release_batch.append(slot.number)
+    elif slot.number >= 0 and not calls.ended.settled:
         procedure = BY_FOP["releasedir" if slot.is_dir else "release"]
         calls.fop(procedure, slot.call, lock_owner(slot.call), [Fd(slot.gfid)], lambda fd: slot.number)
 

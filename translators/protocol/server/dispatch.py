@@ -38,9 +38,9 @@ from volgraph.translators.base.exchange import behind
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
 from ..wire import codecs, handshake, rpc
-from ..wire.extensions import CHAIN, RESOLVE
+from ..wire.extensions import CHAIN, RELEASES, RESOLVE, read_releases
 from ..wire.fields import DOTS
-from ..wire.procedures import PROCEDURES, RESULT, Procedure
+from ..wire.procedures import BY_FOP, PROCEDURES, RESULT, Procedure
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import Reader
 from .extensions import (
@@ -147,6 +147,8 @@ class Dispatcher:
                 ServedChain(self, header).begin(reader)
             elif header.procedure == RESOLVE:
                 serve_resolve(self, header, reader)
+            elif header.procedure == RELEASES:
+                self._release_batch(header, reader)
             elif header.procedure:
                 self.send((rpc.reply(header.xid, 0, Accept.PROCEDURE_UNKNOWN),))
             else:
@@ -164,6 +166,27 @@ class Dispatcher:
                 self._succeed(header.xid, procedure, args, answer.value)
             elif answer is not None:
                 self._reply_later(header.xid, procedure, args, answer)
+
+    def _release_batch(self, header: CallHeader, reader: Reader) -> None:
+        """Release several fds. A malformed request releases none, and a failure does not affect the other fds."""
+        try:
+            call, numbers = self.caller(header), read_releases(reader)
+        except ProtocolError:
+            self.send((rpc.reply(header.xid, 0, Accept.GARBAGE_ARGUMENTS),))
+            return
+        if call is None:
+            self.send((rpc.denied(header.xid),))
+            return
+        failure = None
+        for number in numbers:
+            try:
+                self.fds.release(number)
+            except Exception as error:
+                failure = failure or error
+        if failure is None:
+            self._reply(header.xid, SUCCESS)
+        else:
+            self._fail(header.xid, BY_FOP["release"], failure)
 
     def caller(self, header: CallHeader) -> Call | None:
         """Return the caller for a call that opens nothing, or None if the credential flavour is unknown."""

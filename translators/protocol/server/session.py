@@ -348,6 +348,7 @@ class Session:
             heals=heals_on_request(volume),
             heals_all=True,
             fresh_gfids=True,
+            releases=True,
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
             losses=loss_state_of(volume),

@@ -1,7 +1,7 @@
-"""The wire formats of volgraph's protocol extensions: compound requests, batched path resolution and path hints.
+"""The wire formats of volgraph's protocol extensions: compound requests, batched calls and path hints.
 
-A client uses an extension only if the server advertised its key at attach time: `CHAIN_KEY`, `RESOLVE_KEY` or
-`PATH_HINTS_KEY`, respectively.
+A client uses an extension only if the server advertised its key at attach time: `CHAIN_KEY`, `RESOLVE_KEY`,
+`RELEASES_KEY` or `PATH_HINTS_KEY`.
 
 The `chain` message is a compound request whose fops are executed in order until one fails. The credential in the header
 applies to all its calls.
@@ -137,6 +137,27 @@ def read_seen(count: int, reader: Reader) -> Resolved:
     reader.done()
     parts = [raw[at : at + IATT_BYTES] for at in range(0, len(raw), IATT_BYTES)]
     return [iatts.unpack(part) if part[:16] != NULL_GFID else NO_OBJECT if part == FREE else None for part in parts]
+
+
+# --- batched releases -------------------------------------------------------------------------------------------------
+#     request    the server's numbers of files and directories, as 32-bit words in one value
+#     reply      that of a release, with the first error
+
+RELEASES = 1026
+RELEASES_MAX = 256
+
+
+def encode_releases(numbers: Sequence[int]) -> bytes:
+    assert len(numbers) <= RELEASES_MAX
+    return opaque(b"".join(map(WORD.pack, numbers)))
+
+
+def read_releases(reader: Reader) -> list[int]:
+    raw = reader.opaque(RELEASES_MAX * WORD.size)
+    reader.done()
+    if len(raw) % WORD.size:
+        raise ProtocolError("a batch of releases with an incomplete fd number")
+    return [number for (number,) in WORD.iter_unpack(raw)]
 
 
 # --- path hints -------------------------------------------------------------------------------------------------------

@@ -78,6 +78,7 @@ FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 HEALS_ALL_KEY = "volgraph-heals-all"
 FRESH_GFIDS_KEY = "volgraph-fresh-gfids"
+RELEASES_KEY = "volgraph-releases"
 OUTLINE_KEY = "volgraph-outline"
 OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
 """A larger outline is not sent. `status` still checks the placement of such a tree."""
@@ -251,6 +252,8 @@ class Limits:
     losses: LossState = field(default=LossState(), kw_only=True)
     fresh_gfids: bool = field(default=False, kw_only=True)
     """The server accepts `FRESH_GFID_KEY`. GlusterFS, even behind an older server, would try to store it."""
+    releases: bool = field(default=False, kw_only=True)
+    """The server accepts batched releases (see `wire.extensions`)."""
 
     @property
     def known(self) -> bool:
@@ -272,6 +275,7 @@ class Limits:
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
             HEALS_ALL_KEY: int(self.heals_all),
             FRESH_GFIDS_KEY: int(self.fresh_gfids),
+            RELEASES_KEY: int(self.releases),
             BRICK_KEY: self.brick.value,
             VERIFIERS_KEY: self.losses.verifiers,
             ALERTS_KEY: self.losses.alerts,
@@ -286,7 +290,8 @@ class Limits:
         is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
         heals_all, fresh_gfids = (codecs.old_text(answered, key) == "1" for key in (HEALS_ALL_KEY, FRESH_GFIDS_KEY))
-        limits = cls(record_bytes, open_fds, *knows, heals_all=heals_all, fresh_gfids=fresh_gfids)
+        releases = codecs.old_text(answered, RELEASES_KEY) == "1"
+        limits = cls(record_bytes, open_fds, *knows, heals_all=heals_all, fresh_gfids=fresh_gfids, releases=releases)
         first_release = is_ours and record_bytes == NO_LIMIT
         brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
         outline = _outline_from_options(answered)

@@ -385,7 +385,7 @@ class DefaultFops(ProtocolFops):
             if each.errno != errno.ENODATA
         )
 
-    async def flush(self, call: Call, fd: Fd) -> Acknowledged:
+    async def flush(self, call: Call, fd: Fd, is_lazy: bool = False) -> Acknowledged:
         """Flush the file and release the caller's locks on it. Raise EBADFD if a lock was lost earlier."""
         afr = self._afr
         await afr.files.ensure_open(fd)
@@ -398,7 +398,7 @@ class DefaultFops(ProtocolFops):
             outcomes, reply = None, replies[0]
         else:
             outcomes = await afr.fencing.gather(answers_of(children, replies), frozenset(afr.replicas.up))
-        if afr.finishing or self._transactions.is_open(fd.gfid):
+        if not is_lazy and (afr.finishing or self._transactions.is_open(fd.gfid)):
             await self._transactions.close(fd.gfid)
             await self._transactions.arrived()
         if outcomes is not None:

@@ -29,6 +29,8 @@ Services:
     locks          locks on all replicas, and open fds
     unsynced       writes that no fsync has covered, and whether they were lost
     resolve        `Features`, and stat by path
+    absence        lookups of free names under a directory's eager lock
+    lazy_close     closes that do not wait for the unlock; batched releases
     heal           the heal service and its log, comparison and conflict copies
     trigger        polling for what other clients have left unhealed
 

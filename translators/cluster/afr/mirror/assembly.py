@@ -29,11 +29,13 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import WalkCounter
 from volgraph.translators.common.data_loss import LossReporter, LossState
 
+from .absence import PresumedAbsence
 from .changelog import Field, Keys
 from .fencing import Fencing
 from .heal.decisions import HealLog
 from .heal.service import HealService, ignore
 from .heal.throttle import Throttle
+from .lazy_close import LazyClose
 from .locks.forwarded import CallerLocks
 from .locks.open_fds import OpenFiles
 from .locks.posix import ApplicationLocks
@@ -60,6 +62,8 @@ class Assembly(ReplicaSet, LossReporter):
     """The lifecycle, event handling and commands of `Afr`."""
 
     files: OpenFiles = attrs.field(init=False, repr=False)
+    absence: PresumedAbsence = attrs.field(init=False, repr=False)
+    lazy_close: LazyClose = attrs.field(init=False, repr=False)
     caller_locks: CallerLocks = attrs.field(init=False, repr=False)
     application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
     monitor: MembershipMonitor = attrs.field(init=False, repr=False)
@@ -106,6 +110,8 @@ class Assembly(ReplicaSet, LossReporter):
         self.indices = JoinedIndices(self)
         self.protocol.start()
         self.healer, self.eager_locks = self.protocol.healer, self.protocol.eager_locks
+        self.absence = PresumedAbsence(self, self.protocol.fops)
+        self.lazy_close = LazyClose(self, self.protocol.fops, lambda fd: self._release_after(fd, []))
         self.is_started = True
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")
@@ -137,6 +143,7 @@ class Assembly(ReplicaSet, LossReporter):
             # The other client's change may have missed a replica, and a cache above would keep that stale data.
             for gfid in [gfid for gfid, _ in event.objects] or list(self.replicas.inodes):
                 self.replicas.invalidate(gfid)
+            self.absence.invalidate([gfid for gfid, _ in event.objects])
             self.rise(event)
         elif isinstance(event, Contention):
             self._contended(event)
@@ -162,6 +169,7 @@ class Assembly(ReplicaSet, LossReporter):
         self.monitor.close()
         self.fencing.close()
         self.application_locks.close()
+        self.lazy_close.close()
         self.eager_locks.disable_eager_locks()
         self.monitor.generations.close()
 
@@ -303,8 +311,10 @@ class Assembly(ReplicaSet, LossReporter):
         the lock would stay.
         """
         self.application_locks.released(fd)
-        pending = self.protocol.release(fd)
-        self._release_after(fd, [*self.finishing, *pending])
+        unlocks = self.protocol.release(fd)
+        pending = [*self.finishing, *unlocks]
+        if self.lazy_close not in fd.slots or not self.lazy_close.defer(fd, pending):
+            self._release_after(fd, pending)
 
     def _release_after(self, fd: Fd, pending: list[ReplyFuture[None]]) -> None:
         while pending:
@@ -388,4 +398,5 @@ class Assembly(ReplicaSet, LossReporter):
 
     async def rest(self) -> None:
         """Release all eager locks and their dirty flags, and wait until that is done."""
+        self.lazy_close.send()
         await self.eager_locks.close_all()

@@ -16,6 +16,7 @@ from volgraph.graph import (
     NOW_NS,
     NULL_GFID,
     Call,
+    Fd,
     Gfid,
     Loc,
     NewAttributes,
@@ -129,6 +130,18 @@ class EagerLocks(Protocol):
     def child_state_changed(self, child: int) -> None: ...
     def disable_eager_locks(self) -> None: ...
     def contended(self, gfid: Gfid, is_dir: bool) -> None: ...
+
+    async def close_granted(self, gfid: Gfid) -> None:
+        """End an object's eager lock, and wait for its post-op. Ignore a heal's lock, and one that is not granted."""
+
+    def lock_on_all(self, gfid: Gfid) -> object | None:
+        """Return a token if the object is eagerly locked and current on every replica.
+
+        Two tokens are equal only if that was so all the time between them.
+        """
+
+    def may_outlast_flush(self, fd: Fd) -> bool:
+        """Return whether the file has an eager lock whose end has nothing to sync, and no error to report."""
 
 
 class Healer(Protocol):

@@ -27,12 +27,16 @@ def afr_features(afr: ReplicaSet) -> Features:
     plain = is_plain(afr)
     # An arbiter must not be sent the contents, as it would be along with the `mknod`.
     contents_everywhere = afr.wanted_copies.everywhere and not afr.replicas.keys.arbiters
+    is_served = any(each.native_server for each in below)
     return Features(
         resolve=partial(_resolve, afr),
         batched_resolve=plain and all(each.batched_resolve for each in below),
         checked_lookup=True,
         checked_create=plain and all(each.checked_create for each in below),
         inline_contents=contents_everywhere and all(each.inline_contents for each in below),
+        # Only a brick checks renames. Any other node may find names that it does not list.
+        presumed_absence=is_served and not afr.strict_reads and all(each.checked_rename for each in below),
+        lazy_close=is_served,
         max_write=max_write,
     )
 

@@ -38,7 +38,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, DRIFT_KEY, FINAL_CTIME_KEY, SETTLE_KEY
 from volgraph.translators.common.parking import NAMED_ONLY_KEY
 
 from ..mirror.assembly import Assembly
@@ -192,14 +192,14 @@ class StrictFops(ProtocolFops):
                 raise combined_error([each for each in outcomes if afr.replicas.index[each.child] in current])
         return Acknowledged(), missing
 
-    async def flush(self, call: Call, fd: Fd) -> Acknowledged:
+    async def flush(self, call: Call, fd: Fd, is_lazy: bool = False) -> Acknowledged:
         """Release the caller's locks and this client's hold. Every write was committed before it was acknowledged."""
         afr = self._afr
         await afr.files.ensure_open(fd)
         self._holds.close_soon(fd.gfid)
         afr.application_locks.flushed(call, fd)
         outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
-        if fd.slots.get(afr, ANONYMOUS).flags & os.O_ACCMODE != os.O_RDONLY:
+        if not is_lazy and fd.slots.get(afr, ANONYMOUS).flags & os.O_ACCMODE != os.O_RDONLY:
             await self._holds.close(fd.gfid)  # a reader must not wait for a heal
         afr.files.refuse_lost(fd)
         if not any(outcome.ok or outcome.errno in ABSENT for outcome in outcomes):  # a removed file, after restarts
@@ -256,7 +256,10 @@ class StrictFops(ProtocolFops):
             return await self._apply(transaction, hold, fop, call, there, *args)
 
         result_of = partial(self._confirmed, fop, there, args)
-        return await Change(self._recovery, {there.gfid: None}, operation, result_of).run()
+        reply = await Change(self._recovery, {there.gfid: None}, operation, result_of).run()
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            self._holds.close_soon(there.gfid)
+        return reply
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags

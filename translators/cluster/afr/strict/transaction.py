@@ -11,7 +11,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from volgraph.graph import Gfid, Loc, ReplyFuture, fail
+from volgraph.graph import Fd, Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
@@ -237,6 +237,8 @@ class Queue:
     running: list[Ticket] = field(factory=list)
     waiting: list[Ticket] = field(factory=list)
     closing: ReplyFuture[None] | None = None
+    is_releasing: bool = False
+    """Whether `closing` waits only for the replicas, and no longer for earlier transactions."""
     used: bool = True
     renewals: int = 0
 
@@ -422,6 +424,7 @@ class Holds:
         async def release() -> None:
             await ticket.granted
             assert queue.running == [ticket], "no transaction uses a hold that is released"
+            queue.is_releasing = True
             if queue.hold is not None:
                 await queue.hold.release()
 
@@ -434,7 +437,7 @@ class Holds:
                     return
             except Exception as bug:
                 tasks.surface(bug)
-            queue.hold, queue.closing, queue.renewals = None, None, 0
+            queue.hold, queue.closing, queue.is_releasing, queue.renewals = None, None, False, 0
             self._dequeue(gfid, ticket)
             closing.resolve(None)
 
@@ -465,12 +468,26 @@ class Holds:
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._queues
 
+    def lock_on_all(self, gfid: Gfid) -> object | None:
+        hold = self.held(gfid)
+        if hold is None or self._queues[gfid].closing is not None or len(hold.members) < hold.replicas:
+            return None
+        return hold, hold.record.term
+
+    def may_outlast_flush(self, fd: Fd) -> bool:
+        return self._is_eager and self.lock_on_all(fd.gfid) is not None
+
     def close_soon(self, gfid: Gfid) -> None:
         if gfid in self._queues:
             self._close(gfid)
 
     async def close(self, gfid: Gfid) -> None:
         if gfid in self._queues:
+            await self._close(gfid)
+
+    async def close_granted(self, gfid: Gfid) -> None:
+        queue = self._queues.get(gfid)
+        if queue is not None and (self.held(gfid) is not None or queue.is_releasing):
             await self._close(gfid)
 
     def close_all_soon(self) -> None:

@@ -216,6 +216,8 @@ class NameChange(Change[R]):
             )
         if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
             yield from self._undo_if_declined(outcomes)
+        if self.fop is Translator.create and self.args[-1] in self.transaction.afr.absence.unverified_creates:
+            yield from self._undo_if_declined(outcomes, errno.EEXIST)
         yield from super()._judge(outcomes)
         if self.missed_by and not self.makes_object and not self.removed:
             yield from self._mark_link_count()
@@ -246,14 +248,14 @@ class NameChange(Change[R]):
             afr.replicas.expire(file.gfid)
         afr.replicas.inodes[file.gfid].stale_links |= self.blame
 
-    def _undo_if_declined(self, outcomes: Outcomes) -> Phases[None]:
-        """Undo a creation on all replicas if any of them declined a shortcut.
+    def _undo_if_declined(self, outcomes: Outcomes, code: int = errno.EOPNOTSUPP) -> Phases[None]:
+        """Undo a creation on all replicas if any of them declined a shortcut with the errno `code`.
 
         A healthy replica may be unable to create a file with its contents because the directory passes on its group, or
         may find that the path is not free. The caller then falls back to the regular path. Without the undo, the file
         would have too few copies or would take another file's name.
         """
-        refusal = next((each.error for each in outcomes.values() if each.errno == errno.EOPNOTSUPP), None)
+        refusal = next((each.error for each in outcomes.values() if each.errno == code), None)
         made = [child for child, outcome in outcomes.items() if outcome.ok]
         if refusal is None or not made:
             return

@@ -387,6 +387,11 @@ class OpenTransactions:
             self.close_soon(gfid)
             await transaction.over
 
+    async def close_granted(self, gfid: Gfid) -> None:
+        transaction = self._by_gfid.get(gfid)
+        if transaction is not None and transaction.opened_at:
+            await self.close(gfid)
+
     async def close_before_flush(self, gfid: Gfid) -> None:
         """End an object's transaction before the flush is sent to the children.
 
@@ -531,6 +536,18 @@ class OpenTransactions:
     def holds_good_copies(self, gfid: Gfid) -> bool:
         transaction = self._by_gfid.get(gfid)
         return transaction is not None and transaction.holds_good_copies()
+
+    def lock_on_all(self, gfid: Gfid) -> object | None:
+        transaction = self._by_gfid.get(gfid)
+        if transaction is None or transaction.outcome_unknown or transaction.was_dirty:
+            return None
+        return transaction.opened_at if transaction.holds_good_copies() else None
+
+    def may_outlast_flush(self, fd: Fd) -> bool:
+        transaction = self.held_through(fd)
+        if transaction is None or transaction.users:
+            return False
+        return transaction.holds_good_copies() and transaction.ends_in_background
 
     def has_dropped_replica(self, gfid: Gfid) -> bool:
         """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
