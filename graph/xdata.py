@@ -133,6 +133,24 @@ SYNC_DIR_ONLY_KEY = "volgraph.itself"
 STATUS_KEY = "volgraph.status"
 """A virtual xattr of the root, answered by a server: the status of each node of the served volume, as JSON."""
 
+PATHINFO_KEY = "trusted.glusterfs.pathinfo"
+"""A virtual xattr of a brick's root: its location, as `<POSIX(DIRECTORY):HOST:DIRECTORY/>`."""
+
+LOCATIONS_KEY = "volgraph.locations"
+"""A virtual xattr of the root, answered by a server: the `PATHINFO_KEY` of each of its bricks, separated by NUL."""
+
+TAKEN_IN_KEY = "volgraph.taken-in"
+"""A virtual xattr of the root. An internal call reads it once the operator has taken a brick's files into the volume.
+
+The brick then no longer rescues those files when they are emptied or unlinked.
+"""
+
+DISPLACED_KEY = "volgraph.displaced"
+"""In rename xdata: the file was added out of band, and makes way for a new one of its name.
+
+If its directory is new too, the brick rescues a copy: `mv BRICK/dir MOUNT/` ends by removing both files out of band.
+"""
+
 HEAL_KEY = "volgraph.heal"
 """A virtual xattr of the root, answered by a server, that heals the served volume and returns the report.
 
