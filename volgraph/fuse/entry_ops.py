@@ -77,11 +77,12 @@ class Names:
     async def _look_up(self, caller: Caller, parent: Node, name: bytes) -> Iatt:
         """Return an entry's attributes or `NO_OBJECT`. With `nocto`, the latter is cached until the name is seen."""
         session, results = self.session, self.session.results
-        if session.cached(caller, parent, name) and session.nodes.loc(parent, name).gfid == NULL_GFID:
+        is_new = session.nodes.loc(parent, name).gfid == NULL_GFID
+        if is_new and session.cached(caller, parent, name):
             return NO_OBJECT
         ticket = results.ticket(caller.brief, parent.gfid, session.now())
         try:
-            return await session.lookup(caller, Loc(parent=parent.gfid, name=name))
+            return await session.lookup(caller, Loc(parent=parent.gfid, name=name), may_presume=is_new)
         except FileNotFoundError:
             results.put(ticket, name)
             return NO_OBJECT

@@ -11,9 +11,10 @@ import os
 
 import attrs
 
-from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail
+from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail, features_of
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.xdata import LAZY_CLOSE_KEY
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
@@ -105,6 +106,9 @@ class Locks:
         """Flush a file that a process has closed, which releases that process's fcntl locks."""
         call = self._owned(caller, owner)
         self._held.unlocked(call.client, call.lk_owner, file.fd.gfid)
+        frees_nothing = file.node.places and not file.node.locked  # neither an unlinked file's space, nor a lock
+        if frees_nothing and self.session.cache and features_of(self.session.top).lazy_close:
+            call = call.with_xdata({LAZY_CLOSE_KEY: 1})
         await self.session.top.flush(call, file.fd)
 
     def released(self, fd: Fd) -> None:

@@ -26,9 +26,9 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
+from volgraph.graph.features import NO_OBJECT, PRESUMED_SECONDS, PathQuery, features_of, resolve_cached
 from volgraph.graph.logs import get_logger
-from volgraph.graph.xdata import fresh_gfid_xdata
+from volgraph.graph.xdata import PRESUME_ABSENT_KEY, fresh_gfid_xdata
 from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
@@ -125,9 +125,12 @@ class Session:
         """Return a call that supplies the gfid for one new object."""
         return caller.brief.with_xdata(fresh_gfid_xdata(self.graph.seams.new_gfid()))
 
-    async def lookup(self, caller: Caller, loc: Loc) -> Iatt:
-        call = caller.brief.with_xdata({"gfid-req": self.graph.seams.new_gfid()})  # for an object added out of band
-        return (await self.top.lookup(call, loc)).iatt
+    async def lookup(self, caller: Caller, loc: Loc, *, may_presume: bool = False) -> Iatt:
+        """Look an object up. `may_presume` allows `presumed_absence`, for a name that the kernel may create next."""
+        xdata: dict[str, bytes | int] = {"gfid-req": self.graph.seams.new_gfid()}  # for an object added out of band
+        if may_presume and self.cache >= PRESUMED_SECONDS and features_of(self.top).presumed_absence:
+            xdata[PRESUME_ABSENT_KEY] = 1
+        return (await self.top.lookup(caller.brief.with_xdata(xdata), loc)).iatt
 
     def resolve_entry(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
         """Resolve an entry synchronously. Return its attributes, `NO_OBJECT`, or None if a lookup is needed."""
