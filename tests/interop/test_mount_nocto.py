@@ -83,6 +83,15 @@ def test_changes_find_names_that_are_cached_as_absent(unnotified):
     assert (theirs / "target").read_bytes() == b"old"
 
 
+@pytest.mark.parametrize("spec", ["default"], indirect=True)
+def test_create_finds_out_of_band_file_that_is_cached_as_absent(unnotified, spec):
+    ours, _ = unnotified
+    assert not (ours / "g").exists()
+    (spec.parent / "a" / ours.name / "g").write_bytes(b"only copy")
+    assert errno_of(os.open, ours / "g", os.O_CREAT | os.O_EXCL) == errno.EEXIST
+    assert (ours / "g").read_bytes() == b"only copy"
+
+
 def test_deferred_open_survives_own_replacement_but_not_anothers(unnotified):
     ours, theirs = unnotified
     with (ours / "f").open("rb") as file:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections import OrderedDict
 from contextlib import nullcontext, suppress
 
 from volgraph.graph import (
@@ -30,7 +31,7 @@ from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
 from .credentials import Caller
 from .handles import lookup_dots, require_path
-from .inodes import Node
+from .inodes import Node, Place
 from .readdir import DOTS, LS_KEYS
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -38,6 +39,7 @@ from .session import Session, SharedMemory
 log = get_logger("mount")
 
 TARGET_BYTES_MAX = 4096
+UNCONFIRMED_MAX = 4096
 SET_ID = stat.S_ISUID | stat.S_ISGID
 CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
 """Link errors for which RENAME_NOREPLACE fails with EINVAL. Tools such as mv then check and use a plain rename."""
@@ -47,11 +49,14 @@ CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
 class Names:
     session: Session
     memory: SharedMemory
+    _unconfirmed: OrderedDict[Place, bool] = field(init=False, factory=OrderedDict)
+    """The most recent names whose last lookup was answered by a cached absence."""
 
     async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         name = abi.name_of(body)
         if name in DOTS:
             return await lookup_dots(self.session, caller, node, name)
+        self._unconfirmed.pop((node.number, name), None)
         iatt = self.session.resolve_entry(caller, node, name)
         if iatt is None:
             if node.files and name in node.files and (reply := await self._revalidate(caller, node, name)):
@@ -79,6 +84,9 @@ class Names:
         session, results = self.session, self.session.results
         is_new = session.nodes.loc(parent, name).gfid == NULL_GFID
         if is_new and session.cached(caller, parent, name):
+            self._unconfirmed[parent.number, name] = True
+            if len(self._unconfirmed) > UNCONFIRMED_MAX:
+                self._unconfirmed.popitem(last=False)
             return NO_OBJECT
         ticket = results.ticket(caller.brief, parent.gfid, session.now())
         try:
@@ -101,9 +109,22 @@ class Names:
 
     # --- creating -----------------------------------------------------------------------------------------------------
 
+    async def _confirm_absent(self, caller: Caller, parent: Node, name: bytes, code: int) -> None:
+        """Raise `code` if a name exists although the cache reported it absent. After ESTALE, the kernel starts over.
+
+        A change must not rely on that cache: only a lookup discovers a file that was added to one brick out of band.
+        """
+        if self._unconfirmed.pop((parent.number, name), False):
+            try:
+                await self.session.lookup(caller, Loc(parent=parent.gfid, name=name), may_presume=True)
+            except FileNotFoundError:
+                return
+            raise fail(code, name)
+
     async def mknod(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, device, umask, _ = abi.MKNOD.unpack_from(body)
         name = abi.name_of(body, abi.MKNOD.size)
+        await self._confirm_absent(caller, node, name, errno.EEXIST)
         loc = Loc(parent=node.gfid, name=name)
         made = await self.session.top.mknod(
             self.session.creating(caller), loc, _initial_mode(caller, mode), device, umask
@@ -113,6 +134,7 @@ class Names:
     async def mkdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, umask = abi.MKDIR.unpack_from(body)
         name = abi.name_of(body, abi.MKDIR.size)
+        await self._confirm_absent(caller, node, name, errno.EEXIST)
         made = await self.session.top.mkdir(
             self.session.creating(caller), Loc(parent=node.gfid, name=name), mode, umask
         )
@@ -120,6 +142,7 @@ class Names:
 
     async def symlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name, target = abi.two_names(body)
+        await self._confirm_absent(caller, node, name, errno.EEXIST)
         made = await self.session.top.symlink(
             self.session.creating(caller), target, Loc(parent=node.gfid, name=name), 0
         )
@@ -142,6 +165,7 @@ class Names:
     async def link(self, caller: Caller, node: Node, body: bytes) -> bytes:
         (old,) = abi.NODE.unpack_from(body)
         name = abi.name_of(body, abi.NODE.size)
+        await self._confirm_absent(caller, node, name, errno.EEXIST)
         await require_path(self.session, caller, self.session.nodes[old])
         made = await self.session.top.link(caller.full, self.session.nodes[old].loc, Loc(parent=node.gfid, name=name))
         await self.session.sync_entries(node)
@@ -156,6 +180,7 @@ class Names:
         """
         flags, mode, umask, _ = abi.CREATE.unpack_from(body)
         name = abi.name_of(body, abi.CREATE.size)
+        await self._confirm_absent(caller, node, name, errno.EEXIST if flags & os.O_EXCL else errno.ESTALE)
         top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
         fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
         how = kept | os.O_CREAT | (os.O_EXCL if caller.is_vouched_for else flags & os.O_EXCL)
@@ -209,6 +234,7 @@ class Names:
 
     async def _rename(self, caller: Caller, parent: Node, old: bytes, to: Node, new: bytes) -> bytes:
         nodes = self.session.nodes
+        await self._confirm_absent(caller, to, new, errno.ESTALE)
         await self.session.top.rename(caller.brief, nodes.loc(parent, old), nodes.loc(to, new))
         nodes.moved(parent, old, to, new)
         await self.session.sync_entries(to, parent)
@@ -228,6 +254,7 @@ class Names:
             raise fail(errno.EINVAL, f"rename with flags {flags}")
         if not flags:
             return await self._rename(caller, node, old, target, new)
+        await self._confirm_absent(caller, target, new, errno.EEXIST)
         moved = await self.session.lookup(caller, Loc(parent=node.gfid, name=old))
         if moved.is_dir:
             await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
