@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+from collections.abc import Iterable
 
 from .syscalls import Disk
 
@@ -100,8 +101,21 @@ def mount_point_of(disk: Disk, directory: str) -> str:
     return os.fsdecode(here)
 
 
+def real_paths(disk: Disk, paths: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Resolve the symlinks in absolute paths, as far as that is possible without a file system that may hang."""
+    try:
+        kinds = types_by_mount_point(disk.mounts())
+    except OSError:
+        return {path: path for path in paths}
+    return {path: _resolve(disk, path, kinds)[1] for path in paths}
+
+
 def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
-    """Return the types of the file systems along a path.
+    return _resolve(disk, directory, kinds)[0]
+
+
+def _resolve(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> tuple[list[str], bytes]:
+    """Return the types of the file systems along a path, and the path to which it leads.
 
     Resolution stops at the first one that may hang, and accesses nothing beyond it.
     """
@@ -123,6 +137,7 @@ def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
             target = disk.readlink(path)
         except OSError as error:
             if error.errno != errno.EINVAL:  # missing or inaccessible: opening the directory will report it
+                here = path
                 break
             here = path
             continue
@@ -132,4 +147,4 @@ def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
         if target.startswith(b"/"):
             here = b""
         rest += target.split(b"/")[::-1]
-    return met
+    return met, os.path.normpath(b"/".join((here, *reversed(rest))) or b"/")

@@ -9,6 +9,7 @@ from typing import Any
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Checkable, Finding, MigrationProgress, MigrationReport, Remaining, find_all
+from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.helpers import report_repair
@@ -85,6 +86,8 @@ class LocalAdmin(Admin):
         if accept is not None:
             await self.accept(accept, join)
         healed = await heal(self._client, path, verify or accept is not None, resolution, progress, rate or math.inf)
+        if accept is not None:
+            await mark_taken_in(self.graph.top)
         if old:
             await self.add_restored_entries(old, healed)
         self._backlogs = await backlogs(self.graph.nodes)
@@ -100,14 +103,19 @@ class LocalAdmin(Admin):
         anyway: bool = False,
     ) -> list[Finding]:
         try:
-            return await pools.check(self.graph, path, adopt, keep, change, discard, anyway)
+            found = await pools.check(self.graph, path, adopt, keep, change, discard, anyway)
+            if adopt and change:
+                await mark_taken_in(self.graph.top)
+            return found
         finally:
             if change and (adopt or keep or discard):
                 for pool in find_all(self.graph.nodes, Checkable):
                     report_repair(pool)
 
     async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
-        return await membership.accept(self.graph, name, join, anyway)
+        accepted = await membership.accept(self.graph, name, join, anyway)
+        await mark_taken_in(self.graph.top)
+        return accepted
 
     async def forget(self, name: str, anyway: bool = True) -> Remaining:
         return await membership.forget(self.graph, name, anyway)

@@ -39,6 +39,7 @@ from volgraph.graph.admin import (
     members_of,
     mirrors_in,
 )
+from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
@@ -764,6 +765,7 @@ async def _first_heal(args: argparse.Namespace, volume: Volume, empty: Sequence[
             await volume.admin.accept(name)
         healed = await volume.heal(verify=not is_pool, progress=lambda step: line.healed(len(step.healed)))
         found = await volume.admin.check(adopt=True) if is_pool else []
+    await mark_taken_in(volume.graph.top)
     return _report_first_heal(args, volume.graph, healed, found, is_pool)
 
 

@@ -45,6 +45,7 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.xdata import DISPLACED_KEY
 from volgraph.translators.common.cluster import with_tag
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
@@ -352,7 +353,7 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
     taken |= {entry.name for entry in await entries_of(members.namespace, call, loc.parent)}
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
     await follow(members, (await child.lookup(call, loc)).iatt.gfid, aside)
-    await child.rename(call, loc, aside)
+    await child.rename(members.own_call({DISPLACED_KEY: 1}), loc, aside)
     rule = f"the namespace has another object there; it is now {os.fsdecode(aside.name)}"
     await members.decisions.repair(child, loc, "renamed", rule)
     return aside

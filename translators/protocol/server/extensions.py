@@ -35,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, Following, Healable, find_all
+from volgraph.graph.disks import locations_below, mark_taken_in
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
@@ -51,9 +52,11 @@ from volgraph.graph.xdata import (
     CONTENTS_KEY,
     HEAL_KEY,
     KNOWING_KEY,
+    LOCATIONS_KEY,
     NOT_KNOWING_KEY,
     PATH_HINT_KEY,
     STATUS_KEY,
+    TAKEN_IN_KEY,
 )
 from volgraph.translators.base.exchange import behind
 
@@ -311,6 +314,10 @@ def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> 
         return _heal(volume, call)
     if args[1] == CLOCKS_KEY:
         return _clocks_xattr(volume)
+    if args[1] == LOCATIONS_KEY:
+        return locations_below(volume)
+    if args[1] == TAKEN_IN_KEY and call.internal:
+        return mark_taken_in(volume)
     return _status_xattr(volume) if args[1] == STATUS_KEY else None
 
 

@@ -66,6 +66,8 @@ from .disk.lockfile import BrickOwner, EjectWatch, lock_new, unlock_new
 from .disk.open import check_file_system, open_brick
 from .disk.records import StampTable
 from .disk.recovery import sweep
+from .disk.rescue import DIRECTORY as RESCUED
+from .disk.rescue import KEEP_DAYS, Rescue
 from .disk.set_aside import DIRECTORY as SET_ASIDE
 from .disk.space import Reserve, percent_or_size
 from .fds import OpenFile, Slot
@@ -296,6 +298,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         if self.brick.reserve.full:
             problems.append(Problem(Code.FULL, self.name, f"{self.name} is full"))
         problems += self._set_aside_notice()
+        problems += self._rescue_notice()
         return [*problems, self.read_only] if self.read_only else problems
 
     def _set_aside_notice(self) -> Sequence[Problem]:
@@ -308,6 +311,22 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         message = f"{self.name} has set aside files that were changed directly on the brick: {set_aside.count:,}"
         remedy = Remedy(f"copy what you need from {directory} into the volume, then remove that directory")
         return [Problem("set-aside", self.name, message, (remedy,), Impact.NOTICE)]
+
+    async def investigate(self) -> Sequence[Problem]:
+        if not self.fault and self.brick.rescue.files:
+            await self._run(self.brick.rescue.recount)
+        return ()
+
+    def _rescue_notice(self) -> Sequence[Problem]:
+        rescue = self.brick.rescue
+        if not rescue.files:
+            return ()
+        message = (
+            f"{self.name} has set aside files that were added directly to the brick, then emptied or removed:"
+            f" {len(rescue.files):,}"
+        )
+        remedy = Remedy(f"within {KEEP_DAYS} days, copy what you need from {rescue.location} into the volume")
+        return [Problem("rescued", self.name, message, (remedy,), Impact.NOTICE)]
 
     @property
     def _mkdir(self) -> Remedy:
@@ -568,6 +587,12 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         brick.on_displaced = self._note_displaced if self._on_worker else self._watch.check_soon
         brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.ballast)
         brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
+        rescued = os.path.join(self.directory, ".glusterfs", RESCUED.decode())
+        brick.rescue = Rescue(brick, rescued, self.seams.clock.time_ns)
+        if brick.read_only or dry_run:
+            brick.rescue.recount()
+        else:
+            brick.rescue.load()
         self._opened, self._last_check.on_written = brick, brick.owner.record_check
 
     def notify(self, event: Event) -> None:
@@ -938,6 +963,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         """
         if self.fault and self._opened is not None and self._ejected is None and not self._is_rescuing:
             self._come_up()
+        if not self.fault and not self.brick.rescue.is_idle:
+            if self._on_worker:
+                self._worker.run_anyway(self.brick.rescue.expire)
+            else:
+                self.brick.rescue.expire()
 
     # --- stop --------------------------------------------------------------------------------------------------------
 
@@ -1003,6 +1033,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         if not clean:
             brick.owner.abandon()
         elif not brick.read_only:
+            brick.rescue.store()
             with best_effort(log):
                 if lacks_check(self._real_disk, self._last_check.text, dir_fd=brick.fd):  # rolled back while in use
                     brick.owner.distrust()

@@ -13,6 +13,7 @@ index           changelog counters and the heal index
 records         the journal of missed changes, baselines and drift stamps
 failed_syncs    syncs of file data, and the record of those that failed
 create          crash-safe object creation and tree removal
+rescue          saving a file that is emptied or unlinked just after it was added out of band
 access_checks   permission checks; temporary permissions for healers
 health          worker threads and health checks, for disks that hang or fail
 space           the free space reserve and the ballast file

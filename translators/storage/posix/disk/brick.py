@@ -36,6 +36,7 @@ from .metadata import InodeMetadata
 from .parking import Parking
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_at, itself, link_to, where
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
+from .rescue import Rescue
 from .set_aside import SetAside
 from .space import Ballast, Reserve
 
@@ -209,6 +210,7 @@ class Brick:
     moved: MovedDirectories = field(init=False)
     parking: Parking = field(init=False)
     set_aside: SetAside = field(init=False)
+    rescue: Rescue = field(init=False)
     opens: dict[Gfid, int] = field(factory=dict, init=False)
     """The open count of each file."""
     unlinked: set[Gfid] = field(factory=set, init=False)
@@ -241,6 +243,7 @@ class Brick:
         self.parking.load()
         self.set_aside = SetAside(self)
         self.set_aside.recount()
+        self.rescue = Rescue(self)
 
     def close(self) -> None:
         """Close the brick and release its lock. Callers must close their own descriptors first."""
@@ -552,6 +555,8 @@ class Brick:
         place = (parent, found.name)
         self.ballast.lend(partial(self.metadata.record, gfid, found.where, found.st, place))
         self.unsynced_handles.named(parent, gfid)
+        if found.is_file or found.is_dir:
+            self.rescue.discovered(gfid, place)
         if found.is_dir:
             self.ballast.lend(partial(self.handles.point, gfid, place))
             found.gfid = gfid

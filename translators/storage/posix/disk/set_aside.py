@@ -15,6 +15,7 @@ from typing import Protocol
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.runtime.syscalls import Disk
 
 from .handles import sync_directory
 from .parking import Parking, ParkingBrick
@@ -25,6 +26,29 @@ log = get_logger("posix")
 
 DIRECTORY = b"volgraph.set-aside"
 COPY_BYTES = 1 << 20
+
+
+def list_directory(disk: Disk, dir_fd: int, path: bytes) -> list[bytes]:
+    fd = disk.open(path, READ_DIRECTORY, dir_fd=dir_fd)
+    try:
+        return [os.fsencode(name) for name in disk.listdir(fd)]
+    finally:
+        disk.close(fd)
+
+
+def copy_contents(disk: Disk, source: int, dir_fd: int, path: bytes) -> None:
+    """Copy an open file to a new one, and sync that. A failure leaves no new file."""
+    target, offset = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd), 0
+    with ExitStack() as undo:
+        undo.callback(disk.unlink, path, dir_fd=dir_fd)
+        try:
+            while data := disk.pread(source, COPY_BYTES, offset):
+                offset += len(data) if data == bytes(len(data)) else disk.pwrite(target, data, offset)
+            disk.ftruncate(target, offset)
+            disk.fsync(target)
+        finally:
+            disk.close(target)
+        undo.pop_all()
 
 
 class SetAsideBrick(ParkingBrick, Protocol):
@@ -48,19 +72,11 @@ class SetAside:
     def recount(self) -> None:
         """Update `count`. If the directory cannot be read, keep the last one, so that its notice stays."""
         try:
-            self.count = len(self._list(DIRECTORY))
+            self.count = len(list_directory(self.brick.disk, self.brick.fd, DIRECTORY))
         except (FileNotFoundError, NotADirectoryError):
             self.count = 0
         except OSError as error:
             log_ignored(log, error)
-
-    def _list(self, path: bytes) -> list[bytes]:
-        disk = self.brick.disk
-        fd = disk.open(path, READ_DIRECTORY, dir_fd=self.brick.fd)
-        try:
-            return [os.fsencode(name) for name in disk.listdir(fd)]
-        finally:
-            disk.close(fd)
 
     def is_edited(self, found: Found) -> bool:
         """Return whether a file may have drifted. After a power loss, which may drop stamps, they prove nothing."""
@@ -90,18 +106,10 @@ class SetAside:
     def copy(self, source: int, gfid: Gfid) -> None:
         """Save a copy of an edited file. This may run on any thread."""
         disk, fd, directory = self.brick.disk, self.brick.fd, self._new_directory()
-        path, offset = directory + b"/" + gfid.text.encode(), 0
+        path = directory + b"/" + gfid.text.encode()
         with ExitStack() as undo:
             undo.callback(disk.rmdir, directory, dir_fd=fd)
-            target = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd)
-            undo.callback(disk.unlink, path, dir_fd=fd)
-            try:
-                while data := disk.pread(source, COPY_BYTES, offset):
-                    offset += len(data) if data == bytes(len(data)) else disk.pwrite(target, data, offset)
-                disk.ftruncate(target, offset)
-                disk.fsync(target)
-            finally:
-                disk.close(target)
+            copy_contents(disk, source, fd, path)
             undo.pop_all()
         self._finish(path, "a file was edited")
 
@@ -144,7 +152,7 @@ class SetAside:
             with suppress(PermissionError):
                 found = Found(NULL_GFID, brick.fd, path, brick.disk.stat(path, dir_fd=brick.fd, follow_symlinks=False))
                 if found.is_dir:
-                    paths += [path + b"/" + name for name in self._list(path)]
+                    paths += [path + b"/" + name for name in list_directory(brick.disk, brick.fd, path)]
                 elif claim := brick.metadata.claim(found.where, found.st, NOWHERE):
                     handle = brick.handles.stat(claim[0])
                     if handle is not None and handle.st_ino == found.st.st_ino:

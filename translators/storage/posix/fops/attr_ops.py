@@ -41,16 +41,13 @@ from ..disk.brick import Brick
 from ..disk.paths import Found, Where
 from ..fds import O_SYNC, WRITING, OpenDirectory, OpenFile
 from ..lifecycle import PosixLifecycle
-from .context import ObjectResolver, XdataReplies
+from .context import INLINE_MAX, ObjectResolver, XdataReplies
 
 log = get_logger("posix")
 
 # --- size and allocation ----------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
-
-INLINE_MAX = 1 << 20
-"""The longest range, in bytes, that is changed inline. Longer ones may be slow and run on a thread."""
 
 
 @define(eq=False)
@@ -60,22 +57,37 @@ class SpaceFops:
     node: PosixLifecycle
     objects: ObjectResolver
 
-    def truncate(self, call: Call, loc: Loc, size: int) -> ReadyReply[Changed]:
+    def truncate(self, call: Call, loc: Loc, size: int, inline: bool = False) -> Awaitable[Changed]:
         if not call.uid:
-            return self.ftruncate(call, Fd(loc.gfid if loc.gfid != NULL_GFID else self.objects.found(loc).gfid), size)
+            gfid = loc.gfid if loc.gfid != NULL_GFID else self.objects.found(loc).gfid
+            return self.ftruncate(call, Fd(gfid), size, inline)
         found = self.objects.found(loc)
         if not found.is_dir:
             access_checks.check_access(self.node.brick, call, found, WRITE)
-        return self.ftruncate(call, Fd(found.gfid), size)
+        return self.ftruncate(call, Fd(found.gfid), size, inline)
 
-    def ftruncate(self, call: Call, fd: Fd, size: int) -> ReadyReply[Changed]:
+    def ftruncate(self, call: Call, fd: Fd, size: int, inline: bool = False) -> Awaitable[Changed]:
+        """With `inline`, the change is complete on return even if a large file has to be rescued first."""
         check_offset(size)
         node = self.node
+        if not (size or node.brick.rescue.is_idle) and (found := self._to_rescue(call, fd)):
+            if not inline:
+                return self.objects.rescue_then(found, self.ftruncate, call, fd, size)
+            self.objects.rescue(found)
         with self._writable(call, fd) as slot, node.brick.stamps.writing(call, slot.gfid, slot.fd, empties=not size):
             changed = _changed(slot.fd, node.brick, slot, call.attributes, node.disk.ftruncate, size)
             if not size and node.brick.failed_syncs.files:
                 node.brick.failed_syncs.discard(slot.gfid)
             return ReadyReply(changed)
+
+    def _to_rescue(self, call: Call, fd: Fd) -> Found | None:
+        """Return the file if it must be rescued before it is emptied."""
+        brick, gfid = self.node.brick, self.objects.gfid_of(fd)
+        if not brick.rescue.protects(call, gfid) or not brick.has(gfid):
+            return None
+        with self._writable(call, fd):
+            found = brick.find(gfid)
+        return found if self.objects.needs_rescue(call, found) else None
 
     def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
         """Preallocate a range. Raises EOPNOTSUPP for flags other than `KEEP_SIZE`, or without file system support."""
@@ -305,7 +317,7 @@ class AttributeFops:
         if call.uid:
             new = self._allowed(call, access_checks.found_object(self.node.brick, found), new, opened=False)
         if new.size is not None:
-            self.space.truncate(call, Loc(found.gfid), new.size)
+            self.space.truncate(call, Loc(found.gfid), new.size, inline=True)
         with self._stamping(call, found.iatt, found.where, new):
             self._change(found.dir_fd, found.name, found.st, new)
         stays_equal = call.asked(BASELINE_KEY) is not None and permissions.exempt(call)
@@ -327,7 +339,7 @@ class AttributeFops:
         if call.uid:
             new = self._allowed(call, access_checks.object_at(self.node.brick, slot.fd), new, opened=True)
         if new.size is not None:
-            self.space.ftruncate(call, fd, new.size)
+            self.space.ftruncate(call, fd, new.size, inline=True)
         with self._stamping(call, pre, slot.fd, new):
             self._fchange(slot.fd, pre, new)
         return ReadyReply(Changed(pre, self.objects.iatt_of(slot)) if call.attributes else Changed())

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from stat import S_IFDIR, S_IFMT, S_IFREG
-from typing import Any
+from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdata, fail
 from volgraph.graph._attrs import define, field
@@ -35,6 +35,11 @@ from ..fds import OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
 
 log = get_logger("posix")
+
+R = TypeVar("R")
+
+INLINE_MAX = 1 << 20
+"""The longest range, in bytes, that is changed inline. Longer ones may be slow and run on a thread."""
 
 OPEN_AGAIN = Call(pid=-1)
 """The internal call that reopens a file. Permissions were checked at the first open, and the mode may have changed."""
@@ -143,6 +148,10 @@ class ObjectResolver:
             code = errno.EISDIR if found.is_dir else errno.ELOOP if found.is_symlink else errno.ENXIO
             raise fail(code, found.gfid.text)
         how = flags & ~os.O_SYNC | os.O_NOFOLLOW | os.O_NONBLOCK
+        if not self.node.brick.rescue.is_idle:
+            overwrites = flags & os.O_TRUNC or (call.internal and flags & os.O_ACCMODE)  # a heal need not truncate
+            if overwrites and self.needs_rescue(call, found):
+                self.rescue(found)
         if not flags & os.O_TRUNC:
             return OpenFile(self.node.disk.open(found.name, how, dir_fd=found.dir_fd), found.gfid, flags, found.hidden)
         with self.node.brick.stamps.writing(call, found.gfid, found.where, empties=True):
@@ -205,6 +214,40 @@ class ObjectResolver:
             yield slot
         finally:
             self.node.disk.close(slot.fd)
+
+    # --- files that were just added out of band ----------------------------------------------------------------------
+
+    def needs_rescue(self, call: Call, found: Found) -> bool:
+        """Return whether a file must be rescued before it is emptied or loses its last name."""
+        rescue = self.node.brick.rescue
+        if not rescue.protects(call, found.gfid):
+            return False
+        if not found.st.st_size:
+            rescue.forget(found.gfid)
+        return found.st.st_size > 0
+
+    def rescue(self, found: Found) -> None:
+        """Save a copy of a protected file."""
+        rescue = self.node.brick.rescue
+        with self.anonymous(OPEN_AGAIN, Fd(found.gfid), os.O_RDONLY) as slot:
+            rescue.copier(found)(slot.fd)
+        rescue.forget(found.gfid)
+
+    def rescue_then(self, found: Found, fop: Callable[..., Awaitable[R]], *args: object) -> Awaitable[R]:
+        """Save a copy, on a thread if the file is large, then run `fop`. The caller's locks outlast both."""
+        if found.st.st_size <= INLINE_MAX:
+            self.rescue(found)
+            return fop(*args)
+        node, rescue = self.node, self.node.brick.rescue
+
+        def resume(_: None) -> Awaitable[R]:
+            rescue.forget(found.gfid)
+            return fop(*args)
+
+        with self.anonymous(OPEN_AGAIN, Fd(found.gfid), os.O_RDONLY) as slot:
+            reply = node.then(node.in_background([slot], rescue.copier(found)), resume)
+        node.running_changes.track(reply, (*args, Loc(found.gfid)))
+        return reply
 
     # --- attributes --------------------------------------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.runtime.mounts import types_by_mount_point
-from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, DISPLACED_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import check_expected
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, removal_xdata
 from volgraph.translators.storage.base import (
@@ -314,7 +314,7 @@ class EntryFops:
     # --- removing ----------------------------------------------------------------------------------------------------
 
     @retry_with_owner_access
-    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
+    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
         if loc.parent in INDEX_OF_GFID:
             return ReadyReply(self._unlist(call, loc))
         found = self._to_remove(call, loc)
@@ -330,7 +330,11 @@ class EntryFops:
         disk, parent_fd = self.node.disk, found.dir_fd
         pre = Iatt(loc.parent, disk.fstat(parent_fd)) if call.attributes else None
         parks, xdata = self._plan_removal(call, found, loc, xdata)
-        if parks:
+        if not self.node.brick.rescue.is_idle and found.names_left <= 1 and self.objects.needs_rescue(call, found):
+            if parks or found.gfid in self.node.brick.opens:  # the volume still needs the inode
+                return self.objects.rescue_then(found, self.unlink, call, loc, xflags)
+            self.node.brick.rescue.move(found, (loc.parent, loc.name))
+        elif parks:
             self._park(call, found, loc)
         elif loc.parent == PARKING_GFID and self.node.brick.set_aside.is_edited(found):
             self.node.brick.set_aside.edited(found)
@@ -421,13 +425,15 @@ class EntryFops:
     # --- renaming ----------------------------------------------------------------------------------------------------
 
     @retry_with_owner_access
-    def rename(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:
+    def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
         brick = self.node.brick
         old_fd, new_fd = self._parent(old), self._parent(new)
         if call.uid:
             access_checks.check_search(brick, call, old_fd)
             access_checks.check_search(brick, call, new_fd)
         source = brick.find_and_repair(old.parent, old_fd, old.name)
+        if call.xdata and DISPLACED_KEY in call.xdata and self._is_new_in_new_directory(call, source, old):
+            return self.objects.rescue_then(source, self.rename, call, old, new)
         target = brick.find_if_exists(new.parent, new_fd, new.name)
         pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
         moves = target is None or target.st.st_ino != source.st.st_ino  # otherwise both are links to one file
@@ -447,6 +453,9 @@ class EntryFops:
         st = self.node.disk.stat(new.name, dir_fd=new_fd, follow_symlinks=False)
         post_old, post_new = self._parent_iatts(call, old, old_fd, new, new_fd)
         return ReadyReply(Renamed(Iatt(source.gfid, st, source.hidden), pre_old, post_old, pre_new, post_new, xdata))
+
+    def _is_new_in_new_directory(self, call: Call, found: Found, loc: Loc) -> bool:
+        return call.internal and found.is_file and self.node.brick.rescue.are_recent(found.gfid, loc.parent)
 
     # --- parking -----------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,16 @@ from socket import gethostname
 
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
 from volgraph.graph._attrs import define
-from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, NAMELESS_KEY, PATH_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import (
+    BASELINE_KEY,
+    HANDLE_TIME_KEY,
+    MISSED_KEY,
+    NAMELESS_KEY,
+    PATH_KEY,
+    PATHINFO_KEY,
+    SUSPECT_KEY,
+    TAKEN_IN_KEY,
+)
 from volgraph.translators.common.nameless import requested_gfid
 from volgraph.translators.common.parking import Request
 from volgraph.translators.storage import permissions
@@ -38,7 +47,6 @@ from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 from .durability import Durability
 
-PATHINFO = "trusted.glusterfs.pathinfo"
 """A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
 
 ONLY_BYTES = frozenset((bytes,))
@@ -83,7 +91,10 @@ class XattrFops:
             return Xattrs({name: self.node.brick.missed.answer(call)})
         if _addresses_nameless(call, gfid, name):
             return Xattrs({name: nameless_page(self.node.brick, requested_gfid(call))})
-        if name == PATHINFO and gfid == ROOT_GFID:
+        if name == TAKEN_IN_KEY and gfid == ROOT_GFID and call.internal:
+            self.node.brick.rescue.take_in()
+            return Xattrs({name: b"1"})
+        if name == PATHINFO_KEY and gfid == ROOT_GFID:
             return Xattrs({name: os.fsencode(f"<POSIX({self.node.directory}):{gethostname()}:{self.node.directory}/>")})
         if name == PATH_KEY:  # a GlusterFS healer skips objects for which this key fails
             return Xattrs({name: self.node.brick.handles.path(gfid) or unknown_path(gfid)})
