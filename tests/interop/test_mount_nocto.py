@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.gluster.mounts import abort, errno_of, mounted, require_fuse, served
 from tests.support.gluster.volfiles import volume
+from tests.support.reloading import edit, write_photos_spec
 from tests.support.waiting import wait_until
 from volgraph.fuse import nocto
 from volgraph.fuse.mount import Invalidator
@@ -110,3 +111,18 @@ def test_command_line_mount_follows_invalidations(spec, tmp_path):
         other.write_bytes("/late", b"")
         wait_until((mount.path / "late").exists, "the name to appear")
         assert "late" in os.listdir(mount.path)
+
+
+def test_deferred_open_survives_reload(tmp_path, monkeypatch):
+    require_fuse()
+    monkeypatch.setattr(nocto, "DEFER_SECONDS", 3600)
+    monkeypatch.chdir(tmp_path)
+    spec, directory = write_photos_spec(tmp_path), tmp_path / "mount"
+    directory.mkdir()
+    with volgraph.open_sync(spec, reloadable=True) as vol, vol.mounted(directory, cache=600, nocto=True):
+        (directory / "f").write_bytes(b"old")
+        assert (directory / "f").read_bytes() == b"old"
+        with (directory / "f").open("rb") as file:
+            edit(spec, "subvolumes a b", "subvolumes b a")
+            vol.reconfigure(spec)
+            assert read_uncached(file) == b"old"
