@@ -89,7 +89,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
     attributes, directories = Attributes(session, SelfCopyGuard(session)), Directories(session)
     memory = SharedMemory(session)
     locks = Locks(session, memory)
-    names, files = Names(session, memory), Files(session, locks, memory, attributes)
+    names, files = Names(session, memory, attributes.self_copy), Files(session, locks, memory, attributes)
     handlers: dict[int, RequestHandler] = {
         Request.LOOKUP: names.lookup,
         Request.GETATTR: attributes.getattr,

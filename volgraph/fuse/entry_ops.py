@@ -49,6 +49,7 @@ CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
 class Names:
     session: Session
     memory: SharedMemory
+    self_copy: SelfCopyGuard
     _unconfirmed: OrderedDict[Place, bool] = field(init=False, factory=OrderedDict)
     """The most recent names whose last lookup was answered by a cached absence."""
 
@@ -134,6 +135,7 @@ class Names:
     async def mkdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, umask = abi.MKDIR.unpack_from(body)
         name = abi.name_of(body, abi.MKDIR.size)
+        await self.self_copy.check_entry(caller, node, name, creates=True)
         await self._confirm_absent(caller, node, name, errno.EEXIST)
         made = await self.session.top.mkdir(
             self.session.creating(caller), Loc(parent=node.gfid, name=name), mode, umask
@@ -180,6 +182,8 @@ class Names:
         """
         flags, mode, umask, _ = abi.CREATE.unpack_from(body)
         name = abi.name_of(body, abi.CREATE.size)
+        if flags & os.O_EXCL:  # otherwise it may be a shell that has yet to execute its command
+            await self.self_copy.check_entry(caller, node, name, creates=True)
         await self._confirm_absent(caller, node, name, errno.EEXIST if flags & os.O_EXCL else errno.ESTALE)
         top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
         fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
@@ -215,6 +219,7 @@ class Names:
 
     async def unlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name = abi.name_of(body)
+        await self.self_copy.check_entry(caller, node, name)
         await self.session.top.unlink(caller.brief, self.session.nodes.loc(node, name))
         self.session.nodes.gone(node, name)
         await self.session.sync_entries(node)
@@ -222,6 +227,7 @@ class Names:
 
     async def rmdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name = abi.name_of(body)
+        await self.self_copy.check_entry(caller, node, name)
         await self.session.top.rmdir(caller.brief, self.session.nodes.loc(node, name))
         self.session.nodes.gone(node, name)
         await self.session.sync_entries(node)
