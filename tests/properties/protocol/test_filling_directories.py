@@ -139,6 +139,20 @@ async def test_small_file_costs_four_messages_and_a_share_of_one_release(strict,
         assert await two.read(b"more15") == b"more15"
 
 
+@simulation
+async def test_mirror_of_served_mirrors_closes_lazily_and_presumes_nothing(open_fds):
+    def pair(name):
+        return Afr(name, [Memory(name + "0"), Memory(name + "1")], self_heal_daemon=False)
+
+    async with two_mounts(False, pair) as (one, two, _):
+        assert (features_of(one.afr).lazy_close, features_of(one.afr).presumed_absence) == (True, False)
+        await one.store(b"f")
+        assert await two.read(b"f") == b"f"
+        await anyio.sleep(10)
+        assert open_fds() == 0
+        assert (await two.afr.pending()).clean
+
+
 # --- presumed absence -------------------------------------------------------------------------------------------------
 
 ADDITIONS = {
