@@ -1,7 +1,8 @@
 """Memory and CPU time of an off-site index and its history: `python -m benchmarks.offsite_index [ROWS]`.
 
-The rows are saved, a tenth of them is replaced, and the index is compacted, loaded, rewound and expired. The files
-exist only as entries of a listing, and the segments are in a temporary directory. The exit status is 1 if memory grows
+The rows are saved, a tenth of them is replaced, and the index is compacted, loaded, rewound and expired. Each load
+starts like a new process: without a cache, with an empty one, and with a filled one. The files exist only as entries of
+a listing, and the segments and the cache are in temporary directories. The exit status is 1 if memory grows
 beyond a bound that is the same for any number of rows.
 """
 
@@ -14,7 +15,6 @@ import stat
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -22,6 +22,7 @@ import anyio
 
 from tests.support.follow import FakeBucket, Link
 from volgraph.graph import Seams
+from volgraph.translators.features.follow.cache import IndexCache
 from volgraph.translators.features.follow.catalog import Catalog, Row
 from volgraph.translators.features.follow.store import META, Store, old_key
 from volgraph.translators.features.follow.target import Metadata, Sink
@@ -72,14 +73,15 @@ def peak_mib() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
-async def measure(store: Store, rows: int) -> None:
-    catalog = store.catalog
+async def measure(target: IndexOnDisk, rows: int, caches: Path) -> None:
+    catalog, seams = Catalog(), Seams()
+    store = Store(target, "target", catalog, seams, None, WEEK_NS)
 
     async def step(title: str, work: Awaitable[object]) -> None:
         began = time.process_time()
         await work
         file_mib = catalog.one("PRAGMA page_count")[0] * catalog.one("PRAGMA page_size")[0] / 2**20
-        figures = f"{time.process_time() - began:5.0f} s CPU {peak_mib():5.0f} MiB peak {file_mib:6.0f} MiB on disk"
+        figures = f"{time.process_time() - began:6.1f} s CPU {peak_mib():5.0f} MiB peak {file_mib:6.0f} MiB on disk"
         print(f"{title:14}{figures}", flush=True)
 
     async def save(version: int, every: int = 1) -> None:
@@ -89,24 +91,36 @@ async def measure(store: Store, rows: int) -> None:
             catalog.set_unsaved(row.key.encode())
         await store.commit(pending=0)
 
+    async def load(cache: IndexCache | None) -> None:
+        nonlocal catalog, store
+        catalog.close()
+        catalog = Catalog()
+        store = Store(target, "target", catalog, seams, None, WEEK_NS, cache)
+        await store.read_owner()
+        await store.load(both_copies=True)
+
     await store.claim("1" * 32)
     await step("save", save(1))
     await step("replace", save(2, REPLACED_EVERY))
     await step("snapshot", store.snapshot())
     await store.delete_old_segments()
-    await step("load", store.load(both_copies=True))
+    await step("load", load(None))
+    for title in ("load and cache", "load cached"):
+        await step(title, load(IndexCache(caches, "target", seams.blocking)))
     await step("check listing", store.verify_listing())
     await step("rewind", store.rewind(next(store.history.states())))
     assert (catalog.row_count, next(catalog.rows())[1]) == (rows, row_of(0, 1))
     store.keep_ns = 0
     await step("expire", store.prune())
     assert len(list(store.history.states())) == 1
+    catalog.close()
+    print(f"the cache has {sum(path.stat().st_size for path in caches.iterdir()) / 2**20:.0f} MiB")
 
 
 async def main(rows: int) -> bool:
     before = peak_mib()
-    with TemporaryDirectory() as directory, closing(Catalog()) as catalog:
-        await measure(Store(IndexOnDisk(Path(directory), rows), "target", catalog, Seams(), None, WEEK_NS), rows)
+    with TemporaryDirectory() as directory, TemporaryDirectory() as caches:
+        await measure(IndexOnDisk(Path(directory), rows), rows, Path(caches))
     growth = peak_mib() - before
     print(f"{rows:,} rows: memory grew by {growth:.0f} MiB (bound: {GROWTH_MIB_MAX})")
     return growth <= GROWTH_MIB_MAX

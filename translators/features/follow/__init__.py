@@ -12,6 +12,7 @@ clocks    how much time has passed, and which state a date means, if a clock may
 restore   rebuilds files from the target; `unreadable` decides on those that the volume cannot read
 retrieval selects and lists states, and verifies objects, for `restore` and `restore --check`
 store     the format on the target: owner record, index segments, object keys
+cache     the private local file that saves a new process from parsing the index again
 state     the volume's id and the summary of the last round, on the volume's root
 catalog   the temporary SQLite tables that all of these work on
 target    the interface of a target; `volume` and `bucket` implement it

@@ -5,6 +5,7 @@
 | `tree` | the volume, as last scanned |
 | `rows` | the index: what the target has, or is about to be told |
 | `objects` | the listing of the target, with the hash and size of the contents where they are known |
+| `unlisted` | the hashes and sizes of objects that the listing lacks; they may be back when the cache is next used |
 | `todo` | the paths at which `tree` and `rows` may differ |
 | `unsaved` | the paths whose row is not in an index segment yet |
 | `garbage` | the objects that may have become unused |
@@ -49,6 +50,7 @@ CREATE INDEX rows_gfid ON rows (gfid);
 CREATE INDEX rows_key ON rows (key);
 CREATE TABLE objects (key PRIMARY KEY, etag, sha256, size, stamp) WITHOUT ROWID;
 CREATE INDEX objects_sha256 ON objects (sha256) WHERE sha256 IS NOT NULL;
+CREATE TABLE unlisted (sha256, size, key, etag);
 CREATE TABLE todo (path PRIMARY KEY, lane, size, since, stamp, forced, attempts, retry_at, reason, cause) WITHOUT ROWID;
 CREATE INDEX todo_lane ON todo (lane);
 CREATE INDEX todo_since ON todo (since);
@@ -72,6 +74,14 @@ CREATE INDEX states_age ON states (age);
 CREATE TABLE strays (key PRIMARY KEY, since, age) WITHOUT ROWID;
 BEGIN;
 """
+_INDEX_TABLES = {
+    "versions": ("rowid", "*", "1"),
+    "states": ("time", "*", "1"),
+    "strays": ("key", "*", "1"),
+    "objects": ("key", "sha256, size, key, etag", "sha256 NOT NULL"),
+    "unlisted": ("rowid", "*", "1"),
+}
+"""Everything that applying a segment writes: each table with its primary key, the columns, and a filter of rows."""
 
 
 class Entry(NamedTuple):
@@ -312,9 +322,12 @@ class Catalog:
         else:
             self.run("REPLACE INTO objects VALUES (?, ?, NULL, 0, 0)", (key, etag))
 
+    _IDENTIFY = "UPDATE objects SET sha256 = ?, size = ? WHERE key = ? AND etag = ?"
+
     def identify(self, key: str, etag: str, sha256: str, size: int) -> None:
         """Record the contents of an object, if it still has this etag."""
-        self.run("UPDATE objects SET sha256 = ?, size = ? WHERE key = ? AND etag = ?", (sha256, size, key, etag))
+        if key and not self.run(self._IDENTIFY, (sha256, size, key, etag)).rowcount:
+            self.run("INSERT INTO unlisted VALUES (?, ?, ?, ?)", (sha256, size, key, etag))
 
     def sha256(self, key: str) -> str | None:
         """Return the hash of an object's contents: None if they are unknown, and "" if they match no version."""
@@ -340,7 +353,7 @@ class Catalog:
         """Empty the tables that describe the target, one page for each step of the iterator."""
         yield from self.forget_rows()
         yield from self._empty(unsaved="path", objects="key", garbage="key", retained="key", notes="rowid")
-        yield from self._empty(versions="rowid", states="time", strays="key")
+        yield from self._empty(versions="rowid", states="time", strays="key", unlisted="rowid")
         self.retained_bytes = 0
 
     def forget_rows(self) -> Iterator[None]:
@@ -351,6 +364,21 @@ class Catalog:
         for table, column in primary_keys.items():
             while self.run(f"DELETE FROM {table} WHERE {column} IN (SELECT {column} FROM {table} LIMIT 500)").rowcount:
                 yield
+
+    def export_index(self) -> Iterator[tuple[str, list[Any]]]:
+        """Yield the result of applying the segments, as pages for `import_page`. They are valid with any listing."""
+        for table, (key, columns, wanted) in _INDEX_TABLES.items():
+            sql, last = f"SELECT {key}, {wanted}, {columns} FROM {table} WHERE {key} > ? ORDER BY 1 LIMIT ?", -1
+            while page := self.run(sql, (last, PAGE_ROWS)).fetchall():  # a number sorts before any text
+                yield table, [row[2:] for row in page if row[1]]
+                last = page[-1][0]
+
+    def import_page(self, table: str, rows: list[Any]) -> None:
+        if table not in ("objects", "unlisted"):
+            self._db.executemany(f"INSERT INTO {table} VALUES ({', '.join('?' * len(rows[0]))})", rows)
+        elif self._db.executemany(self._IDENTIFY, rows).rowcount < len(rows):
+            for sha256, size, key, etag in rows:
+                self.identify(key, etag, sha256, size)
 
     # --- unsaved and garbage ------------------------------------------------------------------------------------------
 

@@ -39,6 +39,7 @@ from volgraph.graph.translator import FopTable
 from volgraph.translators.common.encryption import Secret, secret_file, secret_problems
 
 from .bucket import PREFIX_BYTES_MAX, URL, BucketSettings, BucketTarget
+from .cache import IndexCache, cache_directory
 from .changes import Changes
 from .follower import Follower, Settings
 from .target import Target
@@ -232,9 +233,13 @@ class Follow(Translator, HoldsSecrets, Placed):
 
     def _settings(self) -> Settings:
         nodes = [] if self.target is None else children_first(self.target)
+        identity = json.dumps([self.url, self.endpoint, *map(options_set, nodes)])
+        directory = cache_directory(self.seams)
+        if self._key is None and any(map(_encrypts, (*nodes, *children_first(self.child)))):
+            directory = None  # the cache would reveal the hashes of encrypted files
         return Settings(
             location=self.url or nodes[-1].name,
-            identity=json.dumps([self.url, self.endpoint, *map(options_set, nodes)]),
+            identity=identity,
             scope=json.dumps([self.exclude, self._key is not None]),
             secret=self._key,
             exclude=self.exclude,
@@ -244,6 +249,7 @@ class Follow(Translator, HoldsSecrets, Placed):
             max_lag=self.max_lag,
             scan_interval=self.scan_interval,
             rate=self.rate or math.inf,
+            cache=IndexCache(directory, identity, self.seams.blocking) if directory else None,
         )
 
     def notify(self, event: Event) -> None:

@@ -37,6 +37,7 @@ from volgraph.graph.status.diagnosis import unchecked
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
 
+from .cache import IndexCache
 from .catalog import TIME_MAX, Catalog, Lane
 from .changes import Changes
 from .clocks import TOLERANCE_NS
@@ -82,6 +83,7 @@ class Settings:
     keep: float
     misplaced: Sequence[Problem]
     """The nodes of a target volume that break the placement rule."""
+    cache: IndexCache | None
 
 
 class _Obstacle(NamedTuple):
@@ -141,7 +143,9 @@ class Follower(Following, Diagnosable):
 
     def _store(self, catalog: Catalog) -> Store:
         settings, keep_ns = self._settings, int(min(self._settings.keep * 1e9, TIME_MAX))
-        return Store(self._target, settings.location, catalog, self._node.seams, settings.secret, keep_ns)
+        return Store(
+            self._target, settings.location, catalog, self._node.seams, settings.secret, keep_ns, settings.cache
+        )
 
     def close(self) -> None:
         self._target.close()
@@ -454,6 +458,7 @@ class Follower(Following, Diagnosable):
         if request.check:
             async with self._turn:  # a round would replace and delete objects meanwhile
                 with self._separate_store() as store:
+                    store.cache = None  # a check parses everything, and writes nothing
                     return await Check(self._child, store, request, progress).run()
         if self._settings.keep and not self._heals:  # without history, an upload could replace what is wanted
             await self._sender.drain()

@@ -254,7 +254,7 @@ class Sender:
         await self.claim(again=False)
         await store.unlock()
         self.scanner.has_index = False
-        await store.load(both_copies=True)
+        await store.load(both_copies=True, reparse=verify)
         self.scanner.has_index, self._must_commit, self._compared_bytes = True, bool(store.damage), 0
         self._is_committing, self._has_new_contents, self.prune_at = False, False, 0.0
         async for entry in paced(catalog.entries()):

@@ -6,6 +6,7 @@ Everything that is read from the target is validated here, since anybody with ac
 from __future__ import annotations
 
 import errno
+import hashlib
 import json
 import re
 import stat
@@ -14,6 +15,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 
 import anyio
@@ -26,6 +28,7 @@ from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.translators.common.encryption import Key, Secret
 
+from .cache import IndexCache, Unusable
 from .catalog import TIME_MAX, Catalog, Row
 from .clocks import TOLERANCE_NS, UNDATED, Reading, State, credited
 from .helpers import paced, reason_of, run_steps
@@ -65,6 +68,8 @@ ROWS_PER_SEGMENT_BEFORE_SNAPSHOT = 1000
 """A large index is rewritten less often: at most once in as many segments as it has thousands of rows."""
 META_OBJECTS_MAX = 400_000
 PREFETCHED = 8
+UNCACHED_ROWS_MAX = 1000
+"""A load that parses more rows and history records than this writes the cache."""
 UNSAVED_AGE_NS = 6 * 3600 * 10**9
 """After this time an idle round writes a segment, so that the next process need not take it for a clock jump."""
 OVERDUE_NS = 3600 * 10**9
@@ -164,6 +169,7 @@ _RANGES = {
     "suspect": range(2),
 }
 NUMBER_MAX = TIME_MAX - 10**18
+_DAMAGED = (errno.EBADMSG, errno.EUCLEAN)
 _MALFORMED = (ValueError, TypeError, AttributeError, KeyError, RecursionError, zlib.error)
 
 
@@ -258,6 +264,8 @@ def _validate(path: bytes, row: Row) -> None:
 
 
 class _Segment(NamedTuple):
+    sha256: str
+    """Of the stored bytes."""
     base: int
     snapshot: int
     rows: bytes
@@ -283,6 +291,7 @@ class Store:
     secret: SecretFile[Secret] | None
     """None for a target without encryption."""
     keep_ns: int = 0
+    cache: IndexCache | None = None
 
     history: History = attrs.field(init=False)
     owner: str = attrs.field(init=False, default="")
@@ -476,7 +485,7 @@ class Store:
             except _MALFORMED:
                 faults[each] = "it is damaged"
             except OSError as error:
-                if error.errno not in (errno.EBADMSG, errno.EUCLEAN):
+                if error.errno not in _DAMAGED:
                     raise
                 faults[each] = "it is damaged"
         if found is None:
@@ -506,16 +515,12 @@ class Store:
 
     # --- reading the index --------------------------------------------------------------------------------------------
 
-    async def load(self, both_copies: bool = False) -> None:
-        """Fill the catalog with the listing and the index. What cannot be parsed is skipped, and noted in `damage`."""
+    async def load(self, both_copies: bool = False, reparse: bool = False) -> None:
+        """Fill the catalog with the listing and the index. What cannot be parsed is skipped, and noted in `damage`.
 
-        def listed(key: str, etag: str) -> None:
-            if not key.startswith(META):
-                self.catalog.set_object(key, etag)
-
-        await run_steps(self.catalog.forget_target())
-        await self.target.list("", listed)
-        self.history, self.has_unsaved_history = History(self.catalog), False
+        The cache saves only the parsing, and the result is the same without it. With `reparse` it is not read.
+        """
+        await self._start_from_listing()
         numbers = sorted({int(found[1]) for key in self._meta if (found := SEGMENT.fullmatch(key))})
         self._base, self._last, self._snapshot_end, self._snapshot_rows = 1, max(numbers, default=0), 0, 0
         for number in reversed(numbers):
@@ -523,7 +528,10 @@ class Store:
                 self._base, self._snapshot_end = segment.base, segment.snapshot
                 break
         known, self._saved_reading = self._saved_reading, None
-        await self._replay([number for number in numbers if number >= self._base], both_copies)
+        hashes = [] if reparse else await self._read_cache(both_copies)
+        uncached = [number for number in numbers if number >= self._base + len(hashes)]
+        if await self._replay(uncached, hashes, both_copies) > UNCACHED_ROWS_MAX:
+            await self._write_cache(hashes)
         if known is None or known != self._saved_reading:  # otherwise, what this process has measured since still holds
             self._reading, self._read_at, self._state_offset = self._saved_reading, None, None
         async for key, *_ in paced(self.history.strays()):
@@ -531,9 +539,21 @@ class Store:
                 self.history.drop_stray(key)
         await run_steps(self.history.check_out())
 
-    async def _replay(self, numbers: list[int], both_copies: bool) -> None:
-        """Apply segments in order. From the first fault on, every state is `UNKNOWN`."""
-        fetched, expected, is_whole = dict[int, _Segment | None](), self._base, True
+    async def _start_from_listing(self) -> None:
+        def listed(key: str, etag: str) -> None:
+            if not key.startswith(META):
+                self.catalog.set_object(key, etag)
+
+        await run_steps(self.catalog.forget_target())
+        await self.target.list("", listed)
+        self.history, self.has_unsaved_history = History(self.catalog), False
+
+    async def _replay(self, numbers: list[int], hashes: list[str], both_copies: bool) -> int:
+        """Apply segments in order. From the first fault on, every state is `UNKNOWN`.
+
+        Extend `hashes`, which has those of the segments applied so far. Return the number of rows and records parsed.
+        """
+        fetched, expected, is_whole, parsed = dict[int, _Segment | None](), self._base + len(hashes), True, 0
 
         async def fetch(number: int) -> None:
             fetched[number] = await self._segment(number, both_copies)
@@ -549,7 +569,10 @@ class Store:
                 is_whole = False
             if segment is not None:
                 is_whole = await self._apply(number, segment, is_whole)
+                hashes.append(segment.sha256)
+                parsed += segment.rows.count(b"\n") + len(segment.records)
             expected = number + 1
+        return parsed
 
     async def _apply(self, number: int, segment: _Segment, is_whole: bool) -> bool:
         """Add a segment to the history. Return whether that is still whole."""
@@ -589,13 +612,66 @@ class Store:
         base, snapshot = _number(header["base"], 1), _number(header["snapshot"])
         if not inflater.eof or _number(header["number"]) != number or base > number:
             raise ValueError("invalid segment")
+        sha256 = hashlib.sha256(data).hexdigest()
         if "history" not in header:
-            return _Segment(base, snapshot, rows)
+            return _Segment(sha256, base, snapshot, rows)
         if header["history"] != HISTORY_FORMAT or header.get("clocks", CLOCKS_FORMAT) != CLOCKS_FORMAT:
             raise self._misconfigured("was written by a later release of volgraph")
         time, horizon = _number(header["time"], 1), _number(header["horizon"])
         reading = _decode_reading(header) if "clocks" in header else None
-        return _Segment(base, snapshot, rows, time, horizon, tuple(header["records"]), reading)
+        return _Segment(sha256, base, snapshot, rows, time, horizon, tuple(header["records"]), reading)
+
+    # --- the cache ----------------------------------------------------------------------------------------------------
+
+    async def _write_cache(self, hashes: list[str]) -> None:
+        """Save the result of a replay. Nothing else may have changed the history yet."""
+        if self.cache is not None and not self.damage:
+            results = (self._snapshot_rows, self.history.horizon, self._saved_reading)
+            header = (self._base, self._snapshot_end, hashes, *results)
+            await self.cache.write(self.owner, self.key, chain([header], self.catalog.export_index()))
+
+    async def _read_cache(self, both_copies: bool) -> list[str]:
+        """Apply the cached segments, if the index still begins with them. Return their hashes."""
+        if self.cache is None or self.damage:
+            return []
+        has_imported = False
+        try:
+            with self.cache.reading(self.owner, self.key) as read:
+                base, snapshot_end, hashes, snapshot_rows, horizon, reading = await read()
+                if (base, snapshot_end) != (self._base, self._snapshot_end):
+                    raise Unusable("the index has another snapshot")
+                await self._require_segments(hashes, both_copies)
+                while page := await read():
+                    has_imported = True
+                    self.catalog.import_page(*page)
+        except Unusable as reason:
+            log.debug("%s: not using the cached index: %s", self.location, reason)
+            if has_imported:
+                await self._start_from_listing()
+            return []
+        self._snapshot_rows, self.history.horizon, self._saved_reading = snapshot_rows, horizon, Reading(*reading)
+        return list(hashes)
+
+    async def _require_segments(self, hashes: list[str], both_copies: bool) -> None:
+        """Raise `Unusable` unless the first segments have these hashes. An etag would not show bit rot."""
+        expected = {
+            key: sha256
+            for number, sha256 in enumerate(hashes, self._base)
+            for key in _copies(_segment_key(number))[: 1 + both_copies]
+        }
+
+        async def compare(key: str) -> None:
+            try:
+                if key in self._meta and hashlib.sha256(await self._read(key)).hexdigest() == expected[key]:
+                    return
+            except (Archived, ValueError) as error:
+                log_ignored(log, error)
+            except OSError as error:
+                if error.errno not in _DAMAGED:
+                    raise
+            raise Unusable(f"{key} has changed")
+
+        await run_concurrently(compare, expected, PREFETCHED)
 
     # --- reading the history ------------------------------------------------------------------------------------------
 
