@@ -5,12 +5,25 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import fsspec
 import pytest
 
-from tests.support.gluster.mounts import Mounted, mounted, volgraph
+from tests.support.cases import soak_except
+from tests.support.gluster.mounts import (
+    MIRROR,
+    STACKS,
+    Mounted,
+    afr_volume,
+    bricks,
+    mounted,
+    served,
+    stack_mounted,
+    volgraph,
+)
+from tests.support.gluster.volfiles import volume
 
 ITSELF = "Cannot be copied onto or into itself"
 
@@ -102,3 +115,79 @@ def test_mount_allows_copy_from_quarantined_brick(tmp_path: Path) -> None:
     with mounted(tmp_path) as second:
         assert shell(second, "cp b/x mnt/x") == 0
         assert (second.path / "x").read_bytes() == b"rescued"
+
+
+# --- every kind of volume ---------------------------------------------------------------------------------------------
+
+POOL = bricks("ab") + volume("pool", "cluster/unify", {"namespace": "b", "scheduler": "rr"}, "a")
+KINDS = (*STACKS, "sidecars", "a pool", "servers", "a served mirror")
+
+
+@pytest.fixture(scope="module", params=soak_except(KINDS, ci=["servers", "a served mirror", "strict disks", "a pool"]))
+def stack(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
+    kind, workdir = request.param, tmp_path_factory.mktemp("stack")
+    with ExitStack() as exits:
+        spec = POOL
+        if kind == "servers":
+            spec = exits.enter_context(served(workdir, "ab")) + afr_volume("mirror", "ab")
+        elif kind == "a served mirror":
+            spec = exits.enter_context(served(workdir, "m", lambda _: bricks("ab") + afr_volume("m", "ba")))
+        elif kind == "sidecars":
+            spec = MIRROR.replace("storage/posix\n", "storage/posix\n  option metadata sidecar\n")
+        mount = exits.enter_context(stack_mounted(kind, workdir) if kind in STACKS else mounted(workdir, spec=spec))
+        for number in range(len(COMMANDS + UNSEEN)):  # in advance, because a case may leave brick a waiting for a heal
+            (mount.path / f"known{number}").mkdir()
+            (mount.path / f"filled{number}").mkdir()
+            (mount.path / f"filled{number}/x").write_bytes(b"data")
+        (mount.path / "busy").mkdir()
+        yield mount
+
+
+COMMANDS = [
+    "cp $B/$D/x mnt/$D/x",
+    "cp -r $B/$D mnt/",
+    "cp -r --remove-destination $B/$D mnt/",
+    "install $B/$D/x mnt/$D/",
+    "mv $B/$D/x mnt/$D/x",
+    "mv $B/$D/ mnt/",
+    "cd $B/$D && mv x ../../mnt/$D",
+    "ln -s $B $D && mv $D/$D/x mnt/$D/",
+]
+UNSEEN = ["cat $B/$D/x >mnt/$D/x", "ln -s /bin/mv $D && ./$D $B/$D/x mnt/$D/", "ln -s /bin/mv $D && ./$D $B/$D mnt/"]
+"""The commands that the mount cannot recognize."""
+
+
+def has_survived(stack: Mounted, name: str) -> bool:
+    """Return whether the file that contains its directory's name is in that directory, or set aside."""
+    places = f"[a-d]/{name} a/.glusterfs/volgraph.rescued.1 a/.glusterfs/volgraph.set-aside"
+    search = f"grep -rqsx {name} {places}"
+    return shell(stack, f"{search} || {search}") == 0  # a heal may move the file during the first search
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_known_file_is_not_copied_or_moved_onto_itself(stack: Mounted, command: str) -> None:
+    name = f"filled{COMMANDS.index(command)}"
+    brick = next(each for each in "ac" if (stack.workdir / each / name / "x").exists())
+    assert shell(stack, f"B={brick} D={name}; {command}") != 0
+    assert [(stack.workdir / each / name / "x").read_bytes() for each in (brick, "mnt")] == [b"data"] * 2
+
+
+@pytest.mark.parametrize("directory", ["new", "known"])
+@pytest.mark.parametrize("command", COMMANDS + UNSEEN)
+def test_file_added_to_brick_survives_copy_or_move_onto_itself(stack: Mounted, command: str, directory: str) -> None:
+    name = f"{directory}{(COMMANDS + UNSEEN).index(command)}"
+    assert shell(stack, f"mkdir -p a/{name} && printf {name} >a/{name}/x") == 0
+    shell(stack, f"B=a D={name}; {command}")
+    assert has_survived(stack, name)
+
+
+def test_mv_from_elsewhere_replaces_file(stack: Mounted) -> None:
+    assert shell(stack, "echo old >mnt/moved && echo new >plain/moved && mv plain/moved mnt/") == 0
+    assert (stack.path / "moved").read_text() == "new\n"
+
+
+def test_file_added_to_busy_directory_survives_redirection(stack: Mounted) -> None:
+    """After some creates in a directory, the mount sends the next one without a lookup."""
+    assert shell(stack, "printf busy >a/busy/x") == 0
+    shell(stack, ": >mnt/busy/1; : >mnt/busy/2; : >mnt/busy/3; cat a/busy/x >mnt/busy/x")
+    assert has_survived(stack, "busy")
