@@ -15,6 +15,7 @@ OPEN_FLAGS = {"r+": os.O_RDWR, "a+": os.O_WRONLY | os.O_APPEND, "x": os.O_WRONLY
 CATALOG_NAMES = 8
 NAME_SECONDS = 4
 CHANGES_PER_LOCK = 3
+HOLD_SECONDS = 0.5
 
 
 @asynccontextmanager
@@ -114,6 +115,7 @@ class MountWorkloads(Workloads):
                 with suppress(FileNotFoundError):
                     fd = stack.enter_context(opened(path, os.O_RDONLY))
                     held.append((fd, os.fstat(fd).st_ino))
+            time.sleep(self.rng.uniform(0, HOLD_SECONDS))
             with opened(self.vol.local(f"{CATALOG}.lock"), os.O_RDWR | os.O_CREAT) as lock:
                 fcntl.lockf(lock, fcntl.LOCK_EX)
                 with self._under_lock(lock, "inspect") as op:
