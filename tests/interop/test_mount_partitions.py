@@ -34,7 +34,7 @@ PROTOCOLS = {"default": {"faults": SINGLE_OUTAGES}, "strict": STRICT, "strict re
 @pytest.mark.parametrize(("caching", "strict"), [("cto", False), ("nocto", True)])
 def test_history_of_mounts_with_a_cut_link_meets_the_guarantees(caching, strict, tmp_path):
     require_fuse()
-    plan = Plan(1, faults=("cut-link",), workloads=("catalog", "mutex"), mount=FLAGS[caching], strict_writes=strict)
+    plan = Plan(1, faults=("cut-link",), workloads=("catalog", "spool"), mount=FLAGS[caching], strict_writes=strict)
 
     assert run_plan(plan, tmp_path).counts["inspect", OK]
 
@@ -42,7 +42,9 @@ def test_history_of_mounts_with_a_cut_link_meets_the_guarantees(caching, strict,
 @pytest.mark.soak
 @pytest.mark.parametrize("caching", FLAGS)
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.parametrize("workloads", [tuple(MOUNT_WORKLOADS), ("catalog",), ("mutex", "maildir")], ids="-".join)
+@pytest.mark.parametrize(
+    "workloads", [tuple(MOUNT_WORKLOADS), ("catalog",), ("spool", "mutex", "maildir")], ids="-".join
+)
 def test_long_history_of_mounts_meets_the_guarantees(caching, protocol, workloads, tmp_path):
     """Workloads also run apart, because the lock of one refreshes the caches of all."""
     require_fuse()

@@ -36,7 +36,7 @@ def main():
     workloads = WORKLOADS if arguments["mount"] is None else MOUNT_WORKLOADS
     arguments["workloads"] = arguments["workloads"] or tuple(workloads)
     if not workloads.keys() >= set(arguments["workloads"]):
-        parser.error("the catalog needs --mount")
+        parser.error("catalog and spool need --mount")
     if arguments["seconds"] is None:
         arguments["seconds"] = 0 if arguments["min_faults"] > 1 else 1200
     if arguments["faults"] is None:

@@ -188,3 +188,10 @@ REPLACED = [ok("publish", ["n", FIRST]), ok("publish", ["n", SECOND])]
 )
 def test_catalog_check_allows_only_the_last_version(later, expected):
     assert codes([*REPLACED, *later], {"/catalog/n": catalog_line(2)}) == expected
+
+
+def test_spool_check_allows_one_creator_of_a_name():
+    created = [ok("create", ["/f", "one"]), failed("create", ["/f", "two"])]
+
+    assert codes(created, {"/f": "one"}) == set()
+    assert codes(created) == codes([*created, ok("create", ["/f", "two"])], {"/f": "two"}) == {"lost-create"}

@@ -39,6 +39,7 @@ def check(ops, files, *, strict_reads, outages_overlap=False):
         *check_mutex(ops, files),
         *check_maildir(ops, files),
         *check_catalog(ops, files),
+        *check_spool(ops, files),
         *(check_strict_reads(ops, outages_overlap) if strict_reads else ()),
     ]
 
@@ -171,6 +172,14 @@ def check_catalog(ops, files):
     for op in acknowledged(ops, "held-read"):
         if not catalog_line(op.value).startswith(op.result):
             yield Anomaly("wrong-file", op)
+
+
+def check_spool(ops, files):
+    """A file has the content of each acknowledged exclusive create, so there is at most one of those."""
+    for op in acknowledged(ops, "create"):
+        path, content = op.value
+        if files.get(path) != content:
+            yield Anomaly("lost-create", (op, files.get(path)))
 
 
 def check_strict_reads(ops, outages_overlap):

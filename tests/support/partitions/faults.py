@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from tests.support.partitions.relay import Direction
 
 # The program, version and procedure in an RPC header.
-UNLINK, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (5, 8))
+UNLINK, RENAME, CREATE = (struct.pack(">III", 1298437, 400, procedure) for procedure in (5, 8, 23))
 PATTERNS = {
     "register": b"register=",
     "counter": b"counter=",
@@ -19,6 +19,7 @@ PATTERNS = {
     "mutex": UNLINK,
     "maildir": RENAME,
     "catalog": b"inode=",
+    "spool": CREATE,
 }
 
 FAULTS = {}

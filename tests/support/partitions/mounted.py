@@ -16,6 +16,7 @@ CATALOG_NAMES = 8
 NAME_SECONDS = 4
 CHANGES_PER_LOCK = 3
 HOLD_SECONDS = 0.5
+SPOOL_NAMES, SPOOL_BURST = 100, 8
 
 
 @asynccontextmanager
@@ -101,6 +102,22 @@ def by_reading(path):
 
 
 class MountWorkloads(Workloads):
+    async def spool(self):
+        """Create files in quick succession, under the eager lock of a directory in which others want the same names."""
+        await run_sync(self._fill_spool)
+
+    def _fill_spool(self):
+        directory = f"/spool/{int(time.monotonic() / NAME_SECONDS)}"
+        self.vol.local(directory).mkdir(exist_ok=True)
+        for number in self.rng.sample(range(SPOOL_NAMES), SPOOL_BURST):
+            path, content = f"{directory}/{number}", self.record.unique()
+            with (
+                suppress(FileExistsError),
+                self.record("create", (path, content)),
+                opened(self.vol.local(path), OPEN_FLAGS["x"]) as fd,
+            ):
+                os.write(fd, content.encode())
+
     async def catalog(self):
         """Cache a directory, wait for its lock, inspect it, and replace, extend or remove some of its files."""
         await run_sync(self._use_catalog)

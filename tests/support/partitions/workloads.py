@@ -41,9 +41,9 @@ def catalog_version(content):
 
 # Each workload, with the kind of call that shows its progress.
 WORKLOADS = {"register": "write", "counter": "increment", "log": "append", "mutex": "acquire", "maildir": "deliver"}
-MOUNT_WORKLOADS = {**WORKLOADS, "catalog": "publish"}
+MOUNT_WORKLOADS = {**WORKLOADS, "catalog": "publish", "spool": "create"}
 CATALOG = "/catalog"
-DIRECTORIES = "/mutex", "/tmp", "/new", "/cur", CATALOG
+DIRECTORIES = "/mutex", "/tmp", "/new", "/cur", "/spool", CATALOG
 INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_value(0), "/log": ""}
 CALLS = {
     "register": ("read", "write"),
@@ -52,6 +52,7 @@ CALLS = {
     "mutex": ("acquire", "release"),
     "maildir": ("list", "deliver", "claim", "fetch", "delete"),
     "catalog": ("inspect", "publish"),
+    "spool": ("create",),
 }
 
 
@@ -63,8 +64,8 @@ def workload_of(op):
 
 
 def is_served(op):
-    """Return whether a call succeeded, or lost the race for a mutex or a message."""
-    return op.ok or (op.kind, op.outcome) in (("acquire", "EEXIST"), ("claim", "ENOENT"))
+    """Return whether a call succeeded, or lost the race for a name or a message."""
+    return op.ok or (op.kind, op.outcome) in (("acquire", "EEXIST"), ("create", "EEXIST"), ("claim", "ENOENT"))
 
 
 def shows_progress(op):
