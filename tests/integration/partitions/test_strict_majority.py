@@ -1,5 +1,7 @@
 """`strict-writes` on three served replicas, with a second outage before the first is healed."""
 
+import errno
+
 import pytest
 
 from tests.support.partitions.cluster import cluster  # noqa: F401
@@ -53,3 +55,15 @@ def test_removed_file_closes_without_error_after_rolling_outages(cluster):
         for reached in ("bc", "ac", "ab"):
             cluster.reach(vol, reached)
     assert vol.listdir("/") == []
+
+
+def test_removed_file_that_is_open_on_a_minority_fails_with_estale(cluster):
+    reader, remover = cluster.client(*STRICT), cluster.client(*STRICT)
+    remover.write_bytes("/f", b"x")
+    cluster.reach(reader, "ab")
+    with reader.open("/f") as file:
+        remover.unlink("/f")
+        remover.heal()
+        cluster.reach(reader, "ac")
+        with pytest.raises(OSError, match=f"Errno {errno.ESTALE}"):
+            file.pread(1, 0)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Inodes, Loc, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Iatt, Inodes, Loc, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.helpers import report_repair
@@ -261,6 +261,7 @@ class Recovery:
             raise fail(errno.ESTALE, hold.gfid)
         if hold.errors and not transaction.failed_before:
             raise hold.lost()
+        parents.discard(NULL_GFID)  # a destroyed copy that is still open has no parent
         entry = self.hints[hold.gfid].entry
         raise StaleParent(hold.gfid, parents if entry is None else {entry.parent, *parents})
 
