@@ -23,10 +23,11 @@ from volgraph.fuse.channel import Device
 from volgraph.fuse.session import Session
 from volgraph.graph import Call
 from volgraph.translators.protocol.client.connection import Calls
-from volgraph.translators.protocol.wire.extensions import CHAIN, RESOLVE
+from volgraph.translators.protocol.wire.extensions import CHAIN, RELEASES, RESOLVE
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 
-NAMES = {CHAIN: "chain", RESOLVE: "resolve"} | {each.number: fop for fop, each in BY_FOP.items()}
+NAMES = {CHAIN: "chain", RESOLVE: "resolve", RELEASES: "releases"}
+NAMES |= {each.number: fop for fop, each in BY_FOP.items()}
 POLLING = ("getxattr", "opendir", "readdir")
 
 

@@ -27,11 +27,14 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 # --- the partition test -----------------------------------------------------------------------------------------------
 
 FLAGS = {"cto": (), "nocto": ("nocto",)}
-STRICT = {"strict_writes": True, "wait_for_heal": False, "faults": tuple(FAULTS)}
+# With split views, each mount's recovery of a directory invalidates the caches of the others. That is too slow for
+# several workloads at a time.
+STRICT_FAULTS = tuple(fault for fault in FAULTS if fault != "split-views")
+STRICT = {"strict_writes": True, "wait_for_heal": False, "faults": STRICT_FAULTS}
 PROTOCOLS = {"default": {"faults": SINGLE_OUTAGES}, "strict": STRICT, "strict reads": {**STRICT, "strict_reads": True}}
 
 
-@pytest.mark.parametrize(("caching", "strict"), [("cto", False), ("nocto", True)])
+@pytest.mark.parametrize(("caching", "strict"), [soak("cto", True), ("nocto", False)])
 def test_history_of_mounts_with_a_cut_link_meets_the_guarantees(caching, strict, tmp_path):
     require_fuse()
     plan = Plan(1, faults=("cut-link",), workloads=("catalog", "spool"), mount=FLAGS[caching], strict_writes=strict)
@@ -53,6 +56,16 @@ def test_long_history_of_mounts_meets_the_guarantees(caching, protocol, workload
     counts = run_plan(plan, tmp_path).counts
 
     assert all(counts[MOUNT_WORKLOADS[name], OK] for name in workloads), counts
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("caching", FLAGS)
+@pytest.mark.parametrize("workload", ["catalog", "spool"])
+def test_history_of_mounts_with_split_views_meets_the_guarantees(caching, workload, tmp_path):
+    require_fuse()
+    plan = Plan(1, faults=("split-views",), workloads=(workload,), mount=FLAGS[caching], strict_writes=True)
+
+    assert run_plan(plan, tmp_path).counts[MOUNT_WORKLOADS[workload], OK]
 
 
 @pytest.mark.soak
