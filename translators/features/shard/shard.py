@@ -100,6 +100,8 @@ NO_FILE = {*ABSENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODA
 LOCK_DOMAIN = "features/shard"
 UNIT = 512
 """The unit of a file's allocated space, in bytes."""
+PUBLISH_SECONDS = 1.0
+"""The interval at which overwrites of later blocks update the times of the file itself."""
 UNCOUNTED_SECONDS = 3.0
 """How long an append waits for another writer to add its bytes to the size xattr."""
 
@@ -273,7 +275,9 @@ class Shard(Translator, Placed, ChangeSource):
         file = self._files[iatt.gfid]
         changes = {"size": size.length, "blocks": size.space}
         if file.changed_ns > iatt.mtime_ns:
-            changes |= {"mtime_ns": file.changed_ns, "ctime_ns": max(file.changed_ns, iatt.ctime_ns)}
+            changes["mtime_ns"] = file.changed_ns
+        if file.changed_ns > iatt.ctime_ns:
+            changes["ctime_ns"] = file.changed_ns
         return iatt.replaced(**changes)
 
     def _visible_iatt(self, iatt: Iatt, xdata: Xdata | None) -> Iatt:
@@ -327,6 +331,17 @@ class Shard(Translator, Placed, ChangeSource):
         if file.changed_ns:
             time_ns, file.changed_ns = file.changed_ns, 0
             await self._set_mtime(call, fd, time_ns)
+
+    async def _publish_change(self, call: Call, fd: Fd) -> None:
+        """Apply a deferred mtime update now, unless that was done within `PUBLISH_SECONDS`.
+
+        A change in place leaves the first block untouched. Other clients would otherwise see no new ctime until the
+        file is closed, and none at all if this client is killed.
+        """
+        file, now = self._files[fd.gfid], self.seams.clock.monotonic()
+        if file.changed_ns and now >= file.publish_at:
+            await self._flush_mtime(call, fd)
+            file.publish_at = now + PUBLISH_SECONDS
 
     # --- directory entries --------------------------------------------------------------------------------------------
 
@@ -720,6 +735,7 @@ class Shard(Translator, Placed, ChangeSource):
         if size.length < offset + len(data):
             return None
         after = await self._grow(call, fd, size, Size(0, taken))
+        await self._publish_change(call, fd)
         changed = await self._resized(call, fd, size, after)
         return Written(len(data), changed.pre, changed.post)
 
@@ -950,6 +966,7 @@ class Shard(Translator, Placed, ChangeSource):
 
         taken = sum(await self._blocks.results(change, list(wanted)))
         file.changed_ns = self.seams.clock.time_ns()
+        await self._publish_change(call, fd)
         return taken
 
     async def copy_file_range(

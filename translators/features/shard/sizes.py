@@ -78,6 +78,8 @@ class ShardedFile:
     """The number of fds open on this client."""
     changed_ns: int = 0
     """A deferred mtime: when a block other than the first was last modified. 0 if the file's own mtime is current."""
+    publish_at: float = 0.0
+    """The monotonic time until which a change in place may defer the mtime."""
 
     @property
     def extent(self) -> int:

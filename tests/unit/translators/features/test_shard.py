@@ -504,6 +504,23 @@ async def test_write_to_any_block_updates_file_mtime() -> None:
         assert (await volume.stat("/f")).st_mtime_ns == 7
 
 
+async def test_overwrite_of_later_block_advances_ctime_before_close() -> None:
+    brick, loc = Memory("brick"), Loc(parent=ROOT_GFID, name=b"f")
+    async with volgraph.open(shard(brick)) as volume:
+        await volume.write_bytes("/f", b"x" * BLOCK * 3)
+        async with await volume.open("/f", "r+") as file:
+            for _ in range(2):
+                before = (await brick.lookup(Call(), loc)).iatt.ctime_ns
+                await anyio.sleep(2)
+                await file.pwrite(b"y", 2 * BLOCK)
+                assert (await brick.lookup(Call(), loc)).iatt.ctime_ns > before
+            await file.set_attributes(NewAttributes(mtime_ns=2**62))
+            before = (await file.stat()).st_ctime_ns
+            await anyio.sleep(0.1)
+            await file.pwrite(b"z", 2 * BLOCK)
+            assert (await file.stat()).st_ctime_ns > before
+
+
 async def test_corrupt_size_xattr_fails_with_eio() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
