@@ -12,6 +12,7 @@ from volgraph.graph import (
     NOW_NS,
     NULL_GFID,
     ROOT_LOC,
+    Call,
     Changed,
     Fd,
     Gfid,
@@ -25,13 +26,14 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import NO_OBJECT
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.xdata import FINAL_CTIME_KEY
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
 from .credentials import Caller
 from .handles import lookup_dots, require_path
-from .inodes import Node, Place
+from .inodes import Node, OpenFile, Place
 from .readdir import DOTS, LS_KEYS
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -330,14 +332,30 @@ class Attributes:
 
     async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         flags, _, number = abi.GETATTR.unpack_from(body)
-        if flags & abi.GETATTR_BY_FILE:
-            file = await self.session.file(number)
+        file = await self.session.file(number) if flags & abi.GETATTR_BY_FILE else None
+        if node.needs_final_ctime:
+            return await self._with_final_ctime(caller, node, file)
+        if file is not None:
             iatt = (await self.session.top.fstat(caller.full, file.fd)).iatt
         elif node is self.session.nodes.root:
             iatt = await self._found_root(caller)
         else:
             iatt = await self._found(caller, node)
         return self.session.attributes(node, iatt)
+
+    async def _with_final_ctime(self, caller: Caller, node: Node, file: OpenFile | None) -> bytes:
+        """Ask by gfid unless the request names a file. Any other fd may be released during the post-op."""
+        top, call = self.session.top, caller.full.with_xdata({FINAL_CTIME_KEY: 1})
+        node.newly_opened = False
+        try:
+            iatt = (await (top.stat(call, node.loc) if file is None else top.fstat(call, file.fd))).iatt
+        except OSError as error:
+            if error.errno not in ABSENT or file is not None or not node.opened:
+                raise
+            iatt = await self._found(caller, node)  # it is unlinked
+        reply = self.session.attributes(node, iatt)
+        node.ctime_is_provisional = False
+        return reply
 
     async def _found_root(self, caller: Caller) -> Iatt:
         """Return the root's attributes, or the last known ones if the volume fails.
@@ -374,17 +392,18 @@ class Attributes:
         )
         if not new.empty:
             changed = await self._set(caller, node, new)
-        node.touched()
+        node.ask_again()
         iatt = (changed.post if changed is not None else None) or await self._found(caller, node)
         if not valid or (valid & abi.SET_KILL_SUIDGID and new.mode is None):
             iatt = await self._clear_set_id(caller, node, iatt)
         await self.session.sync_inode(node)
-        return self.session.attributes(node, iatt)
+        # This ctime precedes the post-op. That of an open file expires when the file is closed.
+        return self.session.attributes(node, iatt, cached=bool(node.opened))
 
     async def _set(self, caller: Caller, node: Node, new: NewAttributes) -> Changed:
         if node.opened:
             return await self.session.top.fsetattr(caller.full, node.opened[-1].fd, new)
-        return await self.session.top.setattr(caller.full, node.loc, new)
+        return await self.session.top.setattr(_last_change(caller.full, node), node.loc, new)
 
     async def before_direct_write(self, caller: Caller, node: Node) -> None:
         """Clear set-id bits for a writer without CAP_FSETID. No SETATTR precedes a write that bypasses the cache."""
@@ -419,7 +438,7 @@ class Attributes:
         if number:
             return await top.ftruncate(caller.full, (await self.session.file(number)).fd, size)
         try:
-            return await top.truncate(caller.full, node.loc, size)
+            return await top.truncate(_last_change(caller.full, node), node.loc, size)
         except OSError as error:
             writable = [file for file in node.opened if file.writable]
             if error.errno != errno.ESTALE or not writable:
@@ -479,8 +498,8 @@ class Attributes:
         if node.opened:
             await self.session.top.fsetxattr(caller.brief, node.opened[-1].fd, values, flags)
         else:
-            await self.session.top.setxattr(caller.brief, node.loc, values, flags)
-        node.touched()
+            await self.session.top.setxattr(_last_change(caller.brief, node), node.loc, values, flags)
+        node.ask_again()
         await self.session.sync_inode(node)
         return b""
 
@@ -497,10 +516,15 @@ class Attributes:
             if node.opened:
                 await self.session.top.fremovexattr(call, node.opened[-1].fd, name)
             else:
-                await self.session.top.removexattr(call, node.loc, name)
-        node.touched()
+                await self.session.top.removexattr(_last_change(call, node), node.loc, name)
+        node.ask_again()
         await self.session.sync_inode(node)
         return b""
+
+
+def _last_change(call: Call, node: Node) -> Call:
+    """Return the call for a change by path. If the file is not open, no close will end its eager lock."""
+    return call if node.opened or node.is_directory else call.with_xdata({FINAL_CTIME_KEY: 1})
 
 
 def _time(given: int, now: int, seconds: int, ns: int) -> int | None:

@@ -151,6 +151,7 @@ class Files:
         """Open a file. To execute one, the kernel reads it even for a user who may not, which only root can do."""
         flags = abi.OPEN.unpack_from(body)[0]
         await require_path(self.session, caller, node)
+        self.session.expire_provisional_ctime(node)
         if flags & abi.FLAGS_OF_FILES == os.O_RDONLY and (number := self.session.defer_open(caller, node)):
             return abi.OPENED.pack(number, abi.KEEP_CACHE, 0)
         try:
@@ -235,6 +236,9 @@ class Files:
         file = await self.session.file(number)
         if (file.writable and file.node.written) or node.locked:
             await self.locks.flush(caller, file, owner)
+        if file.writable:
+            file.node.ctime_is_provisional |= file.node.written
+            self.session.expire_provisional_ctime(file.node)
         return b""
 
     async def release(self, caller: Caller, node: Node, body: bytes) -> bytes:

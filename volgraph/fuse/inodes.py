@@ -28,6 +28,8 @@ Place: TypeAlias = tuple[int, bytes]
 
 DEPTH_MAX = 1000
 """Limit on the depth of a path. It breaks the cycles that another client's renames can cause in cached entries."""
+RECENT_NS = 3_000_000_000
+"""An object that is first seen this soon after a change may still be under an eager lock."""
 EVICTED_MAX = 1_000_000
 """The number of objects whose file handles stay valid after the kernel has forgotten them. The oldest expire first."""
 
@@ -85,10 +87,16 @@ class Node:
     no_capability_until: float = 0.0
     """The time until which the object is known to have no file capabilities."""
 
-    _ctime_ns: int = 0
-    _mtime_ns: int = 0
+    ctime_is_provisional: bool = False
+    """True if the kernel may have a ctime from before a mirror's delayed post-op, which will advance it."""
+    newly_opened: bool = False
+    """True from an open until a stat has asked for the final ctime."""
+
+    _volume_ctime_ns: int | None = None
+    _reported_ctime_ns: int = 0
+    """The ctime that the volume last returned, and the one that the kernel got for it."""
     _rest: int = 0
-    """The ctime and mtime last reported to the kernel, and a hash of the other attributes."""
+    """A hash of the other attributes, without the times."""
 
     @property
     def loc(self) -> Loc:
@@ -103,25 +111,39 @@ class Node:
         """
         return any(file.fd.flags & os.O_ACCMODE == os.O_RDWR for file in self.opened)
 
-    def ctime_ns(self, iatt: Iatt) -> int:
-        """Return the ctime to report, which changes only when another visible attribute changes.
+    def ctime_ns(self, iatt: Iatt, time_ns: Callable[[], int]) -> int:
+        """Return the ctime to report. It advances whenever the volume's differs from its previous one.
 
-        A replica's ctime also changes when an afr clears its dirty flag a second or two after a write, and it differs
-        between replicas. tar would then report that a file changed while being read, and git would reread all files.
+        No step is hidden, because a mirror's bookkeeping looks exactly like a rename or an edit that restores the
+        mtime. A step back comes from another replica, which has a slower clock or has missed a rename.
         """
-        rest, mtime_ns = _rest_of(iatt), iatt.st.st_mtime_ns
-        if rest != self._rest or mtime_ns != self._mtime_ns:
-            self._rest, self._mtime_ns, self._ctime_ns = rest, mtime_ns, iatt.st.st_ctime_ns
-        return self._ctime_ns
+        ctime_ns = iatt.st.st_ctime_ns
+        if self._volume_ctime_ns is None:
+            self._reported_ctime_ns = ctime_ns
+            self.ctime_is_provisional = abs(time_ns() - ctime_ns) < RECENT_NS
+        elif ctime_ns != self._volume_ctime_ns:
+            self._reported_ctime_ns = max(ctime_ns, self._reported_ctime_ns + 1)
+            self.ctime_is_provisional = True
+        self._volume_ctime_ns, self._rest = ctime_ns, _rest_of(iatt)
+        return self._reported_ctime_ns
+
+    @property
+    def needs_final_ctime(self) -> bool:
+        """Whether a stat of this file should end its eager lock first, so that the ctime then stays as it is.
+
+        tar and git record the first fstat after an open. Later ones leave the lock to a process that keeps writing.
+        """
+        if self.is_directory:  # the kernel asks after every create, so this is left to opendir
+            return False
+        if not self.places:  # it is unlinked
+            return False
+        if self.opened:
+            return self.newly_opened and (self.written or self.ctime_is_provisional)
+        return self.ctime_is_provisional
 
     def differs_in_time(self, iatt: Iatt) -> bool:
-        """Return whether `iatt` differs only in its mtime from what was last reported to the kernel."""
-        return iatt.st.st_mtime_ns != self._mtime_ns and _rest_of(iatt) == self._rest
-
-    def touched(self) -> None:
-        """Record a change that the other attributes do not show, such as to an xattr, so that the ctime advances."""
-        self._rest = 0
-        self.ask_again()
+        """Return whether `iatt` differs only in its times from what the volume last returned."""
+        return iatt.st.st_ctime_ns != self._volume_ctime_ns and _rest_of(iatt) == self._rest
 
     def ask_again(self) -> None:
         """Forget that the object has no ACL, label or capabilities, because it may have acquired them."""
@@ -328,6 +350,7 @@ class Nodes:
         self._file_counter += 1
         file = self._files[self._file_counter] = OpenFile(self._file_counter, node, fd)
         node.opened += (file,)
+        node.newly_opened = True
         return file
 
     def closed(self, file: OpenFile) -> set[Fd]:

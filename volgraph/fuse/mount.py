@@ -135,6 +135,10 @@ class Invalidator:
         self._session.overtaken |= self._session.describing
         self._schedule_invalidation((gfid, b""))
 
+    def expire_attributes(self, node: Node) -> None:
+        """Make the kernel discard an object's attributes now. That takes no lock that a waiting process can hold."""
+        self._send(abi.outdated(node.number, -1))
+
     def _heard(self, event: ObjectsChanged) -> None:
         self._session.overtaken |= self._session.describing
         for each in event.objects or (ANYTHING,):
@@ -190,6 +194,8 @@ class Invalidator:
         elif (node := nodes.known(gfid)) is not None:
             yield abi.outdated(node.number)
             if name:
+                if (named := nodes.known(nodes.loc(node, name).gfid)) is not None:
+                    yield abi.outdated(named.number, -1)  # it may still be reached by another link or a descriptor
                 yield abi.invalidate_entry(node.number, name)
                 return
             for place in node.places:  # GlusterFS reports a rename only as a change to the object

@@ -21,6 +21,7 @@ from volgraph.graph import Entry, Fd, Gfid, Iatt
 from volgraph.graph._attrs import define, field
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.xdata import FINAL_CTIME_KEY
 from volgraph.translators.storage.permissions import ACCESS
 
 from . import abi
@@ -117,7 +118,10 @@ class Directories:
         ticket = self.session.results.ticket(caller.brief, node.gfid, self.session.now())
         if (number := self.session.defer_open(caller, node)) is None:
             fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
-            await self.session.top.opendir(caller.brief, node.loc, fd)
+            call = caller.brief.with_xdata({FINAL_CTIME_KEY: 1}) if node.ctime_is_provisional else caller.brief
+            await self.session.top.opendir(call, node.loc, fd)
+            self.session.expire_provisional_ctime(node)
+            node.ctime_is_provisional = False
             self.session.results.put(ticket, Query.OPEN)
             number = self.session.nodes.opened(node, fd).number
         self._tickets[number] = ticket
@@ -198,9 +202,9 @@ class Directories:
     def _may_differ_from_stat(self, iatt: Iatt) -> bool:
         """Return whether a listed entry's attributes may differ from what a stat of the object would return.
 
-        A whole listing comes from one replica, which is not always the one that serves the object itself. The mtimes of
+        A whole listing comes from one replica, which is not always the one that serves the object itself. The times of
         replicas differ slightly, and those of directories almost always do. The kernel must then look up the object
-        itself, or applications would see its mtime alternate.
+        itself, or applications would see its times alternate.
         """
         node = self.session.nodes.known(iatt.gfid)
         return iatt.is_dir or (node is not None and node.differs_in_time(iatt))

@@ -50,6 +50,7 @@ class InvalidatorProtocol(Protocol):
     async def purge(self, node: Node, offset: int, length: int) -> None: ...
     async def drop_name(self, place: Place) -> None: ...
     def invalidate(self, gfid: Gfid) -> None: ...
+    def expire_attributes(self, node: Node) -> None: ...
 
 
 @define(eq=False)
@@ -89,6 +90,7 @@ class Session:
     maps_direct_files: bool = field(init=False, default=False)
     """True if the kernel allows shared mappings of a file that bypasses the page cache (Linux 6.6)."""
     _answers: abi.Answers = field(init=False)
+    _time_ns: Callable[[], int] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
@@ -100,6 +102,7 @@ class Session:
         self.results = ResultCache(self.cache if "nocto" in self.flags else 0)
         self.deferred = DeferredOpens(self.top, self.nodes, self.results)
         self._answers = abi.Answers(self.cache)
+        self._time_ns = self.graph.seams.clock.time_ns
 
     @property
     def answers(self) -> abi.Answers:
@@ -157,11 +160,12 @@ class Session:
         self._reporting(node, iatt)
         node.named_until = self.named_until - age
         answers = abi.Answers(max(self.cache - age, 0)) if age and not self.overtaken else self.answers
-        return answers.entry(node.number, iatt, node.ctime_ns(iatt))
+        return answers.entry(node.number, iatt, node.ctime_ns(iatt, self._time_ns))
 
-    def attributes(self, node: Node, iatt: Iatt) -> bytes:
+    def attributes(self, node: Node, iatt: Iatt, *, cached: bool = True) -> bytes:
         self._reporting(node, iatt)
-        return self.answers.attributes(node.number, iatt, node.ctime_ns(iatt))
+        answers = self.answers if cached else NOT_CACHED
+        return answers.attributes(node.number, iatt, node.ctime_ns(iatt, self._time_ns))
 
     def _reporting(self, node: Node, iatt: Iatt) -> None:
         """Record attributes that the kernel is about to get, and discard the cached results that are older."""
@@ -169,6 +173,11 @@ class Session:
         self.siblings.drop(node)
         if self.results.seconds and node.is_directory:
             self.results.check_mtime(iatt)
+
+    def expire_provisional_ctime(self, node: Node) -> None:
+        """Make the kernel ask for the ctime again if it may be provisional. tar fails if it advances during a read."""
+        if node.ctime_is_provisional and self.outdated is not None:
+            self.outdated.expire_attributes(node)
 
     def has_no_acl(self, gfid: Gfid) -> None:
         """Cache that a listing showed no ACL or SELinux label for the object, which `ls -l` queries next."""

@@ -66,13 +66,10 @@ def test_rename_between_hard_links_keeps_both(nodes: Nodes) -> None:
     assert nodes.loc(nodes.root, b"f").gfid == file.gfid
 
 
-def test_ctime_advances_only_with_visible_changes(nodes: Nodes) -> None:
+def test_ctime_advances_with_every_step_of_the_volume(nodes: Nodes) -> None:
     node = nodes.found(iatt(9), nodes.root, b"f")
-    assert node.ctime_ns(iatt(9, st_ctime_ns=5)) == 5
-    assert node.ctime_ns(iatt(9, st_ctime_ns=6)) == 5
-    assert node.ctime_ns(iatt(9, st_ctime_ns=7, st_size=1)) == 7
-    node.touched()
-    assert node.ctime_ns(iatt(9, st_ctime_ns=8, st_size=1)) == 8
+    reported = [node.ctime_ns(iatt(9, st_ctime_ns=each), lambda: 0) for each in (50, 50, 60, 20, 20, 30, 70)]
+    assert reported == [50, 50, 60, 61, 61, 62, 70]
 
 
 def test_abi_packs_negative_times_and_matches_kernel_struct_sizes() -> None:

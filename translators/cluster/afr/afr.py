@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import attrs
 
@@ -56,7 +56,6 @@ from .mirror.scan import INDEX_AT, INDICES
 from .strict.protocol import StrictProtocol
 
 Q = TypeVar("Q")
-R = TypeVar("R")
 
 
 @attrs.define(eq=False, slots=False)  # see `AfrSettings`
@@ -176,8 +175,12 @@ class Afr(Assembly):
         if loc.gfid in INDEX_AT:
             return self.indices.open(fd, loc.gfid)
         if call.xdata and FINAL_CTIME_KEY in call.xdata:
-            return self._after_post_op(self.protocol.fops.opendir, call, loc, fd)
+            return self._opendir_after_post_op(call, loc, fd)
         return self.protocol.fops.opendir(call, loc, fd)
+
+    async def _opendir_after_post_op(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
+        await self.eager_locks.close_granted(loc.gfid)
+        return await self.protocol.fops.opendir(call, loc, fd)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         if fd.gfid in INDEX_AT:
@@ -235,18 +238,10 @@ class Afr(Assembly):
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def stat(self, call: Call, loc: Loc) -> Awaitable[Attributes]:
-        if call.xdata and FINAL_CTIME_KEY in call.xdata:
-            return self._after_post_op(self.protocol.fops.stat, call, loc)
         return self.protocol.fops.stat(call, loc)
 
     def fstat(self, call: Call, fd: Fd) -> Awaitable[Attributes]:
-        if call.xdata and FINAL_CTIME_KEY in call.xdata:
-            return self._after_post_op(self.protocol.fops.stat, call, fd)
         return self.protocol.fops.stat(call, fd)
-
-    async def _after_post_op(self, fop: Callable[..., Awaitable[R]], call: Call, target: Loc | Fd, *args: Any) -> R:
-        await self.eager_locks.close_granted(target.gfid)
-        return await fop(call, target, *args)
 
     def access(self, call: Call, loc: Loc, mask: int) -> Awaitable[Acknowledged]:
         return self.protocol.fops.read(Translator.access, call, loc, mask)

@@ -41,7 +41,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import HintedLoc
-from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, SETTLE_KEY
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, FINAL_CTIME_KEY, SETTLE_KEY
 from volgraph.translators.common.cluster import DATABASE_LOGS
 from volgraph.translators.common.missed_changes import expected_by, expecting
 
@@ -223,6 +223,8 @@ class DefaultFops(ProtocolFops):
 
     async def stat(self, call: Call, target: T) -> Attributes:
         afr = self._afr
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            await self._transactions.close_granted(target.gfid)
         fop: Any = Translator.stat
         if isinstance(target, Fd):
             fop = Translator.fstat

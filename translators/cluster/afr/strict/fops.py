@@ -111,6 +111,11 @@ class StrictFops(ProtocolFops):
 
     async def stat(self, call: Call, target: T) -> Attributes:
         fop: Any = Translator.fstat if isinstance(target, Fd) else Translator.stat
+        if call.xdata and FINAL_CTIME_KEY in call.xdata:
+            iatt = await self._reader.stat_at_release(target.gfid)
+            if iatt is not None and isinstance(target, Loc) and len(call.xdata) == 1:
+                self._reader.remember(iatt)
+                return Attributes(iatt)
         if call.asked(SETTLE_KEY) is not None:
             self._afr.replicas.expire(target.gfid)
         is_anonymous = isinstance(target, Fd) and self._afr not in target.slots

@@ -198,6 +198,10 @@ class Hold:
         """The members at the time of `abandon` that have kept the lock and failed no request since."""
         self.receipt_id = b""
         """Set if the survivors get a receipt in place of the post-op."""
+        self.stat_on: int | None = None
+        """The member whose attributes the release reads, between the post-op and the unlock."""
+        self.final_attributes: Iatt | None = None
+        """Those attributes, if the replica was a member until then."""
         self._full_disks = frozenset[int]()
         self._locked: set[int] = set()
 
@@ -411,10 +415,15 @@ class Hold:
         unlock: Step = "inodelk", (call, DOMAIN, self.loc, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
         unfenced = await self._defer_unlock(call, replicas) if afr.laggard_timeout else replicas
         steps = {replica: [*self._post_op(call, replica), *self._receipt(replica), unlock] for replica in replicas}
+        asked = self.stat_on if self.settled and self.stat_on in self.members.intersection(unfenced) else None
+        if asked is not None:
+            steps[asked].insert(-1, ("lookup", (call, self.loc)))
         for replica in replicas:
             self.members.discard(replica)
             self.seen.pop(replica, None)
         outcomes = await ask_each(afr, unfenced, lambda each: _chain(afr.children[each], steps[each]))
+        if asked in self.live and len(results := outcomes[asked].value or ()) == len(steps[asked]):
+            self.final_attributes = results[-2].reply.iatt
         if skipped := [each for each in unfenced if len(outcomes[each].value or ()) < len(steps[each])]:
             unfenced = await self._defer_unlock(call, skipped) if afr.laggard_timeout else skipped
             await ask_each(afr, unfenced, lambda each: _chain(afr.children[each], [unlock]))

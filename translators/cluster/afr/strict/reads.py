@@ -136,6 +136,15 @@ class Reader:
                 return await locked
         return await self._read_locked(target, ask, claim, prefer)
 
+    async def stat_at_release(self, gfid: Gfid) -> Iatt | None:
+        """Release this client's hold. Return the attributes after its post-op, or None if they need a `read`."""
+        hold = None if self._afr.strict_reads else self._holds.held(gfid)
+        if hold is not None:
+            hold.stat_on = self._afr.read_child(hold.members, gfid)
+        await self._holds.close_granted(gfid)
+        iatt = None if hold is None else hold.final_attributes
+        return iatt if iatt is not None and iatt.nlink and iatt.nlink == self._recovery.hints[gfid].links else None
+
     async def _read_unlocked(
         self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], prefer: int | None, is_metadata: bool
     ) -> Outcome[R] | None:
