@@ -110,7 +110,8 @@ class HealItem:
     - `conflicts` is what the operator has to decide.
     - `removed` are entries that the volume had removed while a replica was offline. `came_back` are restored entries
       that may have been removed on the other replicas.
-    - `path` may be left out, since an object does not record it. `Volume` then fills it in.
+    - `path` may be left out, since an object does not record it. `Volume` then fills it in. After a heal of a large
+      volume it may stay None for a healed or pending file, whose path would take a search.
     - `damaged` are the replicas whose file system reports the object as damaged. The operator must repair those disks
       first.
     """

@@ -7,6 +7,7 @@ the call until it is complete.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat
 import struct
@@ -74,12 +75,14 @@ async def entries_of(
     attributes: bool = False,
     into: list[Entry] | None = None,
     page_bytes: int = LISTING_BYTES,
+    limit: float = math.inf,
 ) -> list[Entry]:
     """Return all entries of a directory. With `attributes`, include their iatts where the child provides them.
 
     Other tasks run before each page, so a walk over synchronous bricks needs no checkpoint per directory.
 
-    If the listing fails, the list passed as `into` holds the entries read so far.
+    If the listing fails, the list passed as `into` holds the entries read so far. No further page is read once there
+    are `limit` entries.
     """
     fd = Fd(gfid, is_dir=True)
     await child.opendir(call, Loc(gfid), fd)
@@ -90,7 +93,7 @@ async def entries_of(
             await checkpoint()
             reply = await (child.readdirp if attributes else child.readdir)(call, fd, page_bytes, offset)
             entries += reply.entries
-            if reply.end or not reply.entries:
+            if reply.end or not reply.entries or len(entries) >= limit:
                 return entries
             offset = reply.entries[-1].offset
     finally:

@@ -5,23 +5,27 @@ from __future__ import annotations
 import errno
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+import posixpath
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from itertools import product
 from typing import TypeAlias
 
 from ._attrs import define, field
 from .errors import ABSENT, DAMAGED, UNUSABLE
 from .features import LISTING_BYTES
 from .graph import copies_below
-from .healing import HealReport, NamedPath
+from .healing import HealItem, HealReport, NamedPath
 from .helpers import entries_of
-from .logs import get_logger, log_ignored
+from .logs import best_effort, get_logger, log_ignored
 from .replies import Entry
+from .runtime.concurrency import run_concurrently
 from .runtime.seams import Clock
 from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
+from .xdata import PATH_KEY
 
 log = get_logger("walk")
 
@@ -171,18 +175,27 @@ def skip_unreadable(directory: Directory, error: OSError) -> None:
 
 _NO_ATTRIBUTES = frozenset((*ABSENT, errno.ENODATA, errno.EROFS, *DAMAGED, *UNUSABLE))
 """EROFS is the reply for an entry that a read-only brick would have to repair first."""
+ENTRIES_PER_REQUEST = 10
+"""The cost of a request about one object, in listed entries."""
+SHORT_WALK_ENTRIES = 2000
+"""A walk of this many entries is cheap enough for any report."""
 
 
 async def listing(
-    node: Translator, call: Call, directory: Gfid, on_error: Callable[[OSError], object] | None = None
+    node: Translator,
+    call: Call,
+    directory: Gfid,
+    on_error: Callable[[OSError], object] | None = None,
+    limit: float = math.inf,
 ) -> dict[bytes, Iatt]:
     """List a directory with attributes.
 
     Entries without any are omitted: those that were added out of band, are damaged, or cannot be used by their brick.
     If the lookup of an entry fails for another reason, the error is raised, or passed to `on_error` if that is given.
+    `limit` is as for `entries_of`.
     """
     found = dict[bytes, Iatt]()
-    for entry in await entries_of(node, call, directory, attributes=True):
+    for entry in await entries_of(node, call, directory, attributes=True, limit=limit):
         if entry.iatt is None:
             await checkpoint()
         try:
@@ -201,7 +214,9 @@ Tolerated: TypeAlias = Collection[int] | None
 """The errnos of what a walk may skip, or None for all. It raises any other error."""
 
 
-async def entries_below(node: Translator, directory: Gfid, tolerated: Tolerated = None) -> dict[bytes, Iatt]:
+async def entries_below(
+    node: Translator, directory: Gfid, tolerated: Tolerated = None, limit: float = math.inf
+) -> dict[bytes, Iatt]:
     """Merge a directory's entries from all replicas below a node. The first replica that has a name wins."""
 
     def skip(error: OSError) -> None:
@@ -213,24 +228,31 @@ async def entries_below(node: Translator, directory: Gfid, tolerated: Tolerated 
     for replica in copies_below(node):
         if replica.state is State.UP:
             try:
-                found = await listing(replica, Call(), directory, skip) | found
+                found = await listing(replica, Call(), directory, skip, limit) | found
             except OSError as error:
                 skip(error)
     return found
 
 
 async def visit_tree(
-    node: Translator, visit: Callable[[bytes, Iatt], bool], top: Gfid = ROOT_GFID, tolerated: Tolerated = None
+    node: Translator,
+    visit: Callable[[bytes, Iatt], bool],
+    top: Gfid = ROOT_GFID,
+    tolerated: Tolerated = None,
+    limit: float = math.inf,
 ) -> None:
     """Call `visit` with the path and iatt of each object below `top`, one replica after the other.
 
-    Paths are relative to `top`, with a leading slash. The walk ends when `visit` returns False.
+    Paths are relative to `top`, with a leading slash. The walk ends when `visit` returns False. It leaves a replica
+    after about `limit` entries.
     """
     for replica in copies_below(node):
-        todo = [(top, b"/")]
-        while todo:
+        todo, left = [(top, b"/")], limit
+        while todo and left > 0:
             directory, above = todo.pop()
-            for name, iatt in (await entries_below(replica, directory, tolerated)).items():
+            entries = await entries_below(replica, directory, tolerated, left)
+            left -= len(entries) + ENTRIES_PER_REQUEST
+            for name, iatt in entries.items():
                 path = os.path.join(above, name)
                 if not visit(path, iatt):
                     return
@@ -238,7 +260,9 @@ async def visit_tree(
                     todo.append((iatt.gfid, path))
 
 
-async def paths_of(node: Translator, wanted: Collection[Gfid], tolerated: Tolerated = None) -> dict[Gfid, bytes]:
+async def paths_of(
+    node: Translator, wanted: Collection[Gfid], tolerated: Tolerated = None, limit: float = math.inf
+) -> dict[Gfid, bytes]:
     """Return a path for each wanted object that has one. The walk stops as soon as all are found."""
     found, missing = {ROOT_GFID: b"/"}, set(wanted) - {ROOT_GFID}
 
@@ -249,14 +273,89 @@ async def paths_of(node: Translator, wanted: Collection[Gfid], tolerated: Tolera
         return bool(missing)
 
     if missing:
-        await visit_tree(node, visit, tolerated=tolerated)
+        await visit_tree(node, visit, tolerated=tolerated, limit=limit)
     return found
 
 
 async def fill_paths(node: Translator, report: HealReport, tolerated: Tolerated = None) -> HealReport:
     """Fill in the missing paths of a report's items, and return the report."""
     paths = await paths_of(node, {item.gfid for item in report.items if item.path is None}, tolerated)
-    for item in report.items:
+    _assign_paths(report.items, paths)
+    return report
+
+
+async def fill_heal_paths(node: Translator, report: HealReport) -> HealReport:
+    """Like `fill_paths`, but walk a large volume only for what the operator has to find: conflicts and failures.
+
+    Any other item gets its path if a short walk passes it, or if it is a directory, or in one that the report lists.
+    """
+    items = report.items
+
+    def unnamed() -> set[Gfid]:
+        return {item.gfid for item in items if item.path is None}
+
+    needed = {item.gfid for item in (*report.split_brain, *report.failed)}
+    if report.split_brain:  # the paths show what waits only for a conflict
+        needed |= {item.gfid for item in report.pending}
+    wanted = unnamed()
+    if not wanted <= needed:
+        limit = SHORT_WALK_ENTRIES + ENTRIES_PER_REQUEST * len(items)
+        _assign_paths(items, await paths_of(node, wanted, limit=limit))
+    directories = await _directories_among(node, {item.gfid for item in items}) if unnamed() - needed else {}
+    _assign_paths(items, await _paths_in(node, directories, unnamed()))
+    # A cluster checks the healed directories by path, so those that no brick can name are searched for too.
+    _assign_paths(items, await paths_of(node, unnamed() & needed.union(directories)))
+    return report
+
+
+async def _paths_in(node: Translator, directories: Mapping[Gfid, bytes | None], wanted: set[Gfid]) -> dict[Gfid, bytes]:
+    """Return the known paths of these directories, and those of the wanted objects among their entries."""
+    paths = {gfid: path for gfid, path in directories.items() if path}
+    missing = wanted - paths.keys()
+    for replica, (gfid, path) in product(copies_below(node), sorted(paths.items())):
+        if not missing:
+            break
+        for name, iatt in (await entries_below(replica, gfid)).items():
+            if iatt.gfid in missing:
+                missing.remove(iatt.gfid)
+                paths[iatt.gfid] = posixpath.join(path, name)
+    return paths
+
+
+def _assign_paths(items: Collection[HealItem], paths: Mapping[Gfid, bytes]) -> None:
+    for item in items:
         if item.path is None and item.gfid in paths:
             item.path = NamedPath(paths[item.gfid])
-    return report
+
+
+async def _directories_among(node: Translator, gfids: Collection[Gfid]) -> dict[Gfid, bytes | None]:
+    """Return the objects that are directories, each with its `directory_path`."""
+    found, replicas = {}, _online_copies(node)
+
+    async def ask(gfid: Gfid) -> None:
+        await checkpoint()
+        for replica in replicas:
+            with best_effort(log):
+                if (await replica.lookup(Call(), Loc(gfid))).iatt.is_dir:
+                    found[gfid] = await directory_path(node, gfid)
+                return
+
+    await run_concurrently(ask, sorted(gfids))
+    return found
+
+
+async def directory_path(node: Translator, directory: Gfid) -> bytes | None:
+    """Ask the replicas for the path of a directory. Return None if none reports one that still leads there."""
+    for replica in _online_copies(node):
+        with best_effort(log):
+            path = bytes((await replica.getxattr(Call(), Loc(directory), PATH_KEY)).values.get(PATH_KEY, b""))
+            names, reached = [name for name in path.rstrip(b"\0").split(b"/") if name], ROOT_GFID
+            for name in names:
+                reached = (await replica.lookup(Call(), Loc(parent=reached, name=name))).iatt.gfid
+            if reached == directory:
+                return b"/" + b"/".join(names)
+    return None
+
+
+def _online_copies(node: Translator) -> list[Translator]:
+    return [replica for replica in copies_below(node) if replica.state is State.UP]

@@ -40,7 +40,7 @@ from volgraph.graph.healing import (
     Resolution,
     invalid_rule,
 )
-from volgraph.graph.walk import fill_paths, listing
+from volgraph.graph.walk import fill_heal_paths, fill_paths, listing
 
 from ..errors import StrPath
 from ..vfs.attr_ops import VolumeAttributes
@@ -152,7 +152,7 @@ async def _heal(
     if report.clean:
         await _confirm_clean(volume, lacking)
     report.failed += unlisted
-    await annotated(graph, await fill_paths(graph.top, report))
+    await annotated(graph, await _with_paths(graph, report, verify, resolution))
     report.split_brain = [item for item in report.split_brain if not resolution or rounds.in_scope(item.gfid)]
     verified = await _located(graph, path, report) if verify else None
     for healable in healables_up(graph.nodes).values():
@@ -163,6 +163,11 @@ async def _heal(
     subtrees.add_to(report)
     report.failed += unhealable(graph)
     return report
+
+
+async def _with_paths(graph: Graph, report: HealReport, verify: bool, resolution: Resolution | None) -> HealReport:
+    """A scrub has read the tree anyway, and a resolution must name all that it has overwritten."""
+    return await (fill_paths if verify or resolution else fill_heal_paths)(graph.top, report)
 
 
 async def _confirm_clean(volume: VolumeAttributes, lacking: Iterable[Translator]) -> None:

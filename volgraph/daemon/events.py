@@ -39,7 +39,7 @@ from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
-from volgraph.graph.walk import WalkBudget, fill_paths
+from volgraph.graph.walk import WalkBudget, fill_heal_paths
 
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
 from ..admin.pools import unknown_to_unify
@@ -359,7 +359,7 @@ class HealReporter:
                 for new in self._nameless.values():
                     in_conflict = [each.item for each in new.conflicts]
                     with anyio.move_on_after(SEARCH_SECONDS):
-                        await fill_paths(self.graph.top, HealReport(new.healed, [], in_conflict, new.failed))
+                        await fill_heal_paths(self.graph.top, HealReport(new.healed, [], in_conflict, new.failed))
             healed = {mirror: [item for item in new.healed if item.path] for mirror, new in self._nameless.items()}
             self._log_all(self._nameless)
             await self._log_strays(healed)
