@@ -114,6 +114,8 @@ class DefaultState(ReplicationProtocol):
         """This client's transactions that have sent their pre-op but not their post-op, by directory."""
         self.skipped_mounts: set[tuple[Gfid, bytes, int]] = set()
         """The mount points inside bricks that have been logged, as directory, name and child."""
+        self.failed_surveys: set[Gfid] = set()
+        """The directories whose next heal keeps clients locked out, so that they cannot make it fail again."""
         self.awaiting_split: set[Gfid] = set()
         """Large files that have several names because they were renamed out of band on some replicas.
 

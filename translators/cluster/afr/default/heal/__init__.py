@@ -8,6 +8,7 @@
 - `inode`: the heal of one object, which calls `data` and `entry`.
 - `data`: data and metadata heal.
 - `entry`: entry heal of a directory. `entry_actions` has its operations on one replica.
+- `survey`: compares a large directory while clients keep changing it.
 - `exposure`: keeps an entry heal from copying private entries into a more open directory.
 - `renames`: out-of-band renames, rename cycles, and cleanup after moves and removals.
 - `batch`: batch heal and creation of small files.

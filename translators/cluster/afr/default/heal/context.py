@@ -336,15 +336,15 @@ class HealContext:
             )
         self._require_all_copies_below()
 
-    async def refresh(self) -> None:
+    async def refresh(self, *settled: Kind) -> None:
         """Inspect the copies again, and check that all members still have the object. A client may have removed it."""
-        await self.inspect()
+        await self.inspect(*settled)
         self.require_all()
 
-    async def reload(self) -> None:
-        """Like `refresh`, but also read the journal again, after this heal has changed it."""
+    async def reload(self, *settled: Kind) -> None:
+        """Like `refresh`, but also read the journal again, after it has changed."""
         self._journal = None
-        await self.refresh()
+        await self.refresh(*settled)
 
     def _exclude_damaged(self, outcomes: Lookups) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""

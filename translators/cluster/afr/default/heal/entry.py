@@ -91,6 +91,7 @@ from .renames import (
 from .replica_count import only_arbiters_have
 from .run import Run
 from .sources import was_written_later
+from .survey import Listings, entries_to_heal
 
 # --- damaged objects --------------------------------------------------------------------------------------------------
 # A file system refuses every call on an object that it reports as damaged, even removal or replacement, until the
@@ -232,6 +233,7 @@ class Adoption:
     healing: HealContext
     judge: HealProber
     found: Callable[[Gfid], None]
+    listings: Listings
     changed: bool = field(init=False, default=False)
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name, the children on which that entry is damaged."""
@@ -307,6 +309,8 @@ class Adoption:
 
         Raises Damaged if its file system cannot. The next pass continues without this replica, if that is allowed.
         """
+        if child in self.listings:
+            return self.listings[child]
         healing = self.healing
         try:
             return await entries_of(healing.child(child), healing.call, healing.gfid, attributes=True)
@@ -448,9 +452,16 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     If one entry cannot be healed, the others still are. The directory then keeps its counters, and HealDeferred or
     SplitBrain is raised with the remaining names.
     """
+
+    async def repair(listings: Listings) -> None:
+        some = await _begin(healing, found)
+        await some.plan(listings=listings)
+        await some.apply()
+
+    listings = await entries_to_heal(healing, repair)
     direction, everyone = healing.direction(Kind.ENTRY), frozenset(healing.members)
     entries = await _begin(healing, found)
-    await entries.plan()
+    await entries.plan(listings=listings)
     await _apply_with_batches(entries)
     if entries.changed or not entries.split:  # the journal stays while there is a conflict
         await report_merge(healing, healing.gfid, entries.receivers())
@@ -521,10 +532,8 @@ async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfi
 
 async def _begin(healing: HealContext, found: Callable[[Gfid], None]) -> DirectoryHeal:
     if await protect_if_archived(healing):
-        journal = await merged_journal(healing.afr, healing.call, healing.gfid)
-    else:
-        journal = await healing.journal()
-    return DirectoryHeal(healing, found, HealProber(healing, JournalIndex(journal)))
+        await healing.reload()
+    return DirectoryHeal(healing, found, HealProber(healing, JournalIndex(await healing.journal())))
 
 
 @define(eq=False)
@@ -580,9 +589,9 @@ class DirectoryHeal:
     def winners(self) -> dict[bytes, Keep]:
         return {name: plan for name, plan in self.plans.items() if isinstance(plan, Keep)}
 
-    async def plan(self, name: bytes = b"") -> None:
-        """Decide every entry, or only `name`. An entry that cannot be decided is left unchanged."""
-        adoption = Adoption(self.healing, self.judge, self.found)
+    async def plan(self, name: bytes = b"", listings: Listings | None = None) -> None:
+        """Decide every entry, or only `name` or those in `listings`. One that cannot be decided is left unchanged."""
+        adoption = Adoption(self.healing, self.judge, self.found, listings or {})
         self.holders = {name: await adoption.at(name)} if name else await adoption.names()
         self.changed, self.damaged = adoption.changed, adoption.damaged
         await self._skip_unusable(adoption)

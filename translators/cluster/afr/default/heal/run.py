@@ -156,6 +156,8 @@ class Findings:
     """Objects whose copies are compared even without changelog counters."""
     names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
     """The parent and name of each object in the healed directories."""
+    paths: dict[Gfid, bytes] = field(factory=lambda: {ROOT_GFID: b"/"})
+    """The directories whose whole path is known."""
     empty_files: dict[Gfid, set[int]] = field(factory=dict)
     """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
     unfilled: dict[Gfid, set[int]] = field(factory=dict)
@@ -179,15 +181,15 @@ class Findings:
     """False once a brick has reported that it does not support baselines."""
 
     def path_of(self, gfid: Gfid) -> NamedPath | None:
-        """Return the path of an object if all its ancestors were healed too, and None if it would take a search."""
+        """Return the path of an object, or None if it would take a search."""
         path, passed = b"", set[Gfid]()
-        while gfid != ROOT_GFID:
+        while gfid not in self.paths:
             if gfid not in self.names or gfid in passed:  # replicas may nest directories differently
                 return None
             passed.add(gfid)
             gfid, name = self.names[gfid]
             path = b"/" + name + path
-        return NamedPath(path or b"/")
+        return NamedPath(self.paths[gfid].rstrip(b"/") + path or b"/")
 
 
 class Result(Enum):
