@@ -18,6 +18,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
+from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import SPEC, Problem, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
@@ -395,6 +396,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
         if before is not None:
             report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
             await volume.admin.add_restored_entries(old, report)
+            await mark_taken_in(volume.graph.top)
         try:
             with _with_resume_hint(args, job):
                 found = adopted + await _check_pools(job, volume)
@@ -404,6 +406,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
                     again.healed[:0] = report.healed
                     again.unlisted += report.unlisted
                     report = again
+                    await mark_taken_in(volume.graph.top)
         except OSError:
             if report.items and args.format != "json":  # a later heal could not report the restored entries
                 healed.end(report.healed)
