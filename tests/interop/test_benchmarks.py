@@ -49,6 +49,7 @@ def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
     assert all(f"performance/{name}" in log for name in ("write-behind", "open-behind", "quick-read", "md-cache"))
 
 
+@pytest.mark.soak
 def test_message_benchmark_counts_every_replica():
     counts = mount_messages.count_turn("default", False, files=10, settle=0)
 

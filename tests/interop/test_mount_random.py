@@ -226,7 +226,7 @@ QUERIES = (
 )
 
 
-@pytest.mark.parametrize("turns", [20, soak(200)])
+@pytest.mark.parametrize("turns", [10, soak(200)])
 @pytest.mark.parametrize("options", [soak("cache=600"), "cache=600,nocto"])
 @pytest.mark.parametrize("strict", ["off", soak("on")])
 def test_mounts_that_take_turns_under_a_lock_match_plain_directory(tmp_path, strict, options, turns) -> None:

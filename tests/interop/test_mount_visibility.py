@@ -15,7 +15,7 @@ MIRRORS = {"default": ("ab", "strict-writes off"), "strict": (REPLICAS, "strict-
 pytestmark = pytest.mark.parametrize("rounds", [3, soak(40)])
 
 
-@pytest.fixture(scope="module", params=["default", "strict", soak("default, notified"), soak("strict, notified")])
+@pytest.fixture(scope="module", params=["default", soak("strict"), soak("default, notified"), soak("strict, notified")])
 def volume(request, tmp_path_factory):
     """Two mount points, followed by the bricks."""
     mirror, _, notified = request.param.partition(", ")
