@@ -341,7 +341,7 @@ async def test_deferred_release_closes_no_other_fd_after_a_reconnect(strict, ope
         await anyio.sleep(0.06)
         fd = await one.written(b"open")
         assert open_fds() == 6
-        await anyio.sleep(0.2)
+        await anyio.sleep(0.6)
         assert open_fds() == 3
         assert (await one.afr.writev(CALL, fd, b"more", 4)).count == 4
 
@@ -370,7 +370,7 @@ async def test_server_without_the_extension_gets_single_releases(strict, sent, o
     monkeypatch.setattr(Limits, "as_options", lambda self: {**as_options(self), RELEASES_KEY: 0})
     async with two_mounts(strict) as (one, _, _):
         await one.fill()
-        await anyio.sleep(0.2)
+        await anyio.sleep(0.6)
         assert (sent["release"], sent[RELEASES], open_fds()) == (3, 0, 0)
 
 

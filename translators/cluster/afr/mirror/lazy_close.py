@@ -20,7 +20,7 @@ from .protocol import ProtocolFops
 from .replica_set import ReplicaSet
 
 BATCH_MAX = 16
-DELAY_SECONDS = 0.1
+DELAY_SECONDS = 0.5
 """The longest that a released fd waits for others."""
 
 
