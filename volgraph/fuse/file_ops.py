@@ -218,6 +218,7 @@ class Files:
             done += reply.count
         if file.appends_directly and not how & abi.WRITE_FROM_CACHE:
             await self._drop_last_page(file.node, offset)
+            await self.session.sync_inode(file.node)  # the kernel syncs only what it writes through its cache
         return abi.WRITTEN.pack(done, 0)
 
     async def _drop_last_page(self, node: Node, offset: int) -> None:
