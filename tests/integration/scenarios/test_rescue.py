@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 
+import anyio
 import pytest
 
 import volgraph
@@ -159,3 +160,17 @@ def test_files_taken_in_are_exempt(tmp_path, command):
             assert vol.read_bytes("/x") == b"data"
             vol.unlink("/x")
     assert not rescued(tmp_path / "a")
+
+
+async def test_original_files_are_exempt_but_old_files_moved_in_are_not(tmp_path):
+    brick = tmp_path / "brick"
+    for directory in (brick / "original", tmp_path / "moved"):
+        directory.mkdir(parents=True)
+        (directory / "x").write_bytes(b"data")
+    await anyio.sleep(0.02)  # a tick of the file system's clock
+    async with volgraph.open(Posix("brick", directory=brick)) as vol:
+        await anyio.sleep(0.02)
+        (tmp_path / "moved").rename(brick / "moved")
+        await vol.unlink("/original/x")
+        await vol.unlink("/moved/x")
+    assert rescued(brick) == {"moved/x": b"data"}

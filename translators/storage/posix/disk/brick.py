@@ -556,7 +556,7 @@ class Brick:
         self.ballast.lend(partial(self.metadata.record, gfid, found.where, found.st, place))
         self.unsynced_handles.named(parent, gfid)
         if found.is_file or found.is_dir:
-            self.rescue.discovered(gfid, place)
+            self.rescue.discovered(gfid, place, found.st)
         if found.is_dir:
             self.ballast.lend(partial(self.handles.point, gfid, place))
             found.gfid = gfid

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice, takewhile
 from typing import NamedTuple, Protocol
 
-from volgraph.graph import NULL_GFID, Call, Gfid, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 
@@ -82,6 +82,9 @@ class Rescue:
     _recent: OrderedDict[Gfid, Discovery] = field(init=False, factory=OrderedDict)
     _refused: dict[Gfid, Discovery] = field(init=False, factory=dict)
     """The files whose rescue has failed. Other replicas may have applied the change, which a heal then repeats."""
+    _brick_created_ns: int = field(init=False, default=0)
+    _added: set[Gfid] = field(init=False, factory=set)
+    """The directories that were added out of band. If they were moved here, their files have old ctimes."""
     _bytes: int = field(init=False, default=0)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
     """Guards `files` and `_bytes`, because large files are copied on other threads."""
@@ -91,7 +94,13 @@ class Rescue:
 
     # --- discoveries -------------------------------------------------------------------------------------------------
 
-    def discovered(self, gfid: Gfid, place: Place) -> None:
+    def discovered(self, gfid: Gfid, place: Place, st: os.stat_result) -> None:
+        """Protect an object, unless the directory already had it when it became a brick."""
+        parent = place[0]
+        if st.st_ctime_ns < self._brick_created_ns and parent not in self._added and parent not in self._recent:
+            return
+        if stat.S_ISDIR(st.st_mode) and len(self._added) < DISCOVERIES_MAX:
+            self._added.add(gfid)
         self._recent[gfid] = Discovery(self._now(), *place)
         self.is_idle = False
         self._drop_old_discoveries()
@@ -103,6 +112,7 @@ class Rescue:
     def take_in(self) -> None:
         """Treat the files that were discovered so far as ordinary ones."""
         self._recent.clear()
+        self._added.clear()
 
     def protects(self, call: Call, gfid: Gfid) -> bool:
         """Return whether a file must be rescued before it is emptied or unlinked, or overwritten by a heal."""
@@ -122,6 +132,9 @@ class Rescue:
         """Resume where the brick's previous owner has stopped."""
         disk, data, offset = self.brick.disk, b"", 0
         self.recount()
+        with best_effort(log):
+            if root_handle := self.brick.handles.stat(ROOT_GFID):
+                self._brick_created_ns = root_handle.st_mtime_ns
         with best_effort(log), suppress(FileNotFoundError):
             fd = disk.open(DISCOVERIES, READ_FILE, dir_fd=self.brick.fd)
             try:

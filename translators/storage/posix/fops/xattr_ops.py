@@ -47,8 +47,6 @@ from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 from .durability import Durability
 
-"""A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
-
 ONLY_BYTES = frozenset((bytes,))
 
 
