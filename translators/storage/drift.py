@@ -99,7 +99,7 @@ class Stamps(ABC, Generic[F, S]):
     """The stamps of one brick. A subclass provides the table.
 
     `F` refers to a file and `S` is its state at one moment. `open_files` are the files whose stamps may stay open; the
-    brick calls `seal` when it closes one. All methods run on the thread that runs the brick's fops.
+    brick calls `seal` when it closes one. The methods run on the thread that runs the brick's fops.
     """
 
     def __init__(self, mirrors: MirrorClients, time_ns: Callable[[], int], open_files: Container[Gfid] = ()) -> None:
@@ -203,6 +203,10 @@ class Stamps(ABC, Generic[F, S]):
             return
         if is_open:
             self._open_stamps[gfid] = stamp
+
+    def is_open(self, gfid: Gfid) -> bool:
+        """Return whether the file has an open stamp. Any thread may ask."""
+        return gfid in self._open_stamps
 
     def seal(self, gfid: Gfid, file: F) -> None:
         """Replace the file's open stamp, if it has one, with an exact one."""

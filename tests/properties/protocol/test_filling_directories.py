@@ -369,6 +369,7 @@ async def test_server_without_the_extension_gets_single_releases(strict, sent, o
     as_options = Limits.as_options
     monkeypatch.setattr(Limits, "as_options", lambda self: {**as_options(self), RELEASES_KEY: 0})
     async with two_mounts(strict) as (one, _, _):
+        assert not features_of(one.afr).lazy_close
         await one.fill()
         await anyio.sleep(0.6)
         assert (sent["release"], sent[RELEASES], open_fds()) == (3, 0, 0)

@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from functools import partial
+from socket import gethostname
 from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
@@ -325,8 +326,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
             f"{self.name} has set aside files that were added directly to the brick, then emptied or removed:"
             f" {len(rescue.files):,}"
         )
-        remedy = Remedy(f"within {KEEP_DAYS} days, copy what you need from {rescue.location} into the volume")
-        return [Problem("rescued", self.name, message, (remedy,), Impact.NOTICE)]
+        where = f"{rescue.location} on {gethostname()}"
+        remedies = [Remedy(f"within {KEEP_DAYS} days, copy what you need from {where} into the volume")]
+        if rescue.has_refused:
+            remedies.append(Remedy("then move that directory out of the brick, which refuses to set more files aside"))
+        return [Problem("rescued", self.name, message, tuple(remedies), Impact.NOTICE)]
 
     @property
     def _mkdir(self) -> Remedy:
@@ -1078,6 +1082,21 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         Raises EBADF if it does not exist on the current disk.
         """
         raise NotImplementedError  # implemented by `Posix`, which can resolve objects
+
+    def seal_stamp(self, gfid: Gfid) -> None:
+        """Make a file's stamp exact at the end of a transaction, because a client may delay the release of its fd."""
+        brick = self._opened
+        if brick is None or not brick.stamps.is_open(gfid) or self.fault:
+            return
+
+        def seal() -> None:
+            with best_effort(log):
+                brick.stamps.seal(gfid, brick.find(gfid).where)
+
+        if self._on_worker:
+            self._worker.run_anyway(seal)
+        else:
+            seal()
 
     def _close(self, slot: Slot, brick: Brick) -> None:
         """Close a file or directory, even if the brick is down.

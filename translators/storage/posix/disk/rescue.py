@@ -89,6 +89,10 @@ class Rescue:
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
     """Guards `files` and `_bytes`, because large files are copied on other threads."""
 
+    @property
+    def has_refused(self) -> bool:
+        return bool(self._refused)
+
     def _now(self) -> int:
         return self.time_ns() // 10**9
 
@@ -219,7 +223,7 @@ class Rescue:
             if gfid not in self._refused:
                 log.warning(
                     "refused to empty or remove %r, which was just added directly to the brick: cannot set it aside"
-                    " (%s)\nhint: free some space on the disk, or move %s elsewhere",
+                    " (%s)\nhint: move %s to another disk; if the disk is still full, free some space",
                     os.fsdecode(path),
                     error.strerror,
                     self.location,

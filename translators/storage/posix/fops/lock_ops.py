@@ -61,11 +61,11 @@ class LockFops:
     def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
         may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
         gfid = loc.gfid if may_be_absent else self._gfid_at(call, loc)
-        return self.node.locks.inodelk(call, domain, gfid, command, flock)
+        return self._inodelk(call, domain, gfid, command, flock)
 
     def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
         gfid = self.objects.gfid_of(fd) if flock.type == LockType.UNLOCK else self.open_gfid(fd)
-        return self.node.locks.inodelk(call, domain, gfid, command, flock)
+        return self._inodelk(call, domain, gfid, command, flock)
 
     def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType
@@ -78,6 +78,13 @@ class LockFops:
     ) -> Awaitable[Acknowledged]:
         gfid = self.objects.gfid_of(fd) if command == EntryLockCommand.UNLOCK else self.open_gfid(fd)
         return self.node.locks.entrylk(call, domain, gfid, name, command, type)
+
+    def _inodelk(
+        self, call: Call, domain: str, gfid: Gfid, command: LockCommand, flock: Flock
+    ) -> ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]:
+        if flock.type == LockType.UNLOCK:
+            self.node.seal_stamp(gfid)
+        return self.node.locks.inodelk(call, domain, gfid, command, flock)
 
     def _gfid_at(self, call: Call, target: Loc | Fd) -> Gfid:
         if isinstance(target, Fd):
@@ -157,7 +164,7 @@ class WorkerLockFops(LockFops):
     ) -> Awaitable[Acknowledged]:
         may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
         return self._with_object(
-            call, target, may_be_absent, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
+            call, target, may_be_absent, lambda gfid: self._inodelk(call, domain, gfid, command, flock)
         )
 
     def entrylk(

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.storage.bricks import AS_ROOT, fails, running
 from tests.support.storage.stamps import AFR_KEYS, GFID, LONG, MIRROR, OTHER, create, drift, old_file
-from volgraph.graph import ROOT_LOC, Fd, Loc, NewAttributes, Seams
+from volgraph.graph import ROOT_LOC, Fd, Flock, Loc, LockCommand, LockType, NewAttributes, Seams
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import CHANGED, UNCHANGED
@@ -228,3 +228,19 @@ async def test_stamp_table_belongs_to_brick_owner(tmp_path: Path) -> None:
         os.chown(path, 0, 0)  # as if root had been killed before the chown
     async with mirrored(tmp_path):
         assert [path.stat().st_uid for path in table] == [4711, 4711]
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_edit_right_after_an_unlock_is_reported_as_drift(tmp_path, io_mode):
+    """A mount releases the fd of a closed file up to half a second later."""
+    seams = Seams(clock=(disk := ManualDisk()))
+    seams.blocking.disk = disk
+    async with running(tmp_path, "auto", seams, health_check_interval=0, io_mode=io_mode) as bench:
+        brick = bench.brick
+        await brick.lookup(MIRROR.with_xdata(AFR_KEYS), ROOT_LOC)
+        fd = await create(brick)
+        await brick.writev(MIRROR, fd, b"more", 0)
+        await brick.finodelk(MIRROR, "mirror", fd, LockCommand.SET, Flock(LockType.UNLOCK))
+        assert await drift(brick) == UNCHANGED
+        append(tmp_path / "f", disk.now + 1)
+        assert await drift(brick) == CHANGED
