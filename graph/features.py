@@ -59,12 +59,8 @@ class Features(NamedTuple):
     """Only this graph can hold locks here, and a free lock is granted synchronously, so a mirror may defer locking."""
     compound: Compound | None = None
     """Sends several fops in one message. Call it through `send_compound`."""
-    presumed_absence: bool = False
-    """`lookup` accepts `PRESUME_ABSENT_KEY`, and may then report a free name without a round trip."""
-    lazy_close: bool = False
-    """`flush` accepts `LAZY_CLOSE_KEY`, and may then return before a mirror has unlocked the file."""
 
-    # The remaining fields are facts that skip no fop. They are never masked or disabled.
+    # The next four fields are facts that skip no fop. They are never masked or disabled.
 
     native_server: bool = False
     """The fops are served by a connected volgraph server, as opposed to GlusterFS or volgraph's first release."""
@@ -78,6 +74,13 @@ class Features(NamedTuple):
     """
     batched_release: Callable[[], AbstractContextManager[None]] | None = None
     """Returns a context whose releases share one message, which is sent at its end. Do not await within it."""
+
+    # Further fast paths. New fields go last, because callers may pass the others by position.
+
+    presumed_absence: bool = False
+    """`lookup` accepts `PRESUME_ABSENT_KEY`, and may then report a free name without a round trip."""
+    lazy_close: bool = False
+    """`flush` accepts `LAZY_CLOSE_KEY`, and may then return before a mirror has unlocked the file."""
 
     def without(self, *names: str) -> Features:
         """Return the record with these fast paths turned off."""

@@ -422,7 +422,7 @@ class Hold:
             self.members.discard(replica)
             self.seen.pop(replica, None)
         outcomes = await ask_each(afr, unfenced, lambda each: _chain(afr.children[each], steps[each]))
-        if asked in self.live and len(results := outcomes[asked].value or ()) == len(steps[asked]):
+        if asked in self.live and len(results := outcomes[asked].value or []) == len(steps[asked]):
             self.final_attributes = results[-2].reply.iatt
         if skipped := [each for each in unfenced if len(outcomes[each].value or ()) < len(steps[each])]:
             unfenced = await self._defer_unlock(call, skipped) if afr.laggard_timeout else skipped

@@ -239,8 +239,9 @@ async def test_edit_right_after_an_unlock_is_reported_as_drift(tmp_path, io_mode
         brick = bench.brick
         await brick.lookup(MIRROR.with_xdata(AFR_KEYS), ROOT_LOC)
         fd = await create(brick)
+        await brick.finodelk(MIRROR.owned_by(b"owner"), "mirror", fd, LockCommand.SET, Flock(LockType.WRITE))
         await brick.writev(MIRROR, fd, b"more", 0)
-        await brick.finodelk(MIRROR, "mirror", fd, LockCommand.SET, Flock(LockType.UNLOCK))
+        await brick.finodelk(MIRROR.owned_by(b"owner"), "mirror", fd, LockCommand.SET, Flock(LockType.UNLOCK))
         assert await drift(brick) == UNCHANGED
         append(tmp_path / "f", disk.now + 1)
         assert await drift(brick) == CHANGED
