@@ -126,3 +126,24 @@ def test_deferred_open_survives_reload(tmp_path, monkeypatch):
             edit(spec, "subvolumes a b", "subvolumes b a")
             vol.reconfigure(spec)
             assert read_uncached(file) == b"old"
+
+
+@pytest.mark.parametrize("refresh", ["lock", "create", "rename"])
+def test_directory_attributes_outlast_listings_but_not_changes(unnotified, refresh):
+    ours, theirs = unnotified
+    for _ in range(3):
+        os.listdir(ours)
+    before = ours.stat()
+    theirs.chmod(0o711)
+    os.listdir(ours)
+    assert ours.stat().st_mode == before.st_mode
+    if refresh == "lock":
+        with (ours / "f").open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+        os.listdir(ours)
+    elif refresh == "create":
+        (ours / "g").touch()
+    else:
+        ours = ours.rename(f"{ours}-renamed")
+    assert ours.stat().st_mode & 0o777 == 0o711
+    assert ours.stat().st_ctime_ns > before.st_ctime_ns

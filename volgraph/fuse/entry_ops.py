@@ -34,6 +34,7 @@ from . import abi, status
 from .credentials import Caller
 from .handles import lookup_dots, require_path
 from .inodes import Node, OpenFile, Place
+from .nocto import Query
 from .readdir import DOTS, LS_KEYS
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -339,9 +340,22 @@ class Attributes:
             iatt = (await self.session.top.fstat(caller.full, file.fd)).iatt
         elif node is self.session.nodes.root:
             iatt = await self._found_root(caller)
+        elif node.is_directory and node.places and self.session.results.seconds:
+            return await self._of_cached_directory(caller, node)
         else:
             iatt = await self._found(caller, node)
         return self.session.attributes(node, iatt)
+
+    async def _of_cached_directory(self, caller: Caller, node: Node) -> bytes:
+        """The kernel asks again after every listing, even a cached one, because the atime may have changed."""
+        session, now = self.session, self.session.now()
+        match session.cached(caller, node, Query.ATTRIBUTES):
+            case (Iatt() as iatt, float(requested_at)) if node.was_last_reported(iatt):
+                return session.attributes(node, iatt, age=now - requested_at)
+        ticket = session.results.ticket(caller.brief, node.gfid, now)
+        iatt = await self._found(caller, node)
+        session.results.put(ticket, Query.ATTRIBUTES, (iatt, now))
+        return session.attributes(node, iatt)
 
     async def _with_final_ctime(self, caller: Caller, node: Node, file: OpenFile | None) -> bytes:
         """Ask by gfid unless the request names a file. Any other fd may be released during the post-op."""

@@ -141,6 +141,9 @@ class Node:
             return self.newly_opened and (self.written or self.ctime_is_provisional)
         return self.ctime_is_provisional
 
+    def was_last_reported(self, iatt: Iatt) -> bool:
+        return iatt.st.st_ctime_ns == self._volume_ctime_ns and _rest_of(iatt) == self._rest
+
     def differs_in_time(self, iatt: Iatt) -> bool:
         """Return whether `iatt` differs only in its times from what the volume last returned."""
         return iatt.st.st_ctime_ns != self._volume_ctime_ns and _rest_of(iatt) == self._rest

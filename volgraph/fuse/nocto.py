@@ -36,6 +36,8 @@ class Query(Enum):
     OPEN = auto()
     """A read-only open, which succeeded."""
     LISTING = auto()
+    ATTRIBUTES = auto()
+    """Those of a directory, with the time of their request."""
 
 
 Subject: TypeAlias = Query | bytes

@@ -159,13 +159,15 @@ class Session:
         """Return the reply for an entry. The kernel's timeout is shortened by the `age` of `iatt`, in seconds."""
         self._reporting(node, iatt)
         node.named_until = self.named_until - age
-        answers = abi.Answers(max(self.cache - age, 0)) if age and not self.overtaken else self.answers
-        return answers.entry(node.number, iatt, node.ctime_ns(iatt, self._time_ns))
+        return self._answers_aged(age).entry(node.number, iatt, node.ctime_ns(iatt, self._time_ns))
 
-    def attributes(self, node: Node, iatt: Iatt, *, cached: bool = True) -> bytes:
+    def attributes(self, node: Node, iatt: Iatt, *, cached: bool = True, age: float = 0.0) -> bytes:
         self._reporting(node, iatt)
-        answers = self.answers if cached else NOT_CACHED
+        answers = self._answers_aged(age) if cached else NOT_CACHED
         return answers.attributes(node.number, iatt, node.ctime_ns(iatt, self._time_ns))
+
+    def _answers_aged(self, age: float) -> abi.Answers:
+        return abi.Answers(max(self.cache - age, 0)) if age and not self.overtaken else self.answers
 
     def _reporting(self, node: Node, iatt: Iatt) -> None:
         """Record attributes that the kernel is about to get, and discard the cached results that are older."""
