@@ -107,6 +107,8 @@ class Afr(Assembly):
             arbiter_count: int = 0,
             thin_arbiter: str = "",
             strict_writes: bool = False,
+            quorum_wait: float | str = 0.0,
+            wait_for_peer: bool = False,
         ) -> None: ...
 
     @cached_property

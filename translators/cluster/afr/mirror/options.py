@@ -245,6 +245,17 @@ class AfrSettings(Translator, ModeUser):
         help="acknowledge a change only when a majority has a current copy, and recover stale copies first if"
         " necessary. It needs three or more bricks, and the bricks store it: after changing it, run `volgraph convert`",
     )
+    quorum_wait: Converted[float] = option(
+        kinds.duration(low=0),
+        default=0.0,
+        help="how long calls wait for a lost quorum to return; with 0 they fail immediately",
+    )
+    wait_for_peer: bool = option(
+        kinds.boolean,
+        default=False,
+        help="with two served replicas: a restarted replica serves alone only if it was the last one online."
+        " Otherwise it waits for its peer, which may have newer data",
+    )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     exclusive: ClassVar[bool] = True
