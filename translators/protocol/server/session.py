@@ -41,7 +41,7 @@ from ..wire.procedures import RESULT
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import WORD, Reader, Records
 from .dispatch import OUTSTANDING_MAX, Dispatcher
-from .extensions import ChangeNotifier, heals_on_request
+from .extensions import ChangeNotifier, end_incarnation, heals_on_request, incarnation_of
 from .fds import FDS_MAX
 from .lease import Lease
 
@@ -332,7 +332,7 @@ class Session:
         volume = behind(serving.volume)
         features = features_of(volume)
         self._may_skip_flush |= features.noop_flush
-        self._advertised = _varying(volume)
+        self._advertised = _varying(volume), self._incarnation(volume)
         return handshake.Limits(
             self._records.limit,
             FDS_MAX,
@@ -352,7 +352,15 @@ class Session:
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
             losses=loss_state_of(volume),
+            incarnation=self._incarnation(volume),
         )
+
+    def _incarnation(self, volume: Translator) -> bytes:
+        if volume.state is not State.UP:
+            end_incarnation(volume)
+        elif handshake.INCARNATION_KEY in self._options:
+            return incarnation_of(volume, self._server.process_uuid)
+        return b""
 
     @property
     def _accepts_updates(self) -> bool:
@@ -401,10 +409,12 @@ class Session:
         if now is State.UNKNOWN:
             return
         state_changed, self._reported_state = now is not self._reported_state, now
+        if now is State.DOWN:
+            end_incarnation(volume)
         if state_changed and now is State.DOWN and self.serving.has_strict_locks:
             self.end("the volume has dropped its locks")  # requests in transit could arrive after it is up again
         elif now is State.UP and self._accepts_updates:
-            if state_changed or _varying(volume) != self._advertised:
+            if state_changed or (_varying(volume), self._incarnation(volume)) != self._advertised:
                 self._call_back(handshake.CHILD_UP, handshake.child_up(self._advertise(self.serving)))
         elif state_changed:
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")

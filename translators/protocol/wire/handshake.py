@@ -91,6 +91,8 @@ STRICT_WRITES_KEY = "volgraph-strict-writes"
 BRICK_KEY = "volgraph-brick"
 VERIFIERS_KEY = "volgraph-verifiers"
 ALERTS_KEY = "volgraph-alerts"
+INCARNATION_KEY = "volgraph-incarnation"
+"""From a client, any value requests `Limits.incarnation`. The server sends that under the same key."""
 LEASE_KEY = "volgraph-lock-lease"
 """The number of seconds for which the client may ignore a `PROBE` and keep the locks that other clients want."""
 INNER_LEASE_KEY = "volgraph-lease"
@@ -254,6 +256,8 @@ class Limits:
     """The server accepts `FRESH_GFID_KEY`. GlusterFS, even behind an older server, would try to store it."""
     releases: bool = field(default=False, kw_only=True)
     """The server accepts batched releases (see `wire.extensions`)."""
+    incarnation: bytes = field(default=b"", kw_only=True)
+    """The volume's incarnation, if it is up and the client has asked (see `translators.common.incarnation`)."""
 
     @property
     def known(self) -> bool:
@@ -280,6 +284,7 @@ class Limits:
             VERIFIERS_KEY: self.losses.verifiers,
             ALERTS_KEY: self.losses.alerts,
             **_outline_options(self.outline),
+            **({INCARNATION_KEY: self.incarnation} if self.incarnation else {}),
         }
 
     @classmethod
@@ -297,7 +302,13 @@ class Limits:
         outline = _outline_from_options(answered)
         losses = LossState(answered.get(VERIFIERS_KEY, b""), _number(codecs.old_text(answered, ALERTS_KEY) or "0"))
         return attrs.evolve(
-            limits, first_release=first_release, heals=heals, outline=outline, brick=brick, losses=losses
+            limits,
+            first_release=first_release,
+            heals=heals,
+            outline=outline,
+            brick=brick,
+            losses=losses,
+            incarnation=answered.get(INCARNATION_KEY, b""),
         )
 
 
