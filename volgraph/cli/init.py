@@ -9,6 +9,8 @@ The command has three steps, and changes nothing before the first has passed:
 `--resume` runs the last step alone. It is needed once the servers are running, and after an interruption.
 
 If the members already form a volume, its spec is reconstructed instead (see `init_import`), and no file is copied.
+
+`--deploy` touches no member. It writes directories whose scripts install the volume on each host (see `deploy`).
 """
 
 from __future__ import annotations
@@ -72,10 +74,12 @@ from .common import (
     seconds,
 )
 from .convert import convert
+from .deploy.layout import check_new_directory, require_cryptography, write_deployment
+from .deploy.plan import existing_specs, make_plan
 from .heal import SHOWN, progress_shown
 from .heal_output import found_lines, is_left, lines_of, obstacles
 from .init_import import ALL_XATTRS, Import, labels_in, read_bricks, with_namespace
-from .init_specs import Member, SpecFile, Specs, parse_member, with_names, with_ports
+from .init_specs import STRICT_MEMBERS_MIN, Member, SpecFile, Specs, operand, parse_member, with_names, with_ports
 
 ABOUT = (
     "The volume is a mirror by default: the files of one member are copied to the others. A missing directory is"
@@ -84,7 +88,6 @@ ABOUT = (
     " rewrites the lost spec."
 )
 TREE_MEMBERS_MIN = 4
-STRICT_MEMBERS_MIN = 3
 CONSIDER_STRICT = Remedy(
     "with --strict, servers may fail or restart in turn without waiting for a heal; to get that now, add"
     f" `option strict-writes on` to the mirror in {SPEC}"
@@ -117,7 +120,17 @@ def register(commands: Any) -> None:
         help="keep an asynchronous replica in a bucket, such as s3://BUCKET/PREFIX, or in an empty DIR or"
         " HOST[:PORT]:/DIR",
     )
-    parser.add_argument("--mount", metavar="DIR", help="mount the volume at DIR, in the background")
+    parser.add_argument(
+        "--deploy",
+        metavar="DIR",
+        help="instead of SPEC, write DIR, with the specs, TLS certificates, systemd units and an install script for"
+        " each server and for clients; without members, do so for the existing volume of SPEC",
+    )
+    parser.add_argument(
+        "--mount",
+        metavar="DIR",
+        help="mount the volume at DIR, in the background; with --deploy, on each client (default /mnt/NAME)",
+    )
     parser.add_argument(
         "--merge",
         action="store_true",
@@ -141,16 +154,16 @@ def register(commands: Any) -> None:
 
 
 def init(args: argparse.Namespace) -> int:
+    if args.deploy is not None:
+        return _deploy(args)
     if args.resume:
-        if args.members or args.pool or args.tree or args.strict or args.trash or args.offsite is not None:
+        if _has_layout(args):
             raise UsageError("init --resume takes the members and the layout from the spec", "give only SPEC")
         _check_mount_point(args.mount, graph_of(args.spec, serve=False))
     else:
         specs, members, imported = _plan(args)
         if args.dry_run:
-            print(specs.main.text(), end="")
-            for server in specs.servers:  # on stderr, so that stdout is one valid spec
-                print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
+            _print_specs(specs)
             return 0
         _create(specs, [member.directory for member in members if not member.host])
         _print_layout_hints(args, imported)
@@ -159,7 +172,7 @@ def init(args: argparse.Namespace) -> int:
             return 0
         if imported is not None and not imported.needs_namespace:
             check = Remedy("to see whether the volume needs a heal", ("volgraph", "status", SPEC))
-            print(*hints([check], SpecWords(_operand(args.spec))))
+            print(*hints([check], SpecWords(operand(args.spec))))
             return 0 if args.mount is None else _mount(args.spec, args.mount)
     if not run(_bring_into_use, args):
         return 1
@@ -169,25 +182,75 @@ def init(args: argparse.Namespace) -> int:
     return 0
 
 
+def _print_specs(specs: Specs) -> None:
+    print(specs.main.text(), end="")
+    for server in specs.servers:  # on stderr, so that stdout is one valid spec
+        print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
+
+
 def _print_layout_hints(args: argparse.Namespace, imported: Import | None) -> None:
     if args.offsite is not None and args.mount is None:
         fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
-        print(*hints([fill], SpecWords(_operand(args.spec))))
+        print(*hints([fill], SpecWords(operand(args.spec))))
     servers = sum(bool(parse_member(text).host) for text in args.members)
     if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
-        print(*hints([CONSIDER_STRICT], SpecWords(_operand(args.spec))))
+        print(*hints([CONSIDER_STRICT], SpecWords(operand(args.spec))))
 
 
 def _resume(args: argparse.Namespace, purpose: str, merge: bool = False) -> Remedy:
     options = ["--merge"] if merge or args.merge else []
     if args.mount is not None:
-        options += ["--mount", _operand(args.mount)]
-    return Remedy(purpose, ("volgraph", "init", "--resume", *options, _operand(args.spec)))
+        options += ["--mount", operand(args.mount)]
+    return Remedy(purpose, ("volgraph", "init", "--resume", *options, operand(args.spec)))
 
 
-def _operand(path: str) -> str:
-    """Spell a path so that a command cannot take it for an option, nor scp for a host."""
-    return f"./{path}" if path.startswith("-") or ":" in path.partition("/")[0] else path
+# --- deployments ------------------------------------------------------------------------------------------------------
+
+DEPLOY_LATER = "use init without --deploy first, and then with --deploy and only SPEC"
+
+
+def _deploy(args: argparse.Namespace) -> int:
+    _check_arguments(args)
+    if args.resume or args.merge:
+        adopt = "to replicate existing files, run each install script with --adopt, and follow its hints"
+        raise UsageError(f"--deploy copies no files, so it takes no {'--resume' if args.resume else '--merge'}", adopt)
+    require_cryptography()
+    check_new_directory(args.deploy)
+    is_new = not os.path.lexists(args.spec)
+    if not is_new and _has_layout(args):
+        raise UsageError(f"{args.spec} exists", "to deploy its volume, give only SPEC", "or choose another name")
+    plan = make_plan(_new_deployment(args) if is_new else existing_specs(args.spec), args.mount, is_new)
+    _link(plan.specs.main)
+    if args.dry_run:
+        _print_specs(plan.specs)
+    else:
+        write_deployment(plan, args.deploy)
+    return 0
+
+
+def _has_layout(args: argparse.Namespace) -> bool:
+    return bool(args.members or args.pool or args.tree or args.strict or args.trash or args.offsite is not None)
+
+
+def _new_deployment(args: argparse.Namespace) -> Specs:
+    if args.pool:
+        raise UsageError("--deploy cannot create a pool, whose namespace is on one client", DEPLOY_LATER)
+    _check_member_count(args)
+    members, target = _members_and_target(args)
+    if isinstance(target, Member) and not target.host:
+        raise UsageError(f"the other hosts cannot reach {target}", "write --offsite HOST:/DIR, or a bucket's URL")
+    _check_nesting([*members, target] if isinstance(target, Member) else members, args.deploy, None)
+    for member in members:
+        if member.is_here and os.path.lexists(os.path.join(member.directory, STATE_DIRECTORY)):
+            existing = Remedy("to deploy its volume, give that volume's spec, without members")
+            raise refusal(errno.EEXIST, f"{member} is a brick", existing, Remedy(f"if that is lost, {DEPLOY_LATER}"))
+    specs = Specs(args.spec, args.strict)
+    top = (specs.tree if args.tree else specs.mirror)(members)
+    if target is not None:
+        top = specs.offsite(top, target)
+    if args.trash:
+        specs.trash(top)
+    return specs
 
 
 # --- step 1: planning and checking ------------------------------------------------------------------------------------
@@ -202,11 +265,7 @@ CLUSTER_XATTRS = ("trusted.afr.", "trusted.volgraph.disk")
 def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]:
     """Return the specs, their new members, and the existing volume, if any. Raise an error if a check fails."""
     _check_arguments(args)
-    members, target = with_names([parse_member(text) for text in args.members]), args.offsite
-    if target is not None and "://" not in target:
-        *members, target = with_ports([*members, attrs.evolve(parse_member(target), name="remote")])
-    else:
-        members = with_ports(members)
+    members, target = _members_and_target(args)
     specs = Specs(args.spec, args.strict)
     _check_new_file(args.spec)
     _check_nesting(members, args.spec, args.mount)
@@ -230,6 +289,14 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     must_be_empty += targets
     _check_members(args, specs, members, must_be_empty)
     return specs, [*members, *must_be_empty], imported
+
+
+def _members_and_target(args: argparse.Namespace) -> tuple[list[Member], Member | str | None]:
+    members = with_names([parse_member(text) for text in args.members])
+    if args.offsite is None or "://" in args.offsite:
+        return with_ports(members), args.offsite
+    *members, target = with_ports([*members, attrs.evolve(parse_member(args.offsite), name="remote")])
+    return members, target
 
 
 def _check_members(args: argparse.Namespace, specs: Specs, members: list[Member], must_be_empty: list[Member]) -> None:
@@ -277,7 +344,7 @@ def _require_same_layout(args: argparse.Namespace, imported: Import, fact: str) 
         remedy = Remedy(f"to rewrite its lost spec, omit {'--pool' if args.pool else '--tree'}")
         raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
     if args.strict and not imported.is_strict:
-        later = Remedy("then add `option strict-writes on` to the mirror", ("volgraph", "convert", _operand(args.spec)))
+        later = Remedy("then add `option strict-writes on` to the mirror", ("volgraph", "convert", operand(args.spec)))
         rewrite = Remedy("to rewrite its lost spec, omit --strict")
         raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", rewrite, later)
 
@@ -306,11 +373,11 @@ def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> N
         key = Remedy("if it was encrypted, add its key to the spec before you use the volume")
         report("warning: the new spec does not encrypt the off-site copy", [key])
     if imported.needs_namespace:
-        add = Remedy("if you left a disk out, add it to the spec", ("volgraph", "adopt", _operand(args.spec)))
+        add = Remedy("if you left a disk out, add it to the spec", ("volgraph", "adopt", operand(args.spec)))
         report("warning: only the lost namespace listed the pool's disks and their names", [add])
     if imported.gaps:
         print(specs.main.text(), end="", flush=True)
-        args.opened = SpecWords(_operand(args.spec))
+        args.opened = SpecWords(operand(args.spec))
         remedies = [
             Remedy(f"if {name} still exists, mount it and repeat the command with it") for name in imported.missing
         ]
@@ -349,10 +416,10 @@ def _check_new_file(path: str) -> None:
             errno.EEXIST,
             f"{path} exists, and is never overwritten",
             Remedy("choose another name"),
-            Remedy("to continue an unfinished init", ("volgraph", "init", "--resume", _operand(path))),
+            Remedy("to continue an unfinished init", ("volgraph", "init", "--resume", operand(path))),
         )
     if not os.path.isdir(parent := os.path.dirname(path) or "."):
-        raise refusal(errno.ENOENT, f"{parent} is not a directory", Remedy("", ("mkdir", "-p", _operand(parent))))
+        raise refusal(errno.ENOENT, f"{parent} is not a directory", Remedy("", ("mkdir", "-p", operand(parent))))
 
 
 def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> None:
@@ -608,7 +675,7 @@ def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
         return "    " + " && ".join(" ".join(map(quoted, words)) for words in argv)
 
     for file in specs.servers:
-        member, path = file.served, _operand(file.path)
+        member, path = file.served, operand(file.path)
         assert member is not None
         if not member.is_here:
             yield f"\nCopy the spec of {member.name} to its server:"
@@ -795,7 +862,7 @@ def _mount(spec: str, directory: str) -> int:
     """Mount in a process of its own, which is then the same as one that the operator starts later."""
     with suppress(FileExistsError):
         os.mkdir(directory)
-    words = ("volgraph", "mount", "--background", _operand(spec), _operand(directory))
+    words = ("volgraph", "mount", "--background", operand(spec), operand(directory))
     sys.stdout.flush()
     if subprocess.run([sys.executable, "-P", "-m", *words], check=False).returncode:
         report(f"{spec} is ready, but is not mounted", [Remedy("to try again", words)])

@@ -70,6 +70,11 @@ def parse_member(text: str) -> Member:
     return Member(os.path.normpath(found[3]), found[1].lower(), int(found[2] or 0))
 
 
+def operand(path: str) -> str:
+    """Spell a path so that a command cannot take it for an option, nor scp for a host."""
+    return f"./{path}" if path.startswith("-") or ":" in path.partition("/")[0] else path
+
+
 def with_names(members: Sequence[Member]) -> list[Member]:
     """Name the members by their hosts or by the last path component in which all differ, or else by number."""
 
@@ -109,10 +114,29 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
+STRICT_MEMBERS_MIN = 3
 STRICT = {"strict-writes": "on"}
 NO_EXPIRY = {"keep": "36500d", "max-size": "100%"}
 """The options of an existing trash. The defaults could remove items that its lost limits kept."""
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
+
+
+@frozen
+class Node:
+    """One volume of a spec that is being composed."""
+
+    comment: str
+    name: str
+    type: str
+    options: dict[str, str]
+    children: Sequence[str]
+
+    def text(self) -> str:
+        lines = [f"# {self.comment}"] if self.comment else []
+        lines += [f"volume {quote(self.name)}", f"  type {self.type}"]
+        lines += [f"  option {quote(key)} {quote(value)}" for key, value in self.options.items()]
+        lines += [f"  subvolumes {' '.join(map(quote, self.children))}"] if self.children else []
+        return "\n".join(["", *lines, "end-volume\n"])
 
 
 @define(eq=False)
@@ -125,23 +149,22 @@ class SpecFile:
     """For a server's spec, the member on whose machine it runs."""
     has_mirror: bool = False
     has_password: bool = False
-    _volumes: list[tuple[str, str]] = field(factory=list)
-    """The comment and the text of each volume."""
+    has_tls: bool = False
+    nodes: list[Node] = field(factory=list)
 
     def add(self, comment: str, name: str, type: str, options: Mapping[str, str], *children: str) -> str:
         """Append a volume, and return its name."""
-        lines = [f"volume {quote(name)}", f"  type {type}"]
-        lines += [f"  option {key} {quote(value)}" for key, value in options.items()]
-        lines += [f"  subvolumes {' '.join(map(quote, children))}"] if children else []
-        self._volumes.append((comment, "\n".join([*lines, "end-volume\n"])))
+        self.nodes.append(Node(comment, name, type, dict(options), children))
         return name
+
+    def of_type(self, *types: str) -> list[Node]:
+        return [node for node in self.nodes if node.type in types]
 
     def text(self) -> str:
         """Format the spec as a volfile, or as YAML if its path says so."""
-        header = f"# {self.about}\n" + f"# {PRIVATE}\n" * self.has_password
-        if self.path.lower().endswith(YAML_SUFFIXES):
-            return header + parse("".join(text for _, text in self._volumes)).to_yaml()
-        return header + "".join(f"\n# {comment}\n{text}" if comment else f"\n{text}" for comment, text in self._volumes)
+        header = f"# {self.about}\n" + f"# {PRIVATE}\n" * (self.has_password and not self.has_tls)
+        volumes = "".join(node.text() for node in self.nodes)
+        return header + (parse(volumes).to_yaml() if self.path.lower().endswith(YAML_SUFFIXES) else volumes)
 
 
 class Specs:
@@ -161,10 +184,10 @@ class Specs:
         return Member(os.path.join(self._directory, f"{self._stem}.namespace"), name="namespace")
 
     def mirror(self, members: Sequence[Member]) -> str:
-        return self._top_mirror([self._attach(self.main, member) for member in members])
+        return self._top_mirror([self.attach(self.main, member) for member in members])
 
     def pool(self, members: Sequence[Member]) -> str:
-        disks = [self._attach(self.main, member, IDLE) for member in members]
+        disks = [self.attach(self.main, member, IDLE) for member in members]
         comment = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
         namespace = self.brick(self.main, self.namespace, IDLE, comment)
         comment = "Each file is on one disk. With health-check-interval 0, idle disks can spin down."
@@ -174,7 +197,7 @@ class Specs:
         return self._top_mirror([self._pair(f"pair{n}", pair) for n, pair in enumerate(_pairs(members), 1)])
 
     def offsite(self, child: str, target: Member | str) -> str:
-        options = {"url": target} if isinstance(target, str) else {"target": self._attach(self.main, target)}
+        options = {"url": target} if isinstance(target, str) else {"target": self.attach(self.main, target)}
         comment = "Copies changes off site in the background. To encrypt them, see `volgraph explain follow`."
         return self.main.add(comment, "offsite", "features/follow", options, child)
 
@@ -190,19 +213,19 @@ class Specs:
         """Add an inner mirror. It runs on the server of its first member if that can reach the others."""
         first, *others = members
         is_served = all(each.host for each in members) and (first.is_here or not any(each.is_here for each in others))
-        file = self._server_file(first) if is_served else self.main
-        replicas = [self.brick(file, first, {}) if is_served else self._attach(file, first)]
-        replicas += [self._attach(file, member) for member in others]
+        file = self.server_file(first) if is_served else self.main
+        replicas = [self.brick(file, first, {}) if is_served else self.attach(file, first)]
+        replicas += [self.attach(file, member) for member in others]
         comment = "One replica of the top mirror. It stops without a quorum, so it cannot split."
         file.add(comment, name, "cluster/afr", {"quorum-type": "auto"}, *replicas)
         file.has_mirror = True
         return self._export(file, first, name, self.main) if is_served else name
 
-    def _attach(self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None) -> str:
+    def attach(self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None) -> str:
         """Add a member to a spec: its brick, or a client of its server."""
         if not member.host:
             return self.brick(file, member, options or {})
-        server = self._server_file(member)
+        server = self.server_file(member)
         return self._export(server, member, self.brick(server, member, options or {}), file)
 
     def brick(self, file: SpecFile, member: Member, options: Mapping[str, str], comment: str = "") -> str:
@@ -212,7 +235,7 @@ class Specs:
             directory = re.sub(r"^~", "./~", os.path.relpath(directory, self._directory))
         return file.add(comment, member.name, "storage/posix", {"directory": directory, **options})
 
-    def _server_file(self, member: Member) -> SpecFile:
+    def server_file(self, member: Member) -> SpecFile:
         path = os.path.join(os.path.dirname(self.main.path), f"{self._stem}.{member.name}.vol")
         return SpecFile(path, f"Written by `volgraph init`. Run it on {member.host} with `volgraph serve`.", member)
 

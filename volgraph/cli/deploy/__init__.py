@@ -1,0 +1,12 @@
+"""Deployments: the directories that `init --deploy` writes, and `renew` maintains.
+
+    plan        the specs of a deployment, and the choices that they make
+    layout      the files of each host
+    authority   the certificate authority
+    units       the systemd units
+    install.sh  the script that installs one directory
+    renew       the command that issues certificates later
+
+No host has to be first. The first client that reaches every brick creates the mirror, as always. That cannot happen
+again on unmounted disks, because only the install script formats a brick, and no server starts without one.
+"""

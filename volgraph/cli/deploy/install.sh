@@ -1,0 +1,236 @@
+#!/bin/sh
+# Written by `volgraph init --deploy`.
+set -eu
+
+# SETTINGS
+
+usage() {
+    cat <<END
+usage: install.sh [--adopt | --new-disk] [[USER@]HOST]
+
+Install this directory in $home, and start its units: here, or on HOST through ssh.
+Run it again to load renewed certificates or an edited spec.
+
+  --adopt     take brick directories that have files, and start no keeper or mount yet
+  --new-disk  format the empty directories of bricks whose disks were replaced
+
+VOLGRAPH names the volgraph executable. DESTDIR is a prefix for /etc.
+END
+}
+
+say() { printf '%s\n' "$1"; }
+
+warn() { say "install.sh: warning: $1" >&2; }
+
+fail() { # FACT HINT...
+    say "install.sh: $1" >&2
+    shift
+    for hint; do say "hint: $hint" >&2; done
+    exit 1
+}
+
+quote() { printf "'%s'" "$(say "$1" | sed "s/'/'\\\\''/g")"; }
+
+has_files() {
+    [ -d "$1" ] || return 1
+    entries=$(ls -A "$1") || fail "cannot list $1"
+    [ -n "$entries" ] && [ "$entries" != lost+found ]
+}
+
+install_remotely() {
+    script='d=$(mktemp -d) || exit; trap "rm -rf \"$d\"" EXIT; tar -xmof - -C "$d" || exit'
+    script="$script"'; [ "$(id -u)" = 0 ] || set -- sudo; "$@" env'
+    script="$script VOLGRAPH=$(quote "${VOLGRAPH:-}") sh \"\$d/install.sh\" $option"
+    tar -cf - install.sh $files | ssh "$host" "sh -c $(quote "$script")"
+}
+
+find_volgraph() {
+    [ -z "${VOLGRAPH:-}" ] || [ -x "$VOLGRAPH" ] || fail "$VOLGRAPH is not executable"
+    for volgraph in "${VOLGRAPH:-}" "$(readlink "$etc/volgraph")" "$(command -v volgraph)" \
+        /opt/volgraph/bin/volgraph /usr/local/bin/volgraph ~/.local/bin/volgraph; do
+        if [ -f "$volgraph" ] && [ -x "$volgraph" ] && [ "$volgraph" != "$etc/volgraph" ]; then
+            case $volgraph in /*) return ;; *) fail "$volgraph is not an absolute path" ;; esac
+        fi
+    done
+    fail "volgraph is not installed on this host" "install it, or set VOLGRAPH to the path of its executable"
+}
+
+# --- files: $state has each one as it was last installed, which shows on which side it has changed since
+
+target_of() {
+    case $1 in *.service) say "$system/$1" ;; *) say "$etc/$1" ;; esac
+}
+
+is_edited() {
+    target=$(target_of "$1")
+    [ -e "$target" ] && ! cmp -s "$target" "$1" && ! cmp -s "$target" "$state/$1"
+}
+
+check_files() {
+    if [ -e "$etc/ca.pem" ] && ! cmp -s ca.pem "$etc/ca.pem"; then
+        fail "$etc belongs to another deployment" "to replace it, stop and remove its units, and move $etc away"
+    fi
+    for file in $files; do
+        if is_edited "$file" && ! cmp -s "$file" "$state/$file"; then
+            fail "$target has changes that $file would overwrite" "make the two equal, or move $target away"
+        fi
+    done
+    "$volgraph" check $specs >/dev/null || fail "nothing was installed"
+}
+
+put() { # MODE SOURCE TARGET
+    cmp -s "$2" "$3" && return
+    cat "$2" >"$3.installing"
+    chmod "$1" "$3.installing"
+    sync "$3.installing"
+    mv -f "$3.installing" "$3"
+}
+
+install_files() {
+    for file in $files; do
+        if is_edited "$file"; then
+            warn "keeping $target, which was edited on this host"
+            continue
+        fi
+        case $file in
+        *.service)
+            [ ! -e "$target" ] || cmp -s "$file" "$target" || warn "$file has changed, which needs a restart"
+            put 644 "$file" "$target"
+            ;;
+        *) put 600 "$file" "$target" ;;
+        esac
+        put 600 "$file" "$state/$file"
+    done
+    ln -sfn "$volgraph" "$etc/volgraph"
+}
+
+# --- bricks: each is formatted once, so that a later run cannot take an unmounted disk for a new one
+
+was_formatted() { ! $is_new || [ -e "$state/$3.$2.formatted" ]; }
+
+check_brick() {
+    if was_formatted "$@"; then
+        if [ "$option" = --new-disk ] && [ ! -d "$1/.glusterfs" ] && has_files "$1"; then
+            fail "$1 is not empty" "move its files away"
+        fi
+    elif has_files "$1"; then
+        if [ -d "$1/.glusterfs" ]; then
+            [ "$option" = --adopt ] || fail "$1 is already a brick" \
+                "if it belongs to this deployment, as after reinstalling the host, add --adopt" \
+                "to deploy an existing volume, give its spec to init --deploy, without members"
+        elif $is_tree; then
+            fail "$1 is not empty" "start a tree with empty directories, and copy the files into its mount"
+        elif [ "$option" != --adopt ]; then
+            fail "$1 is not empty" "to replicate its files, first install every host with --adopt"
+        fi
+    elif [ ! -d "$(dirname "$1")" ]; then
+        fail "$(dirname "$1") does not exist" "mount its disk, or run: mkdir -p $(quote "$1")"
+    fi
+}
+
+prepare_brick() {
+    if [ ! -d "$1/.glusterfs" ]; then
+        if was_formatted "$@" && [ "$option" != --new-disk ]; then
+            warn "$1 is not a brick, so it stays offline: mount its disk, or add --new-disk if it was replaced"
+            status=1
+            return
+        fi
+        [ -d "$1" ] || mkdir -m 755 "$1"
+        "$volgraph" stat --top "$2" "$3:/" >/dev/null # formats it, unless a disk in /etc/fstab is not mounted
+        say "formatted $1, on the file system at $(stat -L -c %m "$1")"
+        [ "$option" != --new-disk ] || say "hint: to fill it, follow: volgraph status $home/$spec"
+    fi
+    : >"$state/$3.$2.formatted"
+    disk=$(stat -L -c %m "$1")
+    if [ -n "$4" ] && [ "$disk" != / ]; then # systemd does not retry a unit whose disk was late
+        wants=$system/$(systemd-escape --path --suffix=mount "$disk").wants
+        (umask 022 && mkdir -p "$wants")
+        ln -sf "../$4" "$wants/$4"
+    fi
+}
+
+# --- the mount point: while the volume is not mounted, even root cannot write there
+
+is_mounted() { findmnt --mountpoint "$mount_point" >/dev/null; }
+
+check_mount_point() {
+    if is_mounted; then
+        [ -e "$state/mount-point" ] || fail "something is mounted at $mount_point" "unmount it"
+    elif has_files "$mount_point"; then
+        fail "the mount point $mount_point is not empty" "move its files away"
+    fi
+}
+
+protect_mount_point() {
+    is_mounted && return
+    (umask 022 && mkdir -p "$mount_point")
+    ( # a waiting unit may mount at any moment, and the volume's root must keep its mode
+        cd "$mount_point"
+        is_mounted && exit
+        [ "$(stat -c %a .)" = 0 ] || chmod 00000 . || true
+        chattr +i . || warn "root can write to $mount_point while it is not mounted, because chattr +i has failed"
+    )
+    : >"$state/mount-point"
+}
+
+# --- units
+
+start() { # UNIT [--no-block]
+    systemctl --quiet enable "$1"
+    if systemctl --quiet is-active "$1"; then
+        systemctl reload "$1" && say "reloaded $1" && return
+    else
+        systemctl restart "$@" && say "started $1${2:+ in the background}" && return
+    fi
+    warn "$1 has failed; run: journalctl -u $1"
+    status=1
+}
+
+start_units() {
+    systemctl daemon-reload
+    for unit in $servers; do start "$unit"; done
+    if [ "$option" != --adopt ]; then
+        for unit in $clients; do start "$unit" --no-block; done
+        return
+    fi
+    for unit in $clients; do systemctl --quiet disable --now "$unit"; done
+    say "hint: for a new volume, once all hosts are installed with --adopt, run: volgraph init --resume $home/$spec"
+    say "hint: then run install.sh again without --adopt"
+}
+
+option='' host='' status=0
+for word; do
+    case $word in
+    -h | --help) usage && exit ;;
+    --adopt | --new-disk) [ -z "$option" ] && option=$word ;;
+    '' | -*) false ;;
+    *) [ -z "$host" ] && host=$word ;;
+    esac || { usage >&2 && exit 2; }
+done
+CDPATH='' cd -- "$(dirname -- "$0")"
+for file in $files; do [ -r "$file" ] || fail "cannot read $file" "copy the whole directory"; done
+if [ -n "$host" ]; then
+    install_remotely
+    exit
+fi
+
+etc=${DESTDIR:-}$home system=${DESTDIR:-}/etc/systemd/system
+state=$etc/.installed
+[ -w "${DESTDIR:-/etc}" ] || fail "only root can install units" "use sudo, or add root@HOST to install there"
+for tool in systemctl findmnt cmp; do command -v $tool >/dev/null || fail "this host has no $tool"; done
+find_volgraph
+check_files
+each_brick check_brick
+[ -z "$mount_point" ] || check_mount_point
+
+umask 022
+mkdir -p "$system" "${etc%/*}"
+umask 077
+mkdir -p "$state"
+chmod 700 "$etc"
+install_files
+each_brick prepare_brick
+[ -z "$mount_point" ] || protect_mount_point
+sync "$state" "$etc"
+start_units
+exit $status

@@ -1,0 +1,212 @@
+"""The files of a deployment: `authority/`, `servers/HOST/` for each server, and `client/`."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shlex
+import shutil
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from importlib import resources
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from volgraph.graph._attrs import define, field
+from volgraph.graph.status import Remedy, refusal
+
+from ...text import quoted
+from ..common import UsageError, report
+from ..init_specs import SpecFile, operand
+from . import units
+from .plan import AUTHORITY, CLIENT, Plan, bricks_in, host_name, host_of, served_by, server_stem
+
+if TYPE_CHECKING:
+    from .authority import Authority
+
+AUTHORITY_DIRECTORY, SERVERS, SCRIPT = "authority", "servers", "install.sh"
+CERTIFICATE_DAYS = 730
+
+
+def require_cryptography() -> None:
+    if find_spec("cryptography") is None:
+        raise UsageError("certificates need the package cryptography", "run: pip install 'volgraph[cipher]'")
+
+
+@define
+class Bundle:
+    """The directory that one server, or each client, installs."""
+
+    volume: str
+    spec: str
+    """The file name of the clients' spec."""
+    is_new: bool
+    files: dict[str, bytes] = field(factory=dict)
+    mount: str = ""
+    is_tree: bool = False
+    _specs: list[str] = field(factory=list)
+    _bricks: list[tuple[str, str, str, str]] = field(factory=list)
+    """The arguments that the script's `each_brick` passes."""
+    _servers: list[str] = field(factory=list)
+    _clients: list[str] = field(factory=list)
+
+    def add_spec(self, file: SpecFile, unit: str = "") -> None:
+        name = os.path.basename(file.path)
+        self.files[name] = file.text().encode(errors="surrogateescape")
+        self._specs.append(name)
+        self._bricks += [(directory, brick, name, unit) for brick, directory in bricks_in(file).items()]
+
+    def add_servers(self, files: Sequence[SpecFile], authority: Authority, days: int) -> None:
+        """Add the servers of one host, and its certificate."""
+        from .authority import new_key
+
+        host, key = served_by(files[0]).host, new_key()
+        self.files[f"{AUTHORITY}.pem"] = authority.certificate
+        self.files[f"{server_stem(host)}.key"] = key
+        self.files[f"{server_stem(host)}.pem"] = authority.for_server(host, key, days)
+        for file in files:
+            unit, bricks = _serve_unit_name(self.volume, file), [*bricks_in(file).values()]
+            text = units.serve_unit(self.volume, os.path.basename(file.path), bricks, served_by(file).port)
+            self.files[unit] = text.encode()
+            self._servers.append(unit)
+            self.add_spec(file, unit)
+
+    def add_client(self, role: str, text: str) -> None:
+        """Add the unit of a keeper or a mount."""
+        unit = f"volgraph-{self.volume}-{role}.service"
+        self.files[unit] = text.encode()
+        self._clients.append(unit)
+
+    def contents(self) -> dict[str, bytes]:
+        variables = {
+            "home": units.home(self.volume),
+            "spec": self.spec,
+            "files": " ".join(self.files),
+            "specs": " ".join(self._specs),
+            "servers": " ".join(self._servers),
+            "clients": " ".join(self._clients),
+            "mount_point": self.mount,
+            "is_new": str(self.is_new).lower(),
+            "is_tree": str(self.is_tree).lower(),
+        }
+        lines = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
+        calls = [f'    "$1" {shlex.join(brick)}' for brick in self._bricks] or ["    :"]
+        settings = "\n".join([*lines, "each_brick() { # passes DIRECTORY NAME SPEC UNIT", *calls, "}"])
+        script = resources.files(__package__).joinpath(SCRIPT).read_text().replace("# SETTINGS", settings)
+        return {**self.files, SCRIPT: script.encode()}
+
+
+def _serve_unit_name(volume: str, file: SpecFile) -> str:
+    return f"volgraph-{volume}-serve-{served_by(file).name}.service"
+
+
+def _hosts(plan: Plan) -> list[str]:
+    return list(dict.fromkeys(served_by(file).host for file in plan.specs.servers))
+
+
+def _directories(plan: Plan) -> Iterator[tuple[str, dict[str, bytes]]]:
+    """Yield each directory with its files. Files of the same name are equal, so a server can also be a client."""
+    from .authority import Authority, new_key
+
+    authority, key = Authority.create(), new_key()
+    yield AUTHORITY_DIRECTORY, {f"{AUTHORITY}.pem": authority.certificate, f"{AUTHORITY}.key": authority.key}
+    credentials = {
+        f"{AUTHORITY}.pem": authority.certificate,
+        f"{CLIENT}.key": key,
+        f"{CLIENT}.pem": authority.for_client(CLIENT, key, CERTIFICATE_DAYS),
+    }
+    volume, main, servers, keepers = plan.volume, plan.specs.main, plan.specs.servers, plan.keepers
+    spec, after = os.path.basename(main.path), [_serve_unit_name(volume, file) for file in servers]
+    is_tree = any(file.has_mirror for file in servers)
+    for host in _hosts(plan):
+        bundle = Bundle(volume, spec, plan.is_new, is_tree=is_tree)
+        files = [file for file in servers if served_by(file).host == host]
+        bundle.add_servers(files, authority, CERTIFICATE_DAYS)
+        if host in keepers or any(file.of_type("protocol/client") for file in files):
+            bundle.files |= credentials
+        if host in keepers:
+            bundle.add_spec(main)
+            bundle.add_client("keep", units.keep_unit(volume, spec, after, scrubs=host == keepers[0]))
+        yield f"{SERVERS}/{host_name(host)}", bundle.contents()
+    bundle = Bundle(volume, spec, plan.is_new, credentials, plan.mount, is_tree)
+    bundle.add_spec(main)
+    bundle.add_client("mount", units.mount_unit(volume, spec, after, plan.mount))
+    if not keepers:
+        bundle.add_client("keep", units.keep_unit(volume, spec, after, scrubs=True))
+    yield CLIENT, bundle.contents()
+
+
+def check_new_directory(path: str) -> None:
+    if os.path.lexists(path):
+        raise refusal(errno.EEXIST, f"{path} exists, and is never overwritten", Remedy("choose another name"))
+
+
+def create_directory(path: Path, files: Mapping[str, bytes]) -> None:
+    """Create a private directory with all of the files, or nothing. Raise EEXIST if it exists."""
+    with ExitStack() as undo:
+        path.mkdir(0o700)
+        undo.callback(shutil.rmtree, path)
+        for name, data in files.items():
+            for parent in reversed(Path(name).parents):
+                (path / parent).mkdir(0o700, exist_ok=True)
+            replace_file(path / name, data)
+        undo.pop_all()
+
+
+def replace_file(path: Path, data: bytes) -> None:
+    """Write a private file atomically."""
+    fd, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
+    with ExitStack() as undo:
+        undo.callback(os.unlink, temporary)
+        with open(fd, "wb") as stream:
+            stream.write(data)
+            stream.flush()
+            os.fsync(fd)
+        os.chmod(temporary, 0o700 if path.name == SCRIPT else 0o600)
+        os.replace(temporary, path)
+        undo.pop_all()
+
+
+def write_deployment(plan: Plan, directory: str) -> None:
+    """Write the directory, and print the choices and the next steps."""
+    root = Path(directory)
+    files = {f"{place}/{name}": data for place, found in _directories(plan) for name, data in found.items()}
+    create_directory(root, files)
+    choices = [
+        f"TLS on both sides, with certificates until {expiry(CERTIFICATE_DAYS)}; `volgraph renew` extends them",
+        *plan.choices,
+        "servers run as root with reduced capabilities, and do not start without their disk",
+        f"a keeper heals from {', '.join(plan.keepers) or 'the client'}, with a scrub every {units.SCRUB_INTERVAL}",
+        f"clients mount the volume at {plan.mount}, for all users",
+    ]
+    print(f"wrote {quoted(directory)}, with these choices:", *choices, sep="\n  - ", flush=True)
+    for warning in plan.warnings:
+        report(f"warning: {warning}")
+    if not plan.is_new:
+        print("\nFirst stop the volume's present clients and servers, and disable their units.")
+    if any("url" in node.options for node in plan.specs.main.of_type("features/follow")):
+        print(f"\nOn each host, put the bucket's credentials in {units.home(plan.volume)}/environment, as NAME=VALUE.")
+    print("\nInstall volgraph on each host, then run these in any order:")
+    print(*install_commands(root, map(host_name, _hosts(plan))), sep="\n")
+    ports = sorted({served_by(file).port for file in plan.specs.servers})
+    print(f"\nAll hosts must reach the servers on TCP port {', '.join(map(str, ports))}.")
+    print(f"Keep {quoted(directory)} private, and on none of them: it has the authority's key.")
+
+
+def expiry(days: int) -> str:
+    return f"{datetime.now(UTC) + timedelta(days=days):%Y-%m-%d}"
+
+
+def install_commands(root: Path, servers: Iterable[str], client: bool = True) -> Iterator[str]:
+    """Yield the commands that install the directories of these names."""
+    for name in servers:
+        yield _install_command(root / SERVERS / name, host_of(name))
+    if client:
+        yield _install_command(root / CLIENT, "CLIENT")
+
+
+def _install_command(directory: Path, host: str) -> str:
+    return f"    sh {quoted(operand(str(directory / SCRIPT)))} {quoted(f'root@{host}')}"

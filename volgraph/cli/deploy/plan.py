@@ -1,0 +1,224 @@
+"""The specs of a deployment: those of plain `init`, with TLS and the safest rules that the volume can have."""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import PurePosixPath
+
+import attrs
+
+from volgraph.graph._attrs import define, field
+from volgraph.graph.status import Remedy, refusal
+from volgraph.volspec import load
+from volgraph.volspec.reading import YAML_SUFFIXES
+
+from ...opening import PORT, graph_of
+from ...text import quoted
+from ..common import UsageError
+from ..init_specs import REMOTE, STRICT, STRICT_MEMBERS_MIN, Member, SpecFile, Specs, parse_member, with_ports
+
+AUTHORITY, CLIENT = "ca", "client"
+"""The stems of their .pem and .key files. `CLIENT` is also the name in its certificate."""
+NAME = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
+"""What may become part of the name of a unit or a file, which therefore needs no quoting."""
+SPEC_SUFFIXES = (".vol", *YAML_SUFFIXES)
+MIRRORS = ("cluster/afr", "cluster/replicate")
+QUORUM_WAIT_SECONDS = 300
+MAJORITY_RULES = STRICT | {"strict-reads": "on", "laggard-timeout": "2"}
+PAIR_RULES = {"wait-for-peer": "on"}
+
+
+@define
+class Plan:
+    specs: Specs
+    mount: str
+    is_new: bool
+    """Whether the install scripts format the bricks."""
+    choices: list[str] = field(factory=list)
+    warnings: list[str] = field(factory=list)
+
+    @property
+    def volume(self) -> str:
+        return volume_name(self.specs.main.path)
+
+    @property
+    def keepers(self) -> list[str]:
+        """The servers that run a keeper. There are none if it needs a directory or a key of the client's.
+
+        An off-site server runs none either, so it gets no credentials for the volume.
+        """
+        main = self.specs.main
+        if bricks_in(main) or any(key.endswith("-file") for node in main.nodes for key in node.options):
+            return []
+        return list(dict.fromkeys(member.host for member in self.replicas))
+
+    @property
+    def replicas(self) -> list[Member]:
+        """The served members that are not below an off-site target."""
+        nodes = [node for file in (self.specs.main, *reversed(self.specs.servers)) for node in reversed(file.nodes)]
+        offsite = set[str]()
+        for node in nodes:  # parents first
+            offsite.update(node.children if node.name in offsite else [node.options.get("target", "")])
+        return [member for member in map(served_by, self.specs.servers) if member.name not in offsite]
+
+
+def volume_name(spec: str) -> str:
+    if not NAME.fullmatch(name := os.path.basename(spec)) or not name.endswith(SPEC_SUFFIXES):
+        raise UsageError(
+            f"{quoted(name)} cannot name a deployment and its systemd units",
+            "write NAME.vol or NAME.yaml, with up to 64 ASCII letters, digits, dots, dashes and underscores",
+        )
+    return os.path.splitext(name)[0]
+
+
+def served_by(file: SpecFile) -> Member:
+    assert file.served is not None
+    return file.served
+
+
+def bricks_in(file: SpecFile) -> dict[str, str]:
+    """Return the directory of each brick, by name."""
+    return {node.name: node.options["directory"] for node in file.of_type("storage/posix")}
+
+
+def host_name(host: str) -> str:
+    """Spell a host for use in a file name. scp and tar would misread the colons of an IPv6 address."""
+    return host.strip("[]").replace(":", "+")
+
+
+def host_of(name: str) -> str:
+    return name.replace("+", ":")
+
+
+def server_stem(host: str) -> str:
+    return f"server-{host_name(host)}"
+
+
+def make_plan(specs: Specs, mount: str | None, is_new: bool) -> Plan:
+    """Adapt the specs in place. Raise an error if they cannot be deployed."""
+    if not specs.servers:
+        raise UsageError("--deploy needs a member on a server", "write HOST:/DIR, or omit --deploy")
+    mount = f"/mnt/{volume_name(specs.main.path)}" if mount is None else mount
+    plan = Plan(specs, posixpath.normpath(mount), is_new)
+    _resolve_paths(specs.main)
+    for file in (specs.main, *specs.servers):
+        add_tls(file)
+    _check(plan)
+    plan.choices += _choose_rules(plan)
+    plan.warnings += _warnings(plan)
+    return plan
+
+
+def add_tls(file: SpecFile) -> None:
+    """Require TLS on every connection. The files are beside the spec, wherever that is."""
+    file.about = "Written by `volgraph init --deploy`. Keep it private. Do not rename volumes: bricks record names."
+    file.has_tls = True
+    for node in file.of_type("protocol/client", "protocol/server"):
+        stem = CLIENT if node.type == "protocol/client" else server_stem(served_by(file).host)
+        tls = {"enabled": "on", "own-cert": f"{stem}.pem", "private-key": f"{stem}.key", "ca-list": f"{AUTHORITY}.pem"}
+        node.options.update({f"transport.socket.ssl-{key}": value for key, value in tls.items()})
+        node.options.update({key: CLIENT for key in node.options if key.endswith(".ssl-allow")})
+
+
+def _path_options(file: SpecFile) -> list[tuple[dict[str, str], str]]:
+    return [(node.options, key) for node in file.nodes for key in node.options if key.endswith(("directory", "-file"))]
+
+
+def _resolve_paths(main: SpecFile) -> None:
+    for options, key in _path_options(main):
+        options[key] = os.path.abspath(os.path.join(os.path.dirname(main.path), os.path.expanduser(options[key])))
+
+
+def check_path(path: str) -> None:
+    if not path.isprintable() or not path.startswith("/") or not path.strip("/"):
+        raise UsageError(f"{quoted(path)} cannot be deployed", "write an absolute, printable path below /")
+
+
+def _check(plan: Plan) -> None:
+    check_path(plan.mount)
+    for file in (plan.specs.main, *plan.specs.servers):
+        for options, key in _path_options(file):
+            check_path(options[key])
+            path, mount = PurePosixPath(options[key]), PurePosixPath(plan.mount)
+            if path.is_relative_to(mount) or mount.is_relative_to(path):  # any server may be a client too
+                raise UsageError(f"the mount point {mount} overlaps {path}", "choose another one with --mount")
+    members = with_ports([*map(served_by, plan.specs.servers)])
+    if len({member.is_here for member in members}) > 1:
+        host = next(member.host for member in members if member.is_here)
+        raise UsageError(f"the other hosts cannot reach {host}", "write this machine's name or address")
+
+
+def _choose_rules(plan: Plan) -> Iterator[str]:
+    """Set the options of the top mirror, and yield an explanation of each choice."""
+    main = plan.specs.main
+    if not (mirrors := main.of_type(*MIRRORS)):
+        return
+    options, count = mirrors[-1].options, len(mirrors[-1].children)
+    if not plan.is_new:
+        yield "the existing mirror keeps its rules"
+    elif any(file.has_mirror for file in (main, *plan.specs.servers)):
+        yield "a tree keeps the default rules"
+    elif bricks_in(main):
+        yield "a mirror with a local member keeps its rules"
+    elif count >= STRICT_MEMBERS_MIN:
+        options.update(MAJORITY_RULES)
+        yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no read is stale"
+        yield f"laggard-timeout {options['laggard-timeout']}: calls continue without a server that stops replying"
+    elif count > 1:
+        options.update(PAIR_RULES)
+        yield "wait-for-peer: after a restart, a server serves alone only if it was the last one online"
+    wait = options.setdefault("quorum-wait", str(QUORUM_WAIT_SECONDS))
+    yield f"quorum-wait {wait}: without a quorum, calls wait that many seconds before they fail"
+
+
+def _warnings(plan: Plan) -> Iterator[str]:
+    main = plan.specs.main
+    for mirror in main.of_type(*MIRRORS)[-1:]:
+        if len(mirror.children) == 2 and mirror.options.get("quorum-type", "none") == "none":
+            yield "with two replicas, a network partition can still cause split-brain; three servers prevent that"
+    for host, count in Counter(member.host for member in plan.replicas).items():
+        if count > 1:
+            yield f"{host} has {count} bricks, which go offline together"
+    if bricks_in(main):
+        yield "the volume has a local member, so this machine must be its only client"
+    for options, key in _path_options(main):
+        if key.endswith("-file"):
+            yield f"{options[key]} is not copied: each client needs it at that path"
+
+
+# --- existing volumes -------------------------------------------------------------------------------------------------
+
+
+def existing_specs(path: str) -> Specs:
+    """Read a client's spec, and the specs of its servers, which are beside it under the names that `init` gave them."""
+    specs = Specs(path)
+    _read(specs, specs.main, ())
+    if specs.main.of_type("protocol/server"):
+        raise UsageError(f"{path} is the spec of a server", "name the spec that the clients use")
+    return specs
+
+
+def _read(specs: Specs, file: SpecFile, above: Sequence[str]) -> None:
+    spec = load(file.path)
+    graph_of(spec, serve=False)  # reports errors at their place in the operator's file
+    for name, volume in spec.volumes.items():
+        file.add("", name, volume.type.text, volume.option_map, *(word.text for word in volume.subvolumes))
+    for node in file.of_type("protocol/client"):
+        address = f"{node.options['remote-host']}:/"
+        taken = [*above, *(served_by(each).name for each in specs.servers)]
+        if not REMOTE.fullmatch(address) or not NAME.fullmatch(node.name) or node.name in taken:
+            raise UsageError(f"{file.path}: --deploy needs one host and a plain, unique name for {quoted(node.name)}")
+        member = parse_member(address)
+        port = member.port or int(node.options.get("remote-port", PORT))
+        node.options["remote-host"] = f"{member.host}:{port}"
+        server = specs.server_file(attrs.evolve(member, name=node.name, port=port))
+        if not os.path.exists(server.path):
+            copy = Remedy(f"copy it from {member.host} to {server.path}")
+            raise refusal(errno.ENOENT, f"the spec of the server of {node.name} is missing", copy)
+        _read(specs, server, [*above, node.name])
+        specs.servers.append(server)

@@ -1,0 +1,109 @@
+"""The systemd units of a deployment.
+
+No unit has a mount namespace of its own, as `PrivateTmp` or `ProtectSystem` would create: it would hide the control
+socket from other commands, and a mount from all other processes.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+
+from volgraph.graph.admin import STATE_DIRECTORY
+
+CAPABILITIES = "CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_FSETID CAP_MKNOD CAP_SETFCAP CAP_SYS_ADMIN"
+CONFINEMENT = (
+    "# A brick keeps owners and checks permissions only as uid 0. CAP_SYS_ADMIN is for its trusted.* xattrs.",
+    f"CapabilityBoundingSet={CAPABILITIES}",
+    "NoNewPrivileges=yes",
+    "RestrictNamespaces=yes",
+    "SystemCallFilter=~@mount @swap",
+    "SystemCallErrorNumber=EPERM",
+)
+PRIVILEGED_PORTS = range(1024)
+SCRUB_INTERVAL = "30d"
+REQUIRE_BRICK = (
+    f'test -d "$0/{STATE_DIRECTORY}" && exit;'
+    ' echo "$0 is not a brick: mount its disk, or run install.sh --new-disk if it was replaced"; exit 1'
+)
+
+
+def home(volume: str) -> str:
+    """Return the directory in which a deployment's specs and secrets are installed."""
+    return f"/etc/volgraph/{volume}"
+
+
+def serve_unit(volume: str, spec: str, bricks: Sequence[str], port: int) -> str:
+    path = posixpath.join(home(volume), spec)
+    service = [
+        "# Clients would take the empty mount points of all servers for a new volume.",
+        *(f"ExecStartPre={_command('/bin/sh', '-c', REQUIRE_BRICK, brick)}" for brick in bricks),
+        *_commands(volume, ["serve", path], path),
+        "Restart=always",
+        *CONFINEMENT,
+        *["CapabilityBoundingSet=CAP_NET_BIND_SERVICE"] * (port in PRIVILEGED_PORTS),
+    ]
+    return _unit(volume, f"server of {spec}", [f"RequiresMountsFor={_word(brick)}" for brick in bricks], service)
+
+
+def keep_unit(volume: str, spec: str, after: Sequence[str], scrubs: bool) -> str:
+    path, scrub = posixpath.join(home(volume), spec), ["--verify-every", SCRUB_INTERVAL] * scrubs
+    service = [*_commands(volume, ["keep", *scrub, path], path), "Restart=always", *CONFINEMENT]
+    return _unit(volume, f"keeper of {volume}", _stops_before(after), service)
+
+
+def mount_unit(volume: str, spec: str, after: Sequence[str], directory: str) -> str:
+    start = ["mount", "--allow-other", "--wait", "inf", posixpath.join(home(volume), spec), directory]
+    dependencies = [
+        *_stops_before(after),
+        f"RequiresMountsFor={_word(posixpath.dirname(directory))}",
+        "# With the default dependencies, the boot would not finish while the mount waits for its servers.",
+        "DefaultDependencies=no",
+        "After=basic.target",
+        "Conflicts=shutdown.target",
+        "Before=shutdown.target",
+    ]
+    service = [*_commands(volume, start, directory), "Restart=on-failure"]
+    return _unit(volume, f"mount of {volume}", dependencies, service)
+
+
+def _stops_before(units: Sequence[str]) -> list[str]:
+    return ["# Stop before any of these that run on this host.", f"After={' '.join(units)}"]
+
+
+def _commands(volume: str, start: Sequence[str], reloaded: str) -> list[str]:
+    program = f"{home(volume)}/volgraph"  # a symlink that the install script creates
+    return [f"ExecStart={_command(program, *start)}", f"ExecReload={_command(program, 'reload', reloaded)}"]
+
+
+def _unit(volume: str, description: str, dependencies: Sequence[str], service: Sequence[str]) -> str:
+    lines = [
+        "# Written by `volgraph init --deploy`. To change it, use `systemctl edit`.",
+        "[Unit]",
+        f"Description=volgraph {description}",
+        "Wants=network-online.target",
+        "After=network-online.target",
+        "StartLimitIntervalSec=0",
+        *dependencies,
+        "\n[Service]",
+        "Type=notify",
+        f"EnvironmentFile=-{home(volume)}/environment",
+        "TimeoutStartSec=infinity",
+        "RestartSec=2",
+        *service,
+        "\n[Install]",
+        "WantedBy=multi-user.target\n",
+    ]
+    return "\n".join(lines)
+
+
+def _word(text: str) -> str:
+    """Quote a printable word for a setting that expands specifiers."""
+    if re.fullmatch(r"[\w./-]+", text, re.ASCII):
+        return text
+    return '"' + re.sub(r'["\\]', r"\\\g<0>", text).replace("%", "%%") + '"'
+
+
+def _command(*argv: str) -> str:
+    return " ".join(_word(word).replace("$", "$$") for word in argv)
