@@ -15,6 +15,7 @@ In reading order:
     walk                        tree walks; reading the replicas below a node directly
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
+    profile, meter              calls and latency of each node; the wrappers that count them
     render, redaction           diagrams; hiding secrets
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     compat, in_full             released names and import paths

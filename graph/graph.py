@@ -11,6 +11,7 @@ import copy
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -200,18 +201,41 @@ def bind(node: Translator, entered: bool) -> None:
 
     `wrap_fops` is applied only once the graph is entered, because a node may have to inspect its disk for it.
     """
-    node._feature_source = None
+    node._feature_source = node._profile_meter = None
     for name in FOPS.keys() & node.__dict__.keys():
         del node.__dict__[name]
-    if len(node.children) == 1:
-        child = node.children[0]
-        for name in inherited_fops(type(node)):
-            node.__dict__[name] = getattr(child, name)
+    inherited = inherited_fops(type(node)) if len(node.children) == 1 else ()
+    is_wrapped = entered and bool(inherited) and bool(node._fop_interceptors or _wraps_fops(node))
+    for name in inherited:
+        node.__dict__[name] = getattr(node.children[0], name)
+    node._fop_links = tuple((name, _link(name, node.__dict__[name])) for name in inherited) if is_wrapped else ()
+    node.__dict__.update(node._fop_links)
     node.__dict__.update(checked_fops(node))
     if entered:
         for wrap in (fop_wrapper(node), *node._fop_interceptors):
             node.__dict__.update(wrap({name: getattr(node, name) for name in FOPS}))
     node.__dict__.update(hinted_lookup_wrapper(node))
+    node.__dict__.update({name: link.func for name, link in node._fop_links if node.__dict__[name] is link})
+
+
+def _wraps_fops(node: Translator) -> bool:
+    hooks = ("wrap_fops", "detours", "lookup_along")
+    return any(name in vars(node) or getattr(type(node), name) is not getattr(Translator, name) for name in hooks)
+
+
+def _link(name: str, fop: Callable[..., Any]) -> partial[Any]:
+    link = partial(fop)
+    vars(link)["__name__"] = name  # an attribute also keeps an enclosing `partial` from unwrapping this one
+    retarget(link, fop)  # `fop` may be a `partial` that was just unwrapped
+    return link
+
+
+def retarget(link: partial[Any], fop: Callable[..., Any]) -> None:
+    """Make a link call another function, so that a profile sees the calls of a wrapper that has kept the link.
+
+    A link is a `partial`, because that forwards a call without a Python frame.
+    """
+    link.__setstate__((fop, (), {}, vars(link)))  # type: ignore[attr-defined]
 
 
 def intercept(node: Translator, wrap: Callable[[FopTable], FopTable]) -> None:
@@ -267,6 +291,8 @@ class Graph(RetiredOptions):
     """Set during a reload, in which the nodes may be stopped."""
     reload_checks: list[Callable[[Graph], Awaitable[None]]] = field(factory=list, init=False, repr=False)
     """Each is called with the linked graph of the next spec, and raises OSError to refuse it."""
+    change_listeners: list[Callable[[], None]] = field(factory=list, init=False, repr=False)
+    """Each is called by `node_changed`, and so also after nodes were replaced."""
     _started: list[Translator] = field(factory=list, init=False)
     _top_reported: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
     _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
@@ -443,6 +469,8 @@ class Graph(RetiredOptions):
         """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""
         if self.top.state is not State.UNKNOWN:
             self._top_reported.resolve(None)
+        for listener in self.change_listeners:
+            listener()
         watchers = self._watchers.copy()
         self._watchers.clear()  # in place: subgraphs share the list
         for watcher in watchers:
@@ -503,7 +531,7 @@ class Graph(RetiredOptions):
 
     def share_changes_with(self, other: Graph) -> None:
         """Make this graph's `node_changed` wake the tasks that wait in the other one, too."""
-        self._watchers = other._watchers
+        self._watchers, self.change_listeners = other._watchers, other.change_listeners
 
     def regroup(self, top: Translator) -> Graph:
         """Before the start: return a graph of a new node whose children are from this one, which becomes unusable."""

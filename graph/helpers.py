@@ -307,8 +307,7 @@ def reporting_upwards(node: Translator, name: str, fop: Callable[..., Awaitable[
 def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """Subscribe `callback` to every change of the volume, except those made by `client`."""
     if not node._change_subscribers:
-        for name in REPORTED:
-            node.__dict__[name] = _reporting_changes(node, getattr(node, name), name)
+        _start_reporting(node)
     node._change_subscribers[callback] = client
     node.notify(ChangesWanted(node))
 
@@ -316,8 +315,30 @@ def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], Non
 def unsubscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None]) -> None:
     del node._change_subscribers[callback]
     if not node._change_subscribers:
-        for name in REPORTED:
-            node.__dict__[name] = node.__dict__[name].__wrapped__
+        _stop_reporting(node)
+
+
+@contextmanager
+def below_change_reports(node: Translator) -> Iterator[None]:
+    """Take off the wrappers of `subscribe_changes` while the node's fops are replaced. They must stay outermost."""
+    is_reporting = all(getattr(vars(node).get(name), "reports_for", None) is node for name in REPORTED)
+    if is_reporting:
+        _stop_reporting(node)
+    try:
+        yield
+    finally:
+        if is_reporting:
+            _start_reporting(node)
+
+
+def _start_reporting(node: Translator) -> None:
+    for name in REPORTED:
+        node.__dict__[name] = _reporting_changes(node, getattr(node, name), name)
+
+
+def _stop_reporting(node: Translator) -> None:
+    for name in REPORTED:
+        node.__dict__[name] = node.__dict__[name].__wrapped__
 
 
 def _reporting_changes(node: Translator, fop: Callable[..., Awaitable[R]], name: str) -> Callable[..., Awaitable[R]]:
@@ -339,7 +360,7 @@ def _reporting_changes(node: Translator, fop: Callable[..., Awaitable[R]], name:
             return _await_and_report(node, call.client, args, answer)
         return answer
 
-    reporting.__wrapped__ = fop  # type: ignore[attr-defined]
+    reporting.__wrapped__, reporting.reports_for = fop, node  # type: ignore[attr-defined]
     return reporting
 
 

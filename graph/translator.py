@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
+from functools import partial
 from reprlib import recursive_repr
 from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
@@ -179,6 +180,10 @@ class Translator(Fops, RetiredHooks):
     _repeated_reports: dict[object, Coroutine[Any, Any, None]] = attrs.field(init=False, factory=dict, repr=False)
     """The daemons that report cancelled changes to those subscribers, by the changed objects."""
     _fop_interceptors: tuple[Callable[[FopTable], FopTable], ...] = attrs.field(init=False, default=(), repr=False)
+    _fop_links: tuple[tuple[str, partial[Any]], ...] = attrs.field(init=False, default=(), repr=False)
+    """The child's fops that `wrap_fops` and the interceptors were given, by name. See `retarget`."""
+    _profile_meter: Callable[[Features], Features] | None = attrs.field(init=False, default=None, repr=False)
+    """The node's `Meter` while it is profiled."""
     _feature_source: _FeatureSource | None = attrs.field(init=False, default=None, repr=False)
     _graph: GraphServices | None = attrs.field(init=False, default=None, repr=False)
 
@@ -403,6 +408,8 @@ class Translator(Fops, RetiredHooks):
         features = self._declared_features()
         if self._feature_source is not None and self._feature_source.retired:
             features = with_retired_hooks(self, features, self._feature_source.retired)
+        if self._profile_meter is not None:
+            features = self._profile_meter(features)
         disabled = self._graph is not None and self._graph.options.disabled_features
         return features.without(*disabled) if disabled else features
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
     from volgraph.graph.healing import HealReport
     from volgraph.graph.healing import Progress as HealSteps
+    from volgraph.graph.profile import Profile
     from volgraph.graph.status.tree import NodeStatus
     from volgraph.volspec import Spec
 
@@ -371,6 +372,17 @@ class Volume(VolumeFiles):
         they are None. If another process owns the bricks, this is its reply to the last `probe()`.
         """
         return self.admin.snapshot()
+
+    def profile(self) -> Profile:
+        """Count calls, bytes, errors and latency for each node and fop: `with vol.profile() as profile`.
+
+        `print(profile)` shows the tree, and `profile.snapshot()` returns the numbers, during the block or after it.
+        Heals and other users of the graph count too. If another process owns the bricks, the profile has only this
+        process's calls to the owner; `volgraph top` shows the owner's nodes.
+        """
+        from volgraph.graph.profile import Profile
+
+        return Profile(self.graph)
 
     async def health(self, spec: str = "") -> Health:
         """Query every node, and return a verdict with suggested next steps.

@@ -167,6 +167,11 @@ def monotonic_here(clock: Clock) -> Callable[[], float]:
     return time.monotonic if type(loop).__module__ == "uvloop" else loop.time
 
 
+def stopwatch_here(clock: Clock) -> Callable[[], float]:
+    """Like `monotonic_here`, with the finest resolution. Only the differences of its values have a meaning."""
+    return time.perf_counter if type(clock) is Clock and _runs_in_real_time() else monotonic_here(clock)
+
+
 def boottime_here(clock: Clock) -> Callable[[], float]:
     """Like `monotonic_here`, but the time includes system suspend, during which a peer's timers keep running.
 

@@ -30,6 +30,8 @@ from .file import BufferedFile, FileSync, Layers, layers_above
 if TYPE_CHECKING:
     from anyio.from_thread import BlockingPortal
 
+    from volgraph.graph.profile import Profile
+
     from .watch import ChangesSync
 
 P = ParamSpec("P")
@@ -226,6 +228,22 @@ class VolumeSync(Unpicklable, Blocking):
             return self._wrapped.status()
 
         return self._wait(current)
+
+    @contextmanager
+    def profile(self) -> Iterator[Profile]:
+        """Like `Volume.profile`: `with vol.profile() as profile`. Any thread may read the profile."""
+
+        async def on_loop(switch: Callable[[], None]) -> None:
+            switch()
+
+        profile = self._wrapped.profile()
+        self._wait(on_loop, profile.start)
+        try:
+            yield profile
+        finally:
+            with ignoring(log, errno.ENOTCONN):
+                self._wait(on_loop, profile.stop)
+            profile.stop()  # if the volume was closed in the block, its loop has ended
 
     write_bytes = blocking(Volume.write_bytes)
     read_bytes = blocking(Volume.read_bytes)

@@ -91,7 +91,7 @@ class FileOps(Translator):
     @property
     def _not_open(self) -> Opened:
         """Placeholder state for an fd that was not opened through this unify."""
-        return Opened(Lease(self, held=False), self.readv)
+        return Opened(Lease(self, held=False))
 
     def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
         return at_loc(self.members, call, loc, wind)
@@ -145,10 +145,10 @@ class FileOps(Translator):
             state: Opened = fd.slots[self]
         except KeyError:
             state = self._not_open
-        if not state.lease.held:
+        lease = state.lease
+        if not lease.held:
             return self._read(call, fd, size, offset, flags)
-        read = state.readv
-        answer = read(call, fd, size, offset, flags)
+        answer = lease.place.readv(call, fd, size, offset, flags)
         if isinstance(answer, ReadyReply):
             return answer
         return self._counted_read(answer, call, fd, size, offset, flags)

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from volgraph.graph import (
     NULL_GFID,
     Call,
-    Data,
     Fd,
     Flock,
     Gfid,
@@ -353,8 +352,6 @@ class Opened:
 
     lease: Lease
     """Its `place` is the node on which the fd is open."""
-    readv: Callable[..., Awaitable[Data]]
-    """The bound `readv` of that node, cached to save an attribute lookup on every read."""
     flags: int = os.O_RDWR
     noted: bool = False
     """The file is already in `Members.written`, so the next write need not add it."""
@@ -369,7 +366,7 @@ def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) 
 
 def opened_under(members: Members, fd: Fd, flags: int, lease: Lease) -> None:
     members.open_files.setdefault(fd.gfid, set()).add(fd)
-    fd.slots[members.unify] = Opened(lease, lease.place.readv, flags)
+    fd.slots[members.unify] = Opened(lease, flags)
 
 
 def closed(members: Members, fd: Fd) -> None:
