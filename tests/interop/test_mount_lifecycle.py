@@ -122,7 +122,7 @@ def test_unmount_clears_killed_mount(base: Path) -> None:
         mount.process.kill()
         mount.process.wait()
         assert errno_of(os.listdir, mount.path) == errno.ENOTCONN
-        again = volgraph("mount", mount.spec, mount.path)
+        again = volgraph("mount", shutil.copy(mount.spec, base / "other.vol"), mount.path)
         assert again.returncode == 1
         assert f"volgraph unmount {mount.path}" in again.stderr
         assert volgraph("unmount", mount.path).returncode == 0
@@ -187,7 +187,8 @@ def test_mount_waits_for_server_that_starts_later(base: Path, free_tcp_port: int
     again = (base / "served.vol").read_text().replace("listen-port 0", f"listen-port {free_tcp_port}")
     (base / "served.vol").write_text(again)
     (base / "mirror.vol").write_text(late.format(workdir=base))
-    words = [*VOLGRAPH, "mount", "--background", "-o", "wait=60", str(base / "mirror.vol"), str(base / "mnt")]
+    options = (ROOT / "examples/mount/fstab").read_text().split()[-3]
+    words = [*VOLGRAPH, "mount", "--background", "-o", options, str(base / "mirror.vol"), str(base / "mnt")]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as mount:
         time.sleep(2)  # time to give up wrongly; the test does not depend on it
         assert mount.poll() is None

@@ -124,7 +124,7 @@ def start(args: argparse.Namespace) -> int:
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
     from ..daemon.daemon import log_state_changes
-    from ..daemon.reloads import accepting_reloads
+    from ..daemon.reloads import accepting_reloads, reloads_on_hangup
     from ..daemon.schedule import start_heal_triggers
     from ..fuse.mount import mounted
     from ..fuse.mountpoint import usable
@@ -133,14 +133,15 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     from .common import linked, one_volume, warn_if_new
 
     graph = one_volume(await linked(args, args.spec), args.spec)
-    usable(graph, args.directory)  # fail early, not after waiting for the volume
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
+    usable(graph, args.directory, source)  # fail early, not after waiting for the volume
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
 
     def start_daemons(current: Graph) -> None:
         start_heal_triggers(current)
         current.tasks.start_daemon(log_state_changes(current, SpecWords(args.spec, spec_options_of(args))))
 
+    is_service = args.background or reloads_on_hangup()  # without a terminal, nobody would see it crash
     with ExitStack() as last:
         async with volume_on(made_reloadable(graph), args.wait, args.spec) as volume:
             await warn_if_new(volume.graph, args.spec)
@@ -149,7 +150,6 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                 async with (
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,
                     accepting_reloads(volume.graph),
-                    anyio.create_task_group() as ends,
                 ):
                     last.enter_context(mount.sign.dup())  # hold the liveness socket until the volume is closed
                     if args.background:
@@ -158,9 +158,12 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                     advice = " (press Ctrl-C to unmount, or use --background)" if waits else ""
                     print(f"{args.spec} is mounted at {args.directory}{advice}", flush=True)
                     ready()
-                    ends.start_soon(_cancel_after, mount.unmounted, ends.cancel_scope)
-                    async for _ in signals:
-                        ends.cancel_scope.cancel()
+                    mount.leave_dead = is_service
+                    async with anyio.create_task_group() as ends:
+                        ends.start_soon(_cancel_after, mount.unmounted, ends.cancel_scope)
+                        async for _ in signals:
+                            ends.cancel_scope.cancel()
+                    mount.leave_dead = False
     return 0
 
 

@@ -37,7 +37,7 @@ def register(commands: Any) -> None:
 
 def unmount(args: argparse.Namespace) -> int:
     from ..fuse import mountpoint
-    from ..fuse.mountpoint import TYPE, mount_points, mounted_at, real_path, users_of
+    from ..fuse.mountpoint import TYPE, mounted_at, mounts_inside, real_path, users_of
     from ..fuse.status import is_dead, liveness_sockets
 
     place = real_path(args.directory)
@@ -55,30 +55,47 @@ def unmount(args: argparse.Namespace) -> int:
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        inside = (f"the mount at {each.directory}" for each in mount_points() if each.directory.startswith(f"{place}/"))
+        inside = (f"the mount at {each.directory}" for each in mounts_inside(place))
         users = ", ".join(islice(chain(inside, users_of(place)), USERS_SHOWN)) or "processes of other users"
         busy = OSError(errno.EBUSY, f"in use by {users}", args.directory)
         raise with_remedies(busy, [Remedy("stop using it first, or add --force")]) from None
+    mountpoint.remove_dead(place, point.source)  # the one that a restart has covered
     _wait_for_end(point, servers, args.directory)
     return 0
 
 
 def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> None:
     """Wait for the mount's process to exit, so that the next user finds the bricks unlocked and no change half done."""
+    if _have_ended(point, servers, SILENT_SECONDS):
+        return
+    process, cause, remedies = _why_running(point, servers)
+    report(f"unmounted; waiting for {process} to exit{cause}", remedies)
+    if not _have_ended(point, servers, SETTLING_SECONDS):
+        process, cause, remedies = _why_running(point, servers)
+        error = OSError(errno.ETIMEDOUT, f"unmounted, but {process} has not exited{cause}", directory)
+        raise with_remedies(error, remedies)
+
+
+def _why_running(point: MountPoint, servers: set[bytes]) -> tuple[str, str, list[Remedy]]:
+    """Return the name of the mount's process, a clause on the mounts that keep it running, and the remedies."""
+    from ..fuse.mountpoint import bind_mounts
+    from ..fuse.status import liveness_sockets
     from ..fuse.status import servers as still_serving
     from ..vfs.bricks import is_stopped
 
-    if _have_ended(point, servers, SILENT_SECONDS):
-        return
-    pids = still_serving(point, servers)
-    listed = " ".join(map(str, pids))
-    resume = [Remedy("if the process is suspended", ("kill", "-CONT", *map(str, pids)))]
-    report(
-        f"unmounted; waiting for the mount process (pid {listed}) to exit", resume if any(map(is_stopped, pids)) else ()
-    )
-    if not _have_ended(point, servers, SETTLING_SECONDS):
-        error = OSError(errno.ETIMEDOUT, f"unmounted, but the mount process (pid {listed}) has not exited", directory)
-        raise with_remedies(error, resume)
+    pids, places, remedies = still_serving(point, servers), [], []
+    if liveness_sockets(point) <= servers:  # otherwise a new mount has reused the device number
+        for pid, directory in islice(bind_mounts(point), USERS_SHOWN):
+            if pid == "self":
+                places.append(directory)
+                remedies.append(Remedy("", ("volgraph", "unmount", directory)))
+            else:
+                places.append(f"{directory} in the mount namespace of pid {pid}")
+                remedies.append(Remedy("stop that container or service; or, as root", ("umount", "-N", pid, directory)))
+    if any(map(is_stopped, pids)):
+        remedies.append(Remedy("if the process is suspended", ("kill", "-CONT", *map(str, pids))))
+    cause = f": the volume is still mounted at {', '.join(places)}" if places else ""
+    return f"the mount process (pid {' '.join(map(str, pids))})", cause, remedies
 
 
 def _have_ended(point: MountPoint, servers: set[bytes], within: float) -> bool:

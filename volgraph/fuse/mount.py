@@ -11,6 +11,7 @@ import errno
 import logging
 import logging.handlers
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -25,7 +26,7 @@ import anyio
 import anyio.to_thread
 
 from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged, ReplyFuture
-from volgraph.graph._attrs import frozen
+from volgraph.graph._attrs import define
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
@@ -36,7 +37,18 @@ from ..text import SpecWords
 from . import CACHE_SECONDS, abi, watchdog
 from .channel import Device
 from .inodes import Node, Place
-from .mountpoint import TYPE, MountPoint, mount, mounted_at, open_abort_file, refuse_overlaps, unmount, usable
+from .mountpoint import (
+    TYPE,
+    MountPoint,
+    is_disconnected,
+    mount_or_replace,
+    mounted_at,
+    open_abort_file,
+    real_path,
+    refuse_overlaps,
+    remove_dead,
+    unmount,
+)
 from .session import Session
 from .status import liveness_socket
 
@@ -216,13 +228,15 @@ CLOSING_SECONDS = 5.0
 """How long applications may keep using their open files after the mount point is detached."""
 
 
-@frozen
+@define(eq=False)
 class Mount:
     point: MountPoint
     unmounted: Awaitable[None]
     """Completes when the directory is unmounted externally."""
     sign: socket.socket
     """The liveness socket. `volgraph unmount` waits until it and all its duplicates are closed."""
+    leave_dead: bool = False
+    """Whether to leave a dead mount at the end, as a killed process does, instead of exposing the bare directory."""
 
 
 @asynccontextmanager
@@ -243,13 +257,15 @@ async def mounted(
     such as `--set`. `cache` is the number of seconds for which the kernel may cache directory entries and attributes.
     `allow_other` admits all users, each with their own permissions. `flags` are keys of `mountpoint.FLAGS`, such as
     `noexec`, or `nocto`.
+
+    A dead mount of the same `source` is replaced.
     """
     if not cache >= 0:  # also rejects NaN
         raise OSError(errno.EINVAL, f"cache={cache} is not a number of seconds: write 0 or more")
-    place = usable(graph, directory)
+    place = real_path(directory)
     all_flags = frozenset((*flags, "ro") if read_only else flags)
     session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
-    file = mount(place, source, all_flags - {"nocto"}, allow_other=allow_other)
+    file = mount_or_replace(graph, directory, source, all_flags - {"nocto"}, allow_other=allow_other)
     drop_on_fork(file)  # if a child inherited it, the kernel would wait for replies after this process exits
     _disable_vfork()
     check = partial(anyio.to_thread.run_sync, partial(refuse_overlaps, place, directory))  # it may access the mount
@@ -259,19 +275,22 @@ async def mounted(
         device = Device(session, file)
         device.start()
         with liveness_socket(point) as sign, ExitStack() as watching:
-            outdated = Invalidator(device)
+            outdated, mount = Invalidator(device), Mount(point, device.ended, sign)
             try:
                 await device.ready
                 try:
                     await _start_watchdog(point, file, watching)
                 except OSError as error:
                     log.warning("%s: the mount has no watchdog, and may hang if it is killed: %s", directory, error)
-                yield Mount(point, device.ended, sign)
+                yield mount
             finally:
                 with anyio.CancelScope(shield=True):
-                    await _ensure_unmounted(device, point)
+                    if not mount.leave_dead:
+                        await _ensure_unmounted(device, point)
                     await outdated.stop()
                     await device.stop()
+            with anyio.CancelScope(shield=True), best_effort(log):  # not after a failure
+                await anyio.to_thread.run_sync(remove_dead, place, source)
     finally:
         graph.reload_checks.remove(check)
         unregister_socket(file)
@@ -319,6 +338,10 @@ async def _ensure_unmounted(device: Device, point: MountPoint) -> None:
     """
     if mounted_at(point.directory) != point:
         return
+    errors = select.poll()
+    errors.register(device.file, select.POLLERR)
+    if errors.poll(0) and not await anyio.to_thread.run_sync(is_disconnected, point.directory):
+        return  # this connection has ended, and a new mount has reused its device number
     with best_effort(log):
         await anyio.to_thread.run_sync(lambda: unmount(point.directory, detach=True))
     with anyio.move_on_after(CLOSING_SECONDS) as limit:

@@ -13,12 +13,15 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
+import time
 from collections.abc import Iterator, Set
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
 
 from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.mounts import unescaped
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import refusal, with_remedies
@@ -39,9 +42,9 @@ class MountPoint:
     source: str
 
 
-def mount_points() -> Iterator[MountPoint]:
-    """Yield the mounts that are visible to this process, in the order in which they were mounted."""
-    with open("/proc/self/mountinfo", "rb") as table:
+def mount_points(pid: str = "self") -> Iterator[MountPoint]:
+    """Yield the mounts that are visible to a process, in the order in which they were mounted."""
+    with open(f"/proc/{pid}/mountinfo", "rb") as table:
         for line in table:
             left, _, right = line.partition(b" - ")
             kind, source, *_ = right.split(b" ")
@@ -56,6 +59,10 @@ def mounted_at(directory: str) -> MountPoint | None:
         if point.directory == directory:
             found = point
     return found
+
+
+def mounts_inside(directory: str) -> list[MountPoint]:
+    return [point for point in mount_points() if point.directory.startswith(f"{directory}/")]
 
 
 def is_mount(directory: str) -> bool:
@@ -204,6 +211,117 @@ def _call(name: str, *args: object) -> None:
         raise OSError(code, os.strerror(code))
 
 
+# --- dead mounts ------------------------------------------------------------------------------------------------------
+# A dead mount fails every call, and so keeps applications from writing to the bare directory below it.
+
+PROBE_KEY = "system.volgraph"
+"""An xattr that the kernel passes on without a permission check, and that every release refuses without a fop."""
+PROBE_SECONDS = 2.0
+LOCK_SECONDS = 5.0
+
+
+def query_xattr(directory: str, name: str) -> Future[bytes]:
+    """Start to read an xattr of a mount point.
+
+    If the mount process is suspended, only SIGKILL interrupts a call that waits for it. The call therefore runs in a
+    daemon thread, which does not prevent this process from exiting.
+    """
+    reply: Future[bytes] = Future()
+
+    def wait() -> None:
+        try:
+            reply.set_result(os.getxattr(directory, name))
+        except OSError as error:
+            reply.set_exception(error)
+
+    threading.Thread(target=wait, daemon=True).start()
+    return reply
+
+
+def is_disconnected(directory: str) -> bool:
+    """Return whether the volgraph mount at a directory has certainly lost its process.
+
+    A stat cannot show that: it may be served from the cache, and also fails with ENOTCONN if the volume is down.
+    """
+    try:
+        query_xattr(directory, PROBE_KEY).result(PROBE_SECONDS)
+    except OSError as error:  # including the timeout
+        return error.errno in (errno.ENOTCONN, errno.ECONNABORTED)
+    return False
+
+
+def _is_replaceable(place: str, source: str | None) -> bool:
+    """Return whether the topmost mount at `place` is a dead one of `source`, with no other mount inside it."""
+    point = mounted_at(place)
+    if point is None or (point.type, point.source) != (TYPE, source):
+        return False
+    return not mounts_inside(place) and is_disconnected(place)
+
+
+def mount_or_replace(graph: Graph, directory: str, source: str, flags: Set[str], *, allow_other: bool) -> int:
+    """Like `mount`, but check that the directory is `usable`, and replace a dead mount of the same source.
+
+    Root mounts on top of the lowest dead mount, which stays until `remove_dead`.
+    """
+    with _locked(real_path(directory)):
+        place = usable(graph, directory, source)
+        while _has_two_volumes(place) and _is_replaceable(place, source):
+            unmount(place, detach=True)
+            usable(graph, directory, source)
+        if os.geteuid() and _is_replaceable(place, source):
+            return _replaced_by_fusermount(place, source, flags, allow_other)
+        return mount(place, source, flags, allow_other=allow_other)
+
+
+def _has_two_volumes(place: str) -> bool:
+    return [point.type for point in mount_points() if point.directory == place][-2:] == [TYPE, TYPE]
+
+
+def _replaced_by_fusermount(place: str, source: str, flags: Set[str], allow_other: bool) -> int:
+    """Unmount, then mount. fusermount3 mounts only on a directory that the user can write, so there is a short gap."""
+    trial = tempfile.mkdtemp()  # if mounting is going to fail, the dead mount must stay
+    try:
+        os.close(mount(trial, source, flags - {"nosymfollow"}, allow_other=allow_other))
+        unmount(trial, detach=True)
+    finally:
+        os.rmdir(trial)
+    unmount(place, detach=True)
+    with os.scandir(place) as bare:  # opened now, and read when the mount covers it
+        file = mount(place, source, flags, allow_other=allow_other)
+        if hidden := next(bare, None):
+            log.warning("%s is outside the volume, and the mount hides it\nhint: unmount, and move it", hidden.path)
+    return file
+
+
+def remove_dead(place: str, source: str) -> None:
+    """Unmount the dead mounts of `source` that are topmost at `place`."""
+    if is_mount(place):
+        with _locked(place):
+            while _is_replaceable(place, source):
+                unmount(place, detach=True)
+
+
+@contextmanager
+def _locked(place: str) -> Iterator[None]:
+    """Keep other volgraph processes from mounting at `place` between a check and the call that relies on it.
+
+    The lock is on the parent directory. Any user can hold that, so the block runs without it after `LOCK_SECONDS`.
+    """
+    import fcntl  # not on every platform
+
+    with ExitStack() as stack:
+        with best_effort(log):
+            parent = os.open(os.path.dirname(place), os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, parent)
+            until = time.monotonic() + LOCK_SECONDS
+            while time.monotonic() < until:
+                with suppress(BlockingIOError):
+                    fcntl.flock(parent, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.01)
+        yield
+
+
 # --- validation -------------------------------------------------------------------------------------------------------
 
 
@@ -211,17 +329,19 @@ USE_EMPTY_DIRECTORY = Remedy("mount on an empty directory")
 USE_OTHER_DIRECTORY = Remedy("mount on a directory apart from the bricks")
 
 
-def usable(graph: Graph, directory: str) -> str:
+def usable(graph: Graph, directory: str, source: str | None = None) -> str:
     """Check that a volume can be mounted at `directory`, and return its real path. The graph need not be open.
 
-    Raise ENOENT, ENOTDIR, ENOTEMPTY, EBUSY or EINVAL if it cannot.
+    Raise ENOENT, ENOTDIR, ENOTEMPTY, EBUSY or EINVAL if it cannot. A dead mount of `source` is no obstacle.
     """
     place = real_path(directory)
+    refuse_overlaps(place, directory, graph)
+    if _is_replaceable(place, source):
+        return place
     there = mounted_at(place)
     if there is not None and there.type == TYPE:
         remedy = Remedy("", ("volgraph", "unmount", directory))
         raise _unusable(errno.EBUSY, directory, f"{there.source} is mounted here", remedy)
-    refuse_overlaps(place, directory, graph)
     if not os.path.lexists(place):
         raise _unusable(errno.ENOENT, directory, "no such directory", Remedy("", ("mkdir", directory)))
     if not os.path.isdir(place):
@@ -257,6 +377,22 @@ def users_of(directory: str) -> Iterator[str]:
             if any(f"{_link(each)}/".startswith(inside) for each in links):
                 with open(f"/proc/{process}/comm") as name:
                     yield f"{name.read().strip()} (pid {process})"
+
+
+def bind_mounts(point: MountPoint) -> Iterator[tuple[str, str]]:
+    """Yield a pid and the directory for each mount of a file system, in all namespaces that this user can see.
+
+    The pid is "self" for the namespace of this process.
+    """
+    seen = set[bytes]()
+    for process in ("self", *sorted(filter(str.isdecimal, os.listdir("/proc")), key=int)):
+        with best_effort(log), open(f"/proc/{process}/mountinfo", "rb") as table:
+            view = table.readline()  # mount IDs are unique, and unlike `ns/mnt`, any user may read them
+            if view not in seen:
+                seen.add(view)
+                for each in mount_points(process):
+                    if (each.device, each.type, each.source) == (point.device, point.type, point.source):
+                        yield process, each.directory
 
 
 def _link(path: str) -> str:

@@ -13,9 +13,7 @@ import json
 import os
 import secrets
 import socket
-import threading
 import zlib
-from concurrent.futures import Future
 
 import anyio
 
@@ -27,7 +25,7 @@ from volgraph.graph.status.text import with_remedies
 from ..admin import admin_of
 from ..admin.health import Health, judge
 from ..vfs.bricks import is_stopped
-from .mountpoint import MountPoint, mounted_at, real_path
+from .mountpoint import MountPoint, is_disconnected, mounted_at, query_xattr, real_path
 
 # --- liveness sockets -------------------------------------------------------------------------------------------------
 
@@ -65,17 +63,8 @@ def servers(point: MountPoint, among: set[bytes] | None = None) -> list[int]:
 
 
 def is_dead(point: MountPoint) -> bool:
-    """Return whether the mount's server was killed.
-
-    The directory is accessed only if there is no liveness socket, in which case the call returns immediately.
-    """
-    if liveness_sockets(point):
-        return False
-    try:
-        os.lstat(point.directory)
-    except OSError as error:
-        return error.errno in (errno.ENOTCONN, errno.ECONNABORTED)
-    return False
+    """Return whether the mount's server was killed. The directory is accessed only if there is no liveness socket."""
+    return not liveness_sockets(point) and is_disconnected(point.directory)
 
 
 def _liveness_prefix(point: MountPoint) -> str:
@@ -105,23 +94,10 @@ async def packed_health(graph: Graph, spec: SpecWords, size: int) -> bytes:
 
 
 async def ask(directory: str) -> Health:
-    """Return the health of the volume mounted at `directory`. Raise ETIMEDOUT, ENOTCONN or EACCES.
-
-    If the mount process is suspended, only SIGKILL interrupts a call that waits for it. The call therefore runs in a
-    daemon thread, which does not prevent this process from exiting.
-    """
-    reply: Future[bytes] = Future()
-
-    def wait() -> None:
-        try:
-            reply.set_result(os.getxattr(directory, KEY))
-        except OSError as error:
-            reply.set_exception(error)
-
-    threading.Thread(target=wait, daemon=True).start()
+    """Return the health of the volume mounted at `directory`. Raise ETIMEDOUT, ENOTCONN or EACCES."""
     try:
         with anyio.fail_after(REPLY_SECONDS):
-            packed: bytes = await asyncio.wrap_future(reply)
+            packed: bytes = await asyncio.wrap_future(query_xattr(directory, KEY))
         return Health.from_json(json.loads(zlib.decompress(packed)))
     except TimeoutError:
         error = OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT), directory)
