@@ -159,10 +159,11 @@ async def monitored(plan: Plan, seams: Seams) -> AsyncIterator[Monitor]:
         if plan.http is None:
             yield Monitor()
             return
-        from .web import HealthPage, HttpServer
+        from .httpd import HttpServer
+        from .web import HealthPage
 
         page = HealthPage(plan.spec)
-        server = HttpServer(seams, tasks, *plan.http, page.pages)
+        server = HttpServer(seams, tasks, *plan.http, page.pages, any_host=("/metrics",))
         stack.enter_context(events_sent_to(page))
         await server.start()
         stack.callback(server.stop)

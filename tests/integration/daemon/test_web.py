@@ -24,7 +24,7 @@ from tests.support.daemon.kept_mirror import PLAN
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import kept
-from volgraph.daemon.web import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX
+from volgraph.daemon.httpd import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import OUT_OF_BAND
@@ -180,7 +180,9 @@ async def test_page_suggests_heal_only_without_self_heal_daemon(self_heals: bool
         ("/?x", "HEAD", "LocalHost:80", 200),
         ("/", "GET", "localhost.evil.example", 421),
         ("/health.json", "GET", "evil.example:80", 421),
-        ("/metrics", "GET", "127.0.0.1.evil.example", 421),
+        ("/profile.json", "GET", "127.0.0.1.evil.example", 421),
+        ("/metrics", "GET", "storage1:9100", 200),
+        ("/metrics/../health.json", "GET", "storage1", 421),
         ("/", "GET", "", 421),
         ("/", "POST", "localhost", 405),
         ("/../keep.py", "GET", "localhost", 404),
@@ -231,10 +233,10 @@ async def exchange(url: str, request: bytes) -> tuple[bytes, bytes]:
     [
         (b"GET /metrics HTTP/1.1\r\nHost: localhost", 200),
         (b"GET /metrics HTTP/1.0", 200),
-        (b"GET /metrics HTTP/1.0\r\nHost: evil.example", 421),
-        (b"GET http://localhost:80/metrics?x HTTP/1.1\r\nHost: other.example", 200),
+        (b"GET /health.json HTTP/1.0\r\nHost: evil.example", 421),
+        (b"GET http://localhost:80/health.json?x HTTP/1.1\r\nHost: other.example", 200),
         (b"GET HTTP://[::1] HTTP/1.0", 200),
-        (b"GET http://evil.example/metrics HTTP/1.1\r\nHost: localhost", 421),
+        (b"GET http://evil.example/health.json HTTP/1.1\r\nHost: localhost", 421),
         (b"GET http://[/ HTTP/1.0", 400),
         (b"GET metrics HTTP/1.0", 400),
         (b"DELETE / HTTP/1.0", 405),
