@@ -52,6 +52,7 @@ GROUPS = {
     },
     "check and repair": {
         "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),
+        "top": Command("top", "show the live traffic and latency of a mount, keeper or server"),
         "heal": Command("heal", "bring every replica of a mirror up to date"),
         "scrub": Command("heal", "compare all files of all replicas, and repair what differs"),
         "resolve": Command("heal", "choose the version that wins a conflict"),

@@ -87,9 +87,13 @@ def add_daemon_options(parser: argparse.ArgumentParser) -> None:
         metavar="SIZE",
         help="with --verify-every: compare at most SIZE per second, such as 20MB",
     )
+    add_http_option(parser)
+
+
+def add_http_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--http",
-        type=_http_address,
+        type=http_address,
         metavar="[HOST:]PORT",
         help="serve a status page, /health.json and /metrics (for Prometheus); HOST defaults to 127.0.0.1",
     )
@@ -204,7 +208,8 @@ async def keeping(args: argparse.Namespace, graph: Graph, monitor: Monitor | Non
             monitor = await stack.enter_async_context(monitored(_plan(args), graph.seams))
         async with owned(graph, getattr(args, "wait", WAIT_SECONDS)):
             _announce(monitor)
-            async with kept(graph, _plan(args), monitor), accepting_reloads(graph):
+            role = "server" if is_server(graph.top) else "keeper"
+            async with kept(graph, _plan(args), monitor), accepting_reloads(graph, role):
                 yield
 
 
@@ -240,7 +245,7 @@ def _interval(text: str) -> float:
     return _time(text)
 
 
-def _http_address(text: str) -> tuple[str, int]:
+def http_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not port.isascii() or not port.isdecimal() or int(port) > 65535:
         raise argparse.ArgumentTypeError(f"{text!r}: expected a port, such as 8080, or 127.0.0.1:8080")

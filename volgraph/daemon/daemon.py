@@ -1,6 +1,6 @@
 """The daemon tasks of an open graph: healing, state events, systemd notifications and idle shutdown.
 
-`monitored` and `kept` run the tasks that a `Plan` selects. Mounts also use the state events.
+`monitored` and `kept` run the tasks that a `Plan` selects. A mount runs fewer of them, with `start_mount_tasks`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import math
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from volgraph.graph import Graph, Seams, State, Translator
@@ -25,7 +25,7 @@ from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
 from ..text import SpecWords
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
-from .schedule import ScrubSchedule, healers_of
+from .schedule import ScrubSchedule, healers_of, start_heal_triggers
 
 if TYPE_CHECKING:
     from .web import HealthPage
@@ -146,6 +146,10 @@ class Monitor:
     url: str = ""
     page: HealthPage | None = None
 
+    def profiling(self, graph: Graph) -> AbstractContextManager[None]:
+        """Return a context in which a running graph is profiled, if there is a page to show that."""
+        return nullcontext() if self.page is None else self.page.profiling(graph)
+
 
 @asynccontextmanager
 async def monitored(plan: Plan, seams: Seams) -> AsyncIterator[Monitor]:
@@ -186,6 +190,7 @@ async def kept(graph: Graph, plan: Plan, monitor: Monitor | None = None) -> Asyn
 
     async with AsyncExitStack() as stack:
         running = await stack.enter_async_context(monitored(plan, graph.seams)) if monitor is None else monitor
+        stack.enter_context(running.profiling(graph))
         graph.each_generation(start)
         try:
             yield running.url
@@ -197,13 +202,29 @@ async def kept(graph: Graph, plan: Plan, monitor: Monitor | None = None) -> Asyn
 def _start_tasks(graph: Graph, plan: Plan, manager: ServiceManager, monitor: Monitor) -> HealReporter:
     """Start the tasks that belong to the nodes of a graph."""
     healers = healers_of(graph)
-    heals = HealReporter(graph, plan.spec, healers)
-    graph.tasks.start_daemon(heals.run())
+    heals = _start_reports(graph, plan.spec, healers, monitor)
     graph.tasks.start_daemon(_keep(graph, plan, manager, healers, heals))
+    return heals
+
+
+def start_mount_tasks(spec: SpecWords, monitor: Monitor, graph: Graph) -> None:
+    """Start the tasks that belong to the nodes of a mounted graph. Heals are reported only for a status page."""
+    healers = start_heal_triggers(graph)
+    if monitor.page is not None:
+        _start_reports(graph, spec, healers, monitor)
+    graph.tasks.start_daemon(log_state_changes(graph, spec))
+
+
+def _start_reports(
+    graph: Graph, spec: SpecWords, healers: Mapping[Translator, SelfHealing], monitor: Monitor
+) -> HealReporter:
+    """Log the heals of a graph as events, and show it on the status page."""
+    heals = HealReporter(graph, spec, healers)
+    graph.tasks.start_daemon(heals.run())
     if monitor.page is not None:
         from .web import GraphSource
 
-        monitor.page.source = GraphSource(graph, plan.spec, heals)
+        monitor.page.source = GraphSource(graph, spec, heals)
     return heals
 
 

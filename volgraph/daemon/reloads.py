@@ -3,6 +3,9 @@
 The control socket does not serve for this: a volume without local bricks has none, and an edited spec may name other
 bricks. So each process listens on an abstract socket that is named after its spec file, and is listed in
 /proc/net/unix. A request and its reply are one line of JSON each. No request carries a spec: the process reads its own.
+
+`volgraph top` uses the same socket. It repeats the request `profile` on one connection, and gets the totals since the
+first. The profile ends with that connection, and so also if `top` is killed.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import secrets
 import signal
 import socket
 import struct
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import Any
 
@@ -43,8 +46,13 @@ from ..vfs.bricks import is_stopped, why_unresponsive
 log = get_logger()
 
 PREFIX = "volgraph-reload"
-NAME = re.compile(rf"@({PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+)$".encode(), re.MULTILINE)
-"""A socket's name: the pid, the two keys of the spec, and a random part."""
+NAME = re.compile(
+    rf" 00010000 0001 01 +\d+ @({PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+)$".encode(), re.MULTILINE
+)
+"""A listening socket in /proc/net/unix. Its name has the pid, the two keys of the spec, and a random part.
+
+A connection is listed under its listener's name, even after a reload has replaced that, but with other flags.
+"""
 LINE_BYTES_MAX = 8 * FILE_SIZE_MAX
 QUERY_SECONDS = 15.0
 CREDENTIALS = struct.Struct("iII")
@@ -70,6 +78,13 @@ def _peer_uid(writer: asyncio.StreamWriter) -> int:
     return int(CREDENTIALS.unpack(packed)[1])
 
 
+async def _send(writer: asyncio.StreamWriter, message: object) -> None:
+    if writer.is_closing():  # uvloop would raise RuntimeError
+        raise OSError(errno.EPIPE, os.strerror(errno.EPIPE))
+    writer.write(json.dumps(message).encode() + b"\n")
+    await writer.drain()
+
+
 def _is_trusted(uid: int) -> bool:
     return uid in (0, os.geteuid())
 
@@ -92,12 +107,15 @@ def ignore_hangups() -> None:
 
 
 @asynccontextmanager
-async def accepting_reloads(graph: Graph) -> AsyncIterator[None]:
-    """Reload a running graph on request and on SIGHUP. This does nothing if its spec cannot be read again."""
+async def accepting_reloads(graph: Graph, role: str = "process") -> AsyncIterator[None]:
+    """Reload a running graph on request and on SIGHUP. This does nothing if its spec cannot be read again.
+
+    `role` is what `volgraph top` calls this process.
+    """
     if graph.origin is None or not graph.origin.source:
         yield
         return
-    reloader, on_hangup = Reloader(graph), reloads_on_hangup()
+    reloader, on_hangup = Reloader(graph, role), reloads_on_hangup()
     await reloader.listen()
     await reloader.log_edit()
     if on_hangup:
@@ -106,6 +124,7 @@ async def accepting_reloads(graph: Graph) -> AsyncIterator[None]:
         yield
     finally:
         reloader.close()
+        reloader.end_profiles()
         if on_hangup:
             ignore_hangups()
 
@@ -113,8 +132,9 @@ async def accepting_reloads(graph: Graph) -> AsyncIterator[None]:
 class Reloader:
     """Serves the reload socket of one graph."""
 
-    def __init__(self, graph: Graph) -> None:
-        self._graph = graph
+    def __init__(self, graph: Graph, role: str) -> None:
+        self._graph, self._role = graph, role
+        self._watchers: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
 
     @property
@@ -138,8 +158,30 @@ class Reloader:
             if _is_trusted(_peer_uid(writer)):
                 with anyio.fail_after(QUERY_SECONDS):
                     request = json.loads(await reader.readline())
-                writer.write(json.dumps(await self._reply(request)).encode() + b"\n")
-                await writer.drain()
+                if request["request"] == "profile":
+                    await self._serve_profile(reader, writer)
+                else:
+                    await _send(writer, await self._reply(request))
+
+    async def _serve_profile(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from volgraph.graph.profile import Profile
+
+        from .traffic import Traffic
+
+        self._watchers.add(writer)
+        try:
+            with Profile(self._graph) as profile:
+                while self._server is not None:
+                    traffic = Traffic.of(self._graph, profile.snapshot())
+                    await _send(writer, {"role": self._role, "traffic": traffic.to_json()})
+                    if not await reader.readline():
+                        break
+        finally:
+            self._watchers.remove(writer)
+
+    def end_profiles(self) -> None:
+        for writer in self._watchers:
+            writer.transport.abort()
 
     async def _reply(self, request: Mapping[str, Any]) -> Any:
         graph, origin = self._graph, self._origin
@@ -236,9 +278,17 @@ class Runner:
     is_mount: bool
 
     async def ask(self, request: str, options: Sequence[str] = (), anyway: bool = False) -> Any:
-        """Send a request and return the reply. Raise EACCES, EPROTO or a connection error.
+        """Send a request and return the reply. Raise EACCES, EPROTO or a connection error."""
+        async with self.connected(request, options, anyway) as ask:
+            return await ask()
 
-        Root may reload any user's process, but takes a spec or a status only from its own.
+    @asynccontextmanager
+    async def connected(
+        self, request: str, options: Sequence[str] = (), anyway: bool = False
+    ) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
+        """Connect, and yield a function that sends the request and returns the reply.
+
+        Root may reload or profile any user's process, but takes a spec or a status only from its own.
         """
         if is_stopped(self.pid):
             raise refusal(errno.ETIMEDOUT, f"pid {self.pid} does not reply", Remedy(why_unresponsive(self.pid)))
@@ -246,16 +296,22 @@ class Runner:
         reader, writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_BYTES_MAX)
         with closing(writer):
             uid = _peer_uid(writer)
-            if uid != os.geteuid() and (os.geteuid() or request != "reload"):
+            if uid != os.geteuid() and (os.geteuid() or request not in ("reload", "profile")):
                 raise refusal(
                     errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
                 )
             message = {"request": request, "name": self.name, "is_mount": self.is_mount, "options": options}
-            writer.write(json.dumps({**message, "anyway": anyway}).encode() + b"\n")
-            try:
-                return json.loads(await reader.readline())
-            except (ValueError, RecursionError):
-                raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or sent a malformed reply") from None
+            yield lambda: self._exchange(reader, writer, {**message, "anyway": anyway})
+
+    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, message: object) -> Any:
+        try:
+            with suppress(BrokenPipeError, ConnectionResetError):
+                await _send(writer, message)
+                if line := await reader.readline():
+                    return json.loads(line)
+        except (ValueError, RecursionError):
+            raise refusal(errno.EPROTO, f"pid {self.pid} sent a malformed reply") from None
+        raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or closed the connection")
 
 
 def runners_of(name: str) -> list[Runner]:
@@ -267,7 +323,7 @@ def runners_of(name: str) -> list[Runner]:
     pids = servers(point) if point is not None and point.type == TYPE else None
     keys = set() if pids is not None else {key.encode() for key in _keys(os.path.expanduser(name))}
     with open("/proc/net/unix", "rb") as table:
-        sockets = sorted(set(NAME.findall(table.read())))  # a connection is listed under its listener's name
+        sockets = sorted(set(NAME.findall(table.read())))
     return [
         Runner(int(pid), address, name, pids is not None)
         for address, pid, *its_keys in sockets

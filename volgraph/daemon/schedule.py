@@ -115,10 +115,12 @@ def healers_of(graph: Graph) -> dict[Translator, SelfHealing]:
     }
 
 
-def start_heal_triggers(graph: Graph) -> None:
-    """Have every mirror look for pending heals, for as long as the graph is open."""
-    for healer in healers_of(graph).values():
+def start_heal_triggers(graph: Graph) -> dict[Translator, SelfHealing]:
+    """Have every mirror look for pending heals, for as long as the graph is open. Return their healers."""
+    healers = healers_of(graph)
+    for healer in healers.values():
         graph.tasks.start_daemon(healer.watch())
+    return healers
 
 
 class PollingHealer(SelfHealing):

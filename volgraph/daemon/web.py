@@ -9,7 +9,8 @@ import json
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -30,6 +31,7 @@ from ..admin.health import Health, judge
 from .events import HealReporter, OpenConflict, event_fields
 from .httpd import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX, HttpServer, Page, Pages, Refusal
 from .metrics import metrics
+from .traffic import TrafficHistory, recorded
 
 __all__ = [
     "CONNECTIONS_MAX",
@@ -176,11 +178,21 @@ class HealthPage(logging.Handler):
         self.source: Source | None = None
         self._spec = spec
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+        self._traffic: TrafficHistory | None = None
+        """None while this process runs no graph, as when it waits for the bricks."""
+
+    @contextmanager
+    def profiling(self, graph: Graph) -> Iterator[None]:
+        try:
+            with recorded(graph) as self._traffic:
+                yield
+        finally:
+            self._traffic = None
 
     @property
     def pages(self) -> Pages:
         files = {path: partial(_file, *file) for path, file in FILES.items()}
-        return {**files, "/health.json": self._as_json, "/metrics": self._metrics}
+        return {**files, "/health.json": self._as_json, "/profile.json": self._profile, "/metrics": self._metrics}
 
     def emit(self, record: logging.LogRecord) -> None:
         facts = event_fields(record)
@@ -234,8 +246,14 @@ class HealthPage(logging.Handler):
             ],
         }
 
+    async def _profile(self) -> Page:
+        summary = None if self._traffic is None else self._traffic.recent().summary()
+        return Page("application/json", json.dumps(summary).encode())
+
     async def _metrics(self) -> Page:
-        return Page("text/plain; version=0.0.4; charset=utf-8", metrics(await self._source.health()).encode())
+        return Page(
+            "text/plain; version=0.0.4; charset=utf-8", metrics(await self._source.health(), self._traffic).encode()
+        )
 
 
 async def _file(name: str, kind: str) -> Page:

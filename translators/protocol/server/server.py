@@ -326,6 +326,10 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         return sum(session.serving is not None for session in self._sessions)
 
     @property
+    def client_addresses(self) -> list[str]:
+        return sorted(session.connection.peer for session in self._sessions if session.serving is not None)
+
+    @property
     def accepted(self) -> int:
         return self._accepted
 

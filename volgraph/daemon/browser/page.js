@@ -1,7 +1,7 @@
-// Draws health.json, again and again. Names come from users: all text is set as text, and never as HTML.
+// Polls and draws health.json and profile.json. Names come from users: all text is set as text, and never as HTML.
 "use strict";
 
-const PAUSE_MS = 1000;
+const PAUSE_MS = 1000, TIMEOUT_MS = 10000;
 const WIDTH = 230, HEIGHT = 104, GAP = 26, LETTERS = 30;
 
 const at = (id) => document.getElementById(id);
@@ -34,6 +34,11 @@ function duration(seconds) {
   return seconds > 60 ? `${Math.ceil(seconds / 60)} min` : `${Math.ceil(seconds)} s`;
 }
 
+function latency(seconds) {
+  if (seconds < 1e-4) return "<0.1 ms";
+  return seconds < 1 ? `${(seconds * 1000).toFixed(1)} ms` : `${seconds.toFixed(1)} s`;
+}
+
 // --- the graph --------------------------------------------------------------------------------------------------------
 
 // Each node once, with its level: one below the lowest of its parents.
@@ -51,30 +56,30 @@ function levels(top) {
   return { nodes, rows };
 }
 
-function lines(node) {
-  const flags = [...(node.kept_out ? ["quarantined"] : []), ...node.health];
+function lines(node, slow) {
+  const flags = [...(node.kept_out ? ["quarantined"] : []), ...(slow ? ["slow"] : []), ...node.health];
   const state = node.reason ? `${node.state}: ${node.reason}` : [node.state, ...flags].join(", ");
   const facts = [];
   if (node.progress) facts.push(`healing ${node.progress.done} of ${node.progress.total}`);
   else if (node.pending) facts.push(`${node.pending} to be healed`);
   if (node.lag?.objects) facts.push(`${duration(node.lag.seconds)}, ${bytes(node.lag.bytes)} behind`);
   else if (node.lag) facts.push(node.lag.in_sync ? "in sync" : "unconfirmed");
-  if (node.latency !== null) facts.push(node.latency < 1e-4 ? "<0.1 ms" : `${(node.latency * 1000).toFixed(1)} ms`);
   if (node.size !== null && node.free !== null) facts.push(`${bytes(node.free)} free`);
   return [state, facts.join(", ")];
 }
 
 const short = (text) => (text.length > LETTERS ? `${text.slice(0, LETTERS - 1)}…` : text);
 
-function box({ node, x, y }) {
-  const [state, facts] = lines(node);
-  const warned = node.state === "up" && (node.health.length || node.pending || node.kept_out) ? "warned" : "";
-  const group = drawn("g", { class: `${node.state} ${warned}`, transform: `translate(${x} ${y})` });
+function box({ node, x, y }, slow) {
+  const [state, facts] = lines(node, slow);
+  const warned = node.state === "up" && (slow || node.health.length || node.pending || node.kept_out) ? "warned" : "";
+  const classes = `${node.state} ${warned} ${slow ? "slow" : ""}`;
+  const group = drawn("g", { class: classes, transform: `translate(${x} ${y})` });
   group.append(
-    drawn("title", {}, [node.name, node.type, state, facts].join("\n")),
+    drawn("title", {}, [node.name, node.type, node.server, state, facts].filter(Boolean).join("\n")),
     drawn("rect", { class: "box", width: WIDTH, height: HEIGHT, rx: 8 }),
     drawn("text", { class: "name", x: 12, y: 24 }, short(node.name)),
-    drawn("text", { class: "faint", x: 12, y: 42 }, short(node.type)),
+    drawn("text", { class: "faint", x: 12, y: 42 }, short(node.server || node.type)),
     drawn("text", { x: 12, y: 62 }, short(state)),
     drawn("text", { x: 12, y: 80 }, short(facts)),
   );
@@ -86,28 +91,72 @@ function box({ node, x, y }) {
   return group;
 }
 
-function drawGraph(top) {
-  const { nodes, rows } = levels(top);
-  const widest = Math.max(...rows.map((row) => row.length));
-  const width = widest * (WIDTH + GAP) - GAP;
+// The layouts set `x` and `y` of each node, and return a function for the path of an edge.
+function inRows(rows, width) {
   rows.forEach((row, level) => {
     const left = (width - (row.length * (WIDTH + GAP) - GAP)) / 2;
-    row.forEach((each, place) => Object.assign(each, { x: left + place * (WIDTH + GAP), y: level * (HEIGHT + 40) + 2 }));
+    row.forEach((each, place) => Object.assign(each, { x: left + place * (WIDTH + GAP), y: level * (HEIGHT + 40) }));
   });
-  const edges = [], boxes = [];
-  for (const each of nodes.values()) {
-    boxes.push(box(each));
-    for (const child of each.node.children) {
-      const below = nodes.get(child.name);
-      const [x, y, to] = [each.x + WIDTH / 2, each.y + HEIGHT, below.x + WIDTH / 2];
-      const middle = (y + below.y) / 2;
-      edges.push(drawn("path", { class: "edge", d: `M${x} ${y}C${x} ${middle} ${to} ${middle} ${to} ${below.y}` }));
-    }
-  }
-  const graph = at("graph");
-  graph.setAttribute("viewBox", `-2 0 ${width + 4} ${rows.length * (HEIGHT + 40) - 36}`);
-  graph.style.maxWidth = `${width * 1.3}px`;
-  graph.replaceChildren(...edges, ...boxes);
+  return (above, below) => {
+    const [x, y, to] = [above.x + WIDTH / 2, above.y + HEIGHT, below.x + WIDTH / 2];
+    const middle = (y + below.y) / 2;
+    return `M${x} ${y}C${x} ${middle} ${to} ${middle} ${to} ${below.y}`;
+  };
+}
+
+function inColumn(all) {
+  all.forEach((each, place) => Object.assign(each, { x: each.level * GAP, y: place * (HEIGHT + 12) }));
+  return (above, below) => `M${above.x + GAP / 2} ${above.y + HEIGHT}V${below.y + HEIGHT / 2}H${below.x}`;
+}
+
+function drawGraph(top, slow) {
+  const { nodes, rows } = levels(top);
+  const graph = at("graph"), all = [...nodes.values()];
+  const widest = Math.max(...rows.map((row) => row.length)) * (WIDTH + GAP) - GAP;
+  const isLegible = at("sentence").offsetWidth > 0.6 * widest;
+  const path = isLegible ? inRows(rows, widest) : inColumn(all);
+  const edges = all.flatMap((each) =>
+    each.node.children.map((child) => drawn("path", { class: "edge", d: path(each, nodes.get(child.name)) })));
+  const end = (key) => Math.max(...all.map((each) => each[key]));
+  graph.setAttribute("viewBox", `-2 -2 ${end("x") + WIDTH + 4} ${end("y") + HEIGHT + 4}`);
+  graph.style.maxWidth = `${(end("x") + WIDTH) * 1.1}px`;
+  graph.replaceChildren(...edges, ...all.map((each) => box(each, slow.includes(each.node.name))));
+}
+
+// --- traffic ----------------------------------------------------------------------------------------------------------
+
+function trafficRow(node, depth, { seconds, slow }) {
+  const flow = (count) => (count ? `${bytes(count / seconds)}` : "–");
+  const busiest = Object.entries(node.fops).filter(([, fop]) => fop.calls).sort(([, a], [, b]) => b.seconds - a.seconds);
+  const row = made("tr", "", !node.up ? "down" : slow.some(({ name }) => name === node.name) ? "slow" : "");
+  const cells = [
+    node.name,
+    !node.up ? "offline" : node.latency === null ? "–" : latency(node.latency),
+    node.calls ? (node.calls / seconds).toFixed(1) : "–",
+    flow(node.bytes_read),
+    flow(node.bytes_written),
+    node.errors || "–",
+    node.pending || "–",
+    busiest.slice(0, 2).map(([name, fop]) => `${name} ${latency(fop.seconds / fop.calls)}`).join(", "),
+  ];
+  row.append(...cells.map((text) => made("td", text)));
+  row.firstChild.style.paddingLeft = `${0.6 + depth}rem`;
+  return row;
+}
+
+// `profile` is null while this process only monitors the owner of the bricks.
+function drawTraffic(profile) {
+  const nodes = profile?.nodes ?? [], depths = new Map(), notes = [];
+  const depth = (node) => depths.get(node.name) ?? 0;
+  for (const node of nodes) for (const child of node.children) depths.set(child, depth(node) + 1);  // parents come first
+  if (profile) notes.push(`The calls of this process in the last ${Math.round(profile.seconds)} s.`);
+  if (!profile || profile.attached) notes.push("Another process owns the bricks. To see their traffic, run volgraph top.");
+  const section = at("traffic");
+  section.hidden = false;
+  section.querySelector("p").textContent = notes.join(" ");
+  section.querySelector("table").hidden = !profile;
+  section.querySelector("tbody").replaceChildren(...nodes.map((node) => trafficRow(node, depth(node), profile)));
+  at("slow").replaceChildren(...(profile?.slow ?? []).map(({ text }) => made("li", `slow: ${text}`)));
 }
 
 // --- everything else --------------------------------------------------------------------------------------------------
@@ -146,10 +195,11 @@ function drawProgress(nodes) {
     `${sum("done")} of ${sum("total")} healed${left < Infinity ? `, ${duration(left)} left` : ""}`;
 }
 
-function draw(health) {
+function draw(health, slow, clients) {
   document.title = `${health.name}: ${health.verdict}`;
   at("sentence").textContent = `${health.name}: ${health.sentence}`;
   at("sentence").className = health.verdict;
+  at("sentence").classList.toggle("slow", slow.length > 0);
   const nodes = [...levels(health).nodes.values()];
   const last = (key) => Math.max(0, ...nodes.map(({ node }) => node[key] ?? 0));
   const { good, total } = health.replicas;
@@ -163,7 +213,8 @@ function draw(health) {
     ...health.commands.map(({ line, purpose }) => command(line, purpose)),
   );
   drawProgress(nodes);
-  drawGraph(health);
+  drawGraph(health, slow);
+  fill("clients", clients.map((text) => made("li", text)));
   fill("decisions", health.decisions.map(decision));
   fill("events", health.events.map(({ time, text }) => {
     const item = made("li", text);
@@ -172,18 +223,28 @@ function draw(health) {
   }));
 }
 
+// Without the timeout, a frozen process would keep its last verdict on the page.
+async function fetched(path) {
+  const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new Error(response.statusText);
+  return response.json();
+}
+
 async function follow() {
   let drawn = "";
   for (;;) {
     try {
-      const answer = await fetch("health.json");
-      const text = await answer.text();
-      if (!answer.ok) throw new Error(text);
-      if (text !== drawn) draw(JSON.parse(text));  // redrawing would clear the user's selection
+      const [health, profile] = await Promise.all([fetched("health.json"), fetched("profile.json")]);
+      const slow = (profile?.slow ?? []).map(({ name }) => name);
+      const clients = (profile?.nodes ?? []).flatMap(({ clients }) => (clients?.length === 0 ? ["none"] : clients ?? []));
+      const text = JSON.stringify([health, slow, clients, innerWidth]);
+      if (text !== drawn) draw(health, slow, clients);  // redrawing would clear the user's selection
       drawn = text;
+      drawTraffic(profile);
     } catch {
       drawn = "";
-      at("sentence").textContent = "No reply: volgraph has exited, or this machine cannot reach it.";
+      document.title = "volgraph: no reply";
+      at("sentence").textContent = "No reply: volgraph has exited or hangs, or this machine cannot reach it.";
       at("sentence").className = "silent";
     }
     await new Promise((resume) => setTimeout(resume, PAUSE_MS));
