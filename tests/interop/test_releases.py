@@ -36,6 +36,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.releases import surface
 from tests.support.releases.checkouts import COMMITS, CURRENT, extract
 from tests.support.releases.client import CRASH_STATUS, FSSPEC_BRICK
+from volgraph.command import _parser
 from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 
 FIRST, SECOND, THIRD, FOURTH = COMMITS
@@ -152,6 +153,27 @@ def test_commands_still_have_released_flags(release):
 
     assert {"--full", "--dialect 1.3"} <= set(commands["heal"])
     assert {name: flags for name, flags in lost.items() if flags} == {}
+
+
+@each_release
+def test_released_abbreviations_keep_their_meaning(release):
+    changed, checked = {}, set()
+    for name, flags in surface_of(release)["flags"].items():
+        parser = _parser(name.split())
+        parser = parser._subparsers._group_actions[0].choices[name] if name else parser
+        flags = [flag for flag in flags if flag.startswith("--") and " " not in flag]
+        for flag in flags:
+            for short in (flag[:length] for length in range(3, len(flag))):
+                rivals = {each for each in flags if each.startswith(short)} - {flag, "--log-level"}
+                found = [match[1] for match in parser._get_option_tuples(short)]
+                if not rivals:
+                    checked.add(short)
+                    if found != [flag] or short in parser.options:
+                        changed[f"{name} {short}"] = flag, found
+
+    changed.pop("restore --to", None)  # it meant --top, and 0.3.0 released it as a flag
+    assert "--dia" in checked
+    assert not changed, str(changed)
 
 
 @each_release
