@@ -20,6 +20,7 @@ The other protocols are for special nodes:
 | `SelfHealing`, `Replicating` | a mirror with its own background healer; a mirror that a pool may be built on |
 | `Checkable`, `Rebalancing` | a pool with a namespace to check; one that moves files for `drain` and `balance` |
 | `Following` | a node that keeps an asynchronous copy of the volume, which `restore` reads |
+| `Extractable` | such a node whose copy `restore --out` can read without the volume |
 | `Handover`, `Attached`, `EagerLocking` | nodes of a volume that several processes share |
 | `Remote`, `Listening`, `LocalDisk` | a client, a server, a brick |
 """
@@ -458,6 +459,24 @@ class Following(ABC):
     async def restore_points(self, path: bytes) -> list[RestorePoint]:
         """Return what can be restored of a path that is relative to the root, oldest first."""
         return []
+
+
+class Extractable(ABC):
+    """A `Following` node whose copy can be read while its graph is not started. Reading never changes the copy."""
+
+    @abstractmethod
+    def copy_location(self) -> str:
+        """Return where the copy is, as in `Lag.target`."""
+
+    @abstractmethod
+    async def extract(
+        self, request: RestoreRequest, directory: str, bricks: Collection[str], progress: RestoreProgress
+    ) -> RestoreReport:
+        """Restore into a local directory. Write nothing outside it, or into any brick. `bricks` has the spec's."""
+
+    @abstractmethod
+    async def extraction_points(self, path: bytes) -> list[RestorePoint]:
+        """Return the same as `Following.restore_points`."""
 
 
 # --- several processes on one volume ----------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors
 from volgraph.graph.placement import placement_of
 from volgraph.graph.registry import also_declared, is_overridden
 from volgraph.graph.translator import implementation_of, is_server
-from volgraph.translators.base import BlockTransform
+from volgraph.translators.base.block_transform import is_transform
 
 from .vfs.bricks import same_exports
 
@@ -134,7 +134,7 @@ def _layer_change(old: _Route, new: _Route) -> str:
     for layer in reversed(new.layers):
         if missing and _class_name(missing[-1]) == _class_name(layer):
             missing.pop()
-        elif _is_transform(layer):
+        elif is_transform(layer):
             added.append(layer)
     if not missing:
         return f"adds {_title(added[0])} above '{new.brick.name}'" if added else ""
@@ -152,7 +152,7 @@ def _routes(node: Translator, layers: tuple[Translator, ...] = ()) -> Iterator[_
     if is_server(node):  # a brick may be exported beside its mirror
         parts = {part for export in below for part in children_first(export)[:-1]}
         below = tuple(export for export in below if export not in parts)
-    elif _is_cluster(node) or _is_transform(node):
+    elif _is_cluster(node) or is_transform(node):
         layers += (node,)
     for child in below:
         yield from _routes(child, layers)
@@ -187,12 +187,6 @@ def _is_cluster(node: Translator) -> bool:
 
 def _is_mirror(node: Translator) -> bool:
     return Assumption.NO_MIRROR in placement_of(node).breaks or bool(mirrors_in([node]))
-
-
-def _is_transform(node: Translator) -> bool:
-    placement = placement_of(node)
-    is_implied = not placement.breaks.isdisjoint((Assumption.PLAINTEXT, Assumption.WHOLE_FILES))
-    return placement.transforms or is_implied or isinstance(node, BlockTransform)
 
 
 def _class_name(node: Translator) -> str:

@@ -15,6 +15,8 @@ from tests.support.mirrors import mirror_volfile
 from tests.support.s3_servers import minio, missing_programs, seaweedfs, small_s3
 from tests.support.small_s3 import BUCKET, KEY_ID, SECRET
 from tests.support.waiting import wait_until
+from volgraph.admin.offsite import extract
+from volgraph.graph import Graph
 from volgraph.translators import Follow, Memory
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow.bucket import CHECKSUMS, PART_BYTES, Stores
@@ -97,6 +99,10 @@ async def test_encrypted_bucket_hides_names_and_restores_exactly(server, prefix,
     stored = server.rclone("cat", f"s3:{BUCKET}/{prefix}").stdout
     assert b"Dear reader" not in stored
     assert b"letter.txt" not in stored
+    lost = Graph(Follow("offsite", [Memory("m")], **server.options(prefix), key_file=tmp_path / "key"))
+    before = listing(server, prefix)
+    assert (await extract(lost, "/", "", lambda report: None, str(tmp_path / "out"))).is_whole
+    assert ((tmp_path / "out/large").read_bytes(), listing(server, prefix)) == (expected["/large"]["data"], before)
     async with opened(server, prefix, key_file=tmp_path / "key") as new:
         await new.admin.restore()
         assert await tree_of(new) == expected

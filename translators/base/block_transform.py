@@ -51,6 +51,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import PathQuery, Resolved, Resolver
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.placement import Assumption, placement_of
 from volgraph.graph.xdata import APPEND_KEY, BASELINE_KEY, CONTENT_KEY, ENCODED_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, MissedChange, pack, unpack
@@ -682,3 +683,10 @@ class _StoredFile:
 def _blocks_in(length: int, block: int) -> int:
     """Return the number of blocks that `length` bytes occupy."""
     return -(-length // block)
+
+
+def is_transform(node: Translator) -> bool:
+    """Return whether only this node can read what it stores."""
+    placement = placement_of(node)
+    is_implied = not placement.breaks.isdisjoint((Assumption.PLAINTEXT, Assumption.WHOLE_FILES))
+    return placement.transforms or is_implied or isinstance(node, BlockTransform)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Mapping
 from typing import Any
 
 import attrs
 
-from volgraph.graph import Graph
-from volgraph.graph.admin import Following, find_all
+from volgraph.graph import Graph, Translator
+from volgraph.graph.admin import Extractable, Following, LocalDisk, find_all
 from volgraph.graph.following import (
     RestoreNote,
     RestoreOutcome,
@@ -18,6 +19,7 @@ from volgraph.graph.following import (
     RestoreReport,
     RestoreRequest,
 )
+from volgraph.graph.link import used_nodes
 from volgraph.graph.status import SPEC, Remedy, refusal
 
 SECONDS_MAX = (1 << 63) // 10**9
@@ -27,12 +29,30 @@ async def restore(
     graph: Graph, path: str, source: str, progress: RestoreProgress | None, to: str | None = None, **options: Any
 ) -> RestoreReport:
     """See `Admin.restore`."""
+    request = _request(path, to, **options)
+    return await _follower(graph, source).restore(request, progress or (lambda report: None))
+
+
+async def extract(
+    graph: Graph, path: str, source: str, progress: RestoreProgress, directory: str, **options: Any
+) -> RestoreReport:
+    """Restore into a local directory. The graph is not started."""
+    bricks = [disk.directory for disk in find_all(used_nodes(graph.nodes), LocalDisk).values()]
+    return await _extractable(graph, source).extract(_request(path, None, **options), directory, bricks, progress)
+
+
+async def extraction_points(graph: Graph, path: str, source: str) -> list[RestorePoint]:
+    """Like `restore_points`, for a graph that is not started."""
+    return await _extractable(graph, source).extraction_points(_relative(path))
+
+
+def _request(path: str, to: str | None, **options: Any) -> RestoreRequest:
     request = RestoreRequest(_relative(path), to=None if to is None else _relative(to), **options)
     if request.as_of is not None and not abs(request.as_of) < SECONDS_MAX:
         raise OSError(errno.EINVAL, "the time is out of range")
     if request.check and (request.as_of, request.to) != (None, None):
         raise OSError(errno.EINVAL, "a check takes neither as_of nor to")
-    return await _follower(graph, source).restore(request, progress or (lambda report: None))
+    return request
 
 
 async def restore_points(graph: Graph, path: str, source: str) -> list[RestorePoint]:
@@ -45,13 +65,24 @@ def _relative(path: str) -> bytes:
 
 
 def _follower(graph: Graph, source: str) -> Following:
-    followers = {node.name: each for node, each in find_all(graph.nodes, Following).items()}
-    if not followers:
+    followers = find_all(graph.nodes, Following)
+    return followers[_select({node: each.lag().target for node, each in followers.items()}, source)]
+
+
+def _extractable(graph: Graph, source: str) -> Extractable:
+    copies = find_all(graph.nodes, Extractable)
+    return copies[_select({node: each.copy_location() for node, each in copies.items()}, source)]
+
+
+def _select(locations: Mapping[Translator, str], source: str) -> Translator:
+    """Return the node that has `source` as its name or as the location of its copy, or the only one."""
+    names = [node.name for node in locations]
+    if not names:
         raise refusal(errno.EINVAL, "the volume has no off-site copy", Remedy("see: volgraph explain features/follow"))
-    chosen = [each for name, each in followers.items() if source in ("", name, each.lag().target)]
+    chosen = [node for node, location in locations.items() if source in ("", node.name, location)]
     if len(chosen) != 1:
         fact = f"the volume has no off-site copy {source}" if source else "the volume has several off-site copies"
-        commands = (Remedy(f"to use {name}", ("volgraph", "restore", "--from", name, SPEC)) for name in followers)
+        commands = (Remedy(f"to use {name}", ("volgraph", "restore", "--from", name, SPEC)) for name in names)
         raise refusal(errno.EINVAL, fact, *commands)
     return chosen[0]
 

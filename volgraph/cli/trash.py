@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import os
 import pwd
@@ -11,10 +12,16 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+import anyio
 import attrs
 
-from volgraph.graph.status import Remedy
+from volgraph.graph.admin import Extractable, find_all
+from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.status import SPEC, Remedy, remedies_of, with_remedies
+from volgraph.graph.status.text import hints
+from volgraph.volspec.errors import printable
 
+from ..opening import volume_on
 from ..text import SpecWords, human, quoted
 from ..trash import TrashItem
 from ..volume import Volume
@@ -24,9 +31,10 @@ from .common import (
     add_spec_options,
     age,
     complain,
+    linked,
     moment,
     name_of,
-    opened,
+    one_volume,
     operations_shown,
     path_or_root,
     report,
@@ -34,7 +42,12 @@ from .common import (
     spec_options_of,
     table,
 )
+from .restore import location_text
 
+log = get_logger()
+
+SEARCH_SECONDS = 5.0
+"""The time that a failed restore may spend on asking an off-site copy, for a hint."""
 FLAGS_OF = {"list": ("as_of", "user"), "restore": ("as_of", "to", "user"), "empty": ("older_than",)}
 """The options that each action takes, besides --format."""
 TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
@@ -61,7 +74,9 @@ def register(commands: Any) -> None:
         help="list: only what was lost since then; restore: undo those losses, which is not a snapshot. Write a local"
         " time such as '2026-12-29 16:00', or an age such as 2h",
     )
-    parser.add_argument("--to", metavar="DIR", help="restore: put PATH into this directory of the volume instead")
+    parser.add_argument(
+        "--to", metavar="DIR", help="a directory inside the volume, not on this machine, to restore PATH into"
+    )
     parser.add_argument("--user", type=_uid, help="list, restore: only the items of this user, by name or uid")
     parser.add_argument("--older-than", type=age, metavar="AGE", help="empty: only items older than this, such as 7d")
     parser.add_argument("--format", choices=("table", "json"), default="table", help="output format (default table)")
@@ -87,24 +102,37 @@ async def trash(args: argparse.Namespace) -> int:
         raise UsageError("PATH is empty", "write / for the whole volume")
     if args.action == "restore" and args.path is None and where.spec == args.spec and args.as_of is None:
         raise UsageError("trash restore needs a PATH or --as-of", "write / to restore everything that is missing")
-    path = args.path or where.path
-    async with opened(args, where.spec) as volume:
+    path, spec = args.path or where.path, SpecWords(where.spec, spec_options_of(args))
+    graph = one_volume(await linked(args, where.spec), where.spec)
+    copies = [node.name for node in find_all(graph.nodes, Extractable)]  # another process may be running these nodes
+    async with volume_on(graph, args.wait, where.spec, brief=True) as volume:
         if args.action == "restore":
-            return await _restore(args, volume, SpecWords(where.spec, spec_options_of(args)), path)
+            return await _restore(args, volume, spec, path, copies)
         with operations_shown(volume, f"{where.spec}: trash {args.action}"):
             if args.action == "list":
                 items = await volume.list_trash(path, since=args.as_of, user=args.user, links=True)
             else:
                 items = await volume.empty_trash(path, older_than=args.older_than)
         _print(args, items, "in the trash" if args.action == "list" else "removed for good")
+    if items and args.action == "list" and args.format != "json":
+        _suggest([Remedy("to restore one", ("volgraph", "trash", "restore", SPEC, "PATH"))], spec)
     return 0
 
 
-async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, path: str) -> int:
+async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, path: str, copies: Sequence[str]) -> int:
     errors = list[OSError]()
-    with operations_shown(volume, f"{spec.name}: trash restore"):
-        items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append, user=args.user)
+    try:
+        with operations_shown(volume, f"{spec.name}: trash restore"):
+            items = await volume.restore_trash(
+                path, as_of=args.as_of, to=args.to, on_error=errors.append, user=args.user
+            )
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.EOPNOTSUPP):
+            with_remedies(error, [*remedies_of(error), *await _offsite_hints(volume, copies, path, SEARCH_SECONDS)])
+        raise
     _print(args, items, "restored")
+    if items and args.format != "json":
+        print(printable(location_text(spec.name, path, args.to)))
     for error in errors:
         complain(error, spec)
     for directory in items.inexact:
@@ -122,7 +150,32 @@ async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, pa
         reason = "nothing there is missing" if args.as_of is None else "nothing there was lost since that time"
         hint = Remedy(f"name a file or choose a time from: {spec.command('trash', 'list', after=path)}")
         report(f"{quoted(path)}: {reason}", [hint])
-    return 1 if errors or not items else 0
+    has_failed = bool(errors or not items)
+    _suggest(await _offsite_hints(volume, copies, path, SEARCH_SECONDS if has_failed else 0), spec)
+    return int(has_failed)
+
+
+async def _offsite_hints(volume: Volume, copies: Sequence[str], path: str, seconds: float) -> list[Remedy]:
+    """Name each off-site copy, unless it replies within `seconds` that it lacks the path."""
+    found = list[Remedy]()
+    for name in copies:
+        verb = "may have"
+        try:
+            with anyio.move_on_after(seconds):
+                if seconds and await volume.list_offsite(path, source=name):
+                    verb = "has"
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            log_ignored(log, error)
+        listing = ("volgraph", "restore", "--list", "--from", name, SPEC, path)
+        found.append(Remedy(f"the off-site copy {verb} versions of {path}; to see them", listing))
+    return found
+
+
+def _suggest(remedies: Sequence[Remedy], spec: SpecWords) -> None:
+    sys.stdout.flush()
+    sys.stderr.writelines(f"{line}\n" for line in hints(remedies, spec))
 
 
 def _print(args: argparse.Namespace, items: Sequence[TrashItem], state: str) -> None:

@@ -10,6 +10,7 @@ objects   writes, reuses and deletes the target's objects, and saves those that 
 history   the rows of earlier times; expiry and thinning
 clocks    how much time has passed, and which state a date means, if a clock may be wrong
 restore   rebuilds files from the target; `unreadable` decides on those that the volume cannot read
+extraction restores into a local directory, without the volume
 retrieval selects and lists states, and verifies objects, for `restore` and `restore --check`
 store     the format on the target: owner record, index segments, object keys
 cache     the private local file that saves a new process from parsing the index again

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import math
+import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
@@ -20,6 +23,7 @@ from volgraph.graph import (
     ChildUp,
     Event,
     Features,
+    Graph,
     HoldsSecrets,
     ObjectsChanged,
     Placed,
@@ -30,18 +34,23 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import Diagnosable, Following, LocalDisk, find_all
+from volgraph.graph.admin import Diagnosable, Extractable, Following, LocalDisk, find_all
+from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import misplaced_nodes, placement_of
 from volgraph.graph.render import options_set
-from volgraph.graph.status import Problem, one_line
-from volgraph.graph.translator import FopTable
+from volgraph.graph.status import Problem, Remedy, one_line, refusal
+from volgraph.graph.translator import FopTable, implementation_of
+from volgraph.translators.base.block_transform import is_transform
 from volgraph.translators.common.encryption import Secret, secret_file, secret_problems
 
 from .bucket import PREFIX_BYTES_MAX, URL, BucketSettings, BucketTarget
 from .cache import IndexCache, cache_directory
 from .changes import Changes
+from .extraction import DirectoryTarget, Extraction, OutputDirectory
 from .follower import Follower, Settings
+from .retrieval import restore_points
+from .store import Store
 from .target import Target
 from .volume import VolumeTarget
 
@@ -73,7 +82,7 @@ def _retention(value: str) -> float:
 
 
 @attrs.define(eq=False)
-class Follow(Translator, HoldsSecrets, Placed):
+class Follow(Translator, HoldsSecrets, Placed, Extractable):
     """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
 
         volume offsite
@@ -223,9 +232,13 @@ class Follow(Translator, HoldsSecrets, Placed):
 
     def open_target(self) -> Target:
         """Return the target. This does no I/O."""
+        return self._target_for(self)
+
+    def _target_for(self, owner: Translator) -> Target:
+        """`owner` is a started node, whose graph runs the target's tasks."""
         if self.target is not None:
-            return VolumeTarget(self.target, self)
-        return BucketTarget(self._bucket(), self, self._credentials)
+            return VolumeTarget(self.target, owner)
+        return BucketTarget(self._bucket(), owner, self._credentials)
 
     def _bucket(self) -> BucketSettings:
         assert self.url is not None
@@ -238,7 +251,7 @@ class Follow(Translator, HoldsSecrets, Placed):
         if self._key is None and any(map(_encrypts, (*nodes, *children_first(self.child)))):
             directory = None  # the cache would reveal the hashes of encrypted files
         return Settings(
-            location=self.url or nodes[-1].name,
+            location=self.copy_location(),
             identity=identity,
             scope=json.dumps([self.exclude, self._key is not None]),
             secret=self._key,
@@ -264,6 +277,35 @@ class Follow(Translator, HoldsSecrets, Placed):
             return cast("P | None", self._follower)
         return super().implementation(protocol)
 
+    # --- without the volume -------------------------------------------------------------------------------------------
+
+    def copy_location(self) -> str:
+        return self.target.name if self.target else self.url or ""
+
+    async def extract(
+        self, request: RestoreRequest, directory: str, bricks: Collection[str], progress: RestoreProgress
+    ) -> RestoreReport:
+        if above := _transform_above(self):
+            fact = f"{above} is above {self.name}, so only the volume can read the off-site copy"
+            remedy = Remedy("restore it on scratch bricks with --no-takeover, and copy the files out with volgraph cp")
+            raise refusal(errno.EINVAL, fact, remedy)
+        output = OutputDirectory(self.name, root=os.path.realpath(directory), bricks=set(map(os.path.realpath, bricks)))
+        async with self._detached_store(output) as store:
+            return await Extraction(output, store, request, progress).run()
+
+    async def extraction_points(self, path: bytes) -> list[RestorePoint]:
+        async with self._detached_store(Translator(self.name)) as store:
+            return await restore_points(store, path)
+
+    @asynccontextmanager
+    async def _detached_store(self, owner: Translator) -> AsyncIterator[Store]:
+        """Run `owner` as a graph of its own, in place of the volume."""
+        disk = self.target and implementation_of(self.target, LocalDisk)
+        async with Graph(owner, attrs.evolve(self.seams, blocking=self.seams.blocking.alone())):
+            target = DirectoryTarget(disk.directory) if disk else self._target_for(owner)
+            with closing(target), self._settings().temporary_store(target, owner.seams) as store:
+                yield store
+
 
 def _encrypts(node: Translator) -> bool:
     return Assumption.PLAINTEXT in placement_of(node).breaks
@@ -271,6 +313,13 @@ def _encrypts(node: Translator) -> bool:
 
 def _encrypts_everything(node: Translator) -> bool:
     return _encrypts(node) or (bool(node.below) and all(map(_encrypts_everything, node.below)))
+
+
+def _transform_above(node: Translator) -> str:
+    """Name a node above that alone can read what it stores, or return ""."""
+    return next(
+        filter(None, (each.name if is_transform(each) else _transform_above(each) for each in node.parents)), ""
+    )
 
 
 def _is_nested(one: str, other: str) -> bool:

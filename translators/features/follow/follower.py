@@ -22,6 +22,7 @@ from volgraph.graph import (
     LockType,
     ObjectsChanged,
     ReplyFuture,
+    Seams,
     SecretFile,
     State,
     Translator,
@@ -85,6 +86,16 @@ class Settings:
     """The nodes of a target volume that break the placement rule."""
     cache: IndexCache | None
 
+    def store(self, target: Target, catalog: Catalog, seams: Seams) -> Store:
+        keep_ns = int(min(self.keep * 1e9, TIME_MAX))
+        return Store(target, self.location, catalog, seams, self.secret, keep_ns, self.cache)
+
+    @contextmanager
+    def temporary_store(self, target: Target, seams: Seams) -> Iterator[Store]:
+        """Yield a store with a catalog of its own."""
+        with _temporary_file_errors(), closing(Catalog()) as catalog:
+            yield self.store(target, catalog, seams)
+
 
 class _Obstacle(NamedTuple):
     """Why a change is left although the target replies. The fields are those of the note in a `Summary`."""
@@ -136,16 +147,10 @@ class Follower(Following, Diagnosable):
 
     def _begin(self) -> None:
         self._catalog = Catalog()
-        self._index = store = self._store(self._catalog)
+        self._index = store = self._settings.store(self._target, self._catalog, self._node.seams)
         self._sender = Sender(self._child, store, self._changes, self._settings.exclude)
         self._sender.rate = lambda: min([self._settings.rate, *(heal.request.rate for heal in self._heals)])
         self._sender.on_sent = self._report_sent
-
-    def _store(self, catalog: Catalog) -> Store:
-        settings, keep_ns = self._settings, int(min(self._settings.keep * 1e9, TIME_MAX))
-        return Store(
-            self._target, settings.location, catalog, self._node.seams, settings.secret, keep_ns, settings.cache
-        )
 
     def close(self) -> None:
         self._target.close()
@@ -484,7 +489,6 @@ class Follower(Following, Diagnosable):
 
     @contextmanager
     def _separate_store(self) -> Iterator[Store]:
-        with _temporary_file_errors(), closing(Catalog()) as catalog:
-            store = self._store(catalog)
+        with self._settings.temporary_store(self._target, self._node.seams) as store:
             store.new_keys.update(self._index.new_keys)
             yield store

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import anyio
 
@@ -44,7 +44,6 @@ NOT_PERMITTED = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EINVAL, errn
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 UNFINISHED = stat.S_ISVTX | 0o700
 """The mode of a new directory until its entries are restored. By it, a later restore knows that it must finish one."""
-DIFFERENT = "the volume has a different version"
 RESUME = Remedy("then repeat this restore, which resumes")
 FREE_SPACE = (
     Remedy("add space, or remove files that you do not need"),
@@ -70,6 +69,10 @@ class Restore(Retrieval):
     All paths are those of the index. With `to`, the tree has that directory as the parent of the requested path.
     """
 
+    place: ClassVar[str] = "the volume"
+    """How messages name the destination."""
+    space_remedies: ClassVar[tuple[Remedy, ...]] = FREE_SPACE
+
     def __init__(self, volume: Translator, store: Store, request: RestoreRequest, progress: RestoreProgress) -> None:
         super().__init__(volume, store, request, progress)
         self._call = Call()
@@ -93,7 +96,7 @@ class Restore(Retrieval):
             if error.errno != errno.ENOSPC:
                 raise
             raise refusal(
-                errno.ENOSPC, "the volume is full, so the restore is incomplete", *FREE_SPACE, RESUME
+                errno.ENOSPC, f"{self.place} is full, so the restore is incomplete", *self.space_remedies, RESUME
             ) from None
         if takes_over:
             await self._take_over()
@@ -205,7 +208,7 @@ class Restore(Retrieval):
             iatt = await look_up(self._volume, self._call, place.parent, place.name)
             if iatt is not None and not iatt.is_dir:
                 if not (self._request.overwrite and self._is_requested(each)):
-                    raise Exists(f"{os.fsdecode(self._destination(each))} is not a directory in the volume")
+                    raise Exists(f"{os.fsdecode(self._destination(each))} is not a directory")
                 await self._vacate(each, place, await self._occupant(each, its_row or row, place))
                 with suppress(FileNotFoundError):
                     await self._volume.unlink(self._call, place)
@@ -335,12 +338,13 @@ class Restore(Retrieval):
             reason = await self._unreadable.reason_to_replace(self._destination(path), error)
             return Occupant(why_replaced=reason, in_conflict=isinstance(error, ReplicasDiffer))
         if iatt.is_dir and not self._request.overwrite:
-            raise Exists("the volume has a directory here")
+            raise Exists("a directory is in its place")
         if row.gfid in self._sharded:
             raise OSError(errno.EEXIST, "a first block does not replace a whole file")
+        reason = f"{self.place} has a different version"
         if is_final and not self._request.overwrite:
-            raise Exists(DIFFERENT)
-        return Occupant(different=iatt, why_replaced=DIFFERENT)
+            raise Exists(reason)
+        return Occupant(different=iatt, why_replaced=reason)
 
     async def _vacate(self, path: bytes, place: Loc, occupant: Occupant) -> None:
         """Log that an object is about to be replaced, and save it if it is in conflict or the only copy."""

@@ -170,10 +170,8 @@ class VolumeTarget(Target):
 
     async def _metadata(self, iatt: Iatt) -> Metadata:
         try:
-            stored = (await self._top.getxattr(self._call, Loc(iatt.gfid), METADATA_KEY)).values[METADATA_KEY]
-            return {str(name): str(value) for name, value in json.loads(stored).items()}
-        except (KeyError, ValueError, AttributeError, RecursionError):
-            return {}
+            reply = await self._top.getxattr(self._call, Loc(iatt.gfid), METADATA_KEY)
+            return parse_metadata(reply.values.get(METADATA_KEY, b""))
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
@@ -387,6 +385,14 @@ class VolumeTarget(Target):
                 raise
         else:
             self._directories.pop(path, None)
+
+
+def parse_metadata(stored: bytes) -> Metadata:
+    """Decode the value of `METADATA_KEY`. A malformed one is empty."""
+    try:
+        return {str(name): str(value) for name, value in json.loads(stored).items()}
+    except (ValueError, AttributeError, RecursionError):
+        return {}
 
 
 def _etag(iatt: Iatt) -> str:
