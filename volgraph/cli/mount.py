@@ -7,15 +7,15 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import Any
 
 import anyio
 
-from volgraph.graph import Graph
-
 from ..fuse import CACHE_SECONDS
 from .common import add_command, add_spec_options, require_spec_first, seconds, spec_options_of
+from .keep import add_http_option, http_address
 from .parser import close_to
 from .reload import run_service
 
@@ -23,7 +23,8 @@ from .reload import run_service
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
 # misspelt `ro` would allow writes.
 
-OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "nocto", "allow_other", "cache", "wait")
+OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "nocto", "allow_other", "cache", "wait", "http")
+VALUE_PARSERS: dict[str, Callable[[str], object]] = {"cache": seconds, "wait": seconds, "http": http_address}
 OPPOSITES = {"rw": "ro", "exec": "noexec", "async": "sync", "symfollow": "nosymfollow", "cto": "nocto"}
 """Each option that clears a mount flag, and that flag."""
 UNSUPPORTED = ("suid", "dev", "mand", "context", "fscontext", "defcontext", "rootcontext")
@@ -40,13 +41,13 @@ IGNORED_PREFIXES = ("x-", "X-")
 KNOWN = IGNORED.union(OWN, OPPOSITES, UNSUPPORTED)
 
 
-def parse_options(text: str) -> list[tuple[str, float | None]]:
-    """Parse one `-o` argument into names, each with its seconds if it takes any. Raise ArgumentTypeError."""
+def parse_options(text: str) -> list[tuple[str, object]]:
+    """Parse one `-o` argument into names, each with its value if it takes one. Raise ArgumentTypeError."""
     options = []
     for each in text.split(","):
         name, _, value = each.partition("=")
         if name in KNOWN:
-            options.append((name, seconds(value) if name in ("cache", "wait") else None))
+            options.append((name, VALUE_PARSERS[name](value) if name in VALUE_PARSERS else None))
         elif name and not name.startswith(IGNORED_PREFIXES):
             hint = close_to(name.replace("-", "_"), OWN) or close_to(name, KNOWN) or f": choose from {', '.join(OWN)}"
             raise argparse.ArgumentTypeError(f"unknown mount option '{name}'{hint}")
@@ -59,8 +60,8 @@ def apply_options(args: argparse.Namespace) -> None:
     for name, value in args.o:
         if name == "allow_other":
             args.allow_other = True
-        elif name == "cache":
-            args.cache = value
+        elif name in ("cache", "http"):
+            setattr(args, name, value)
         elif name == "wait":
             args.wait, args.patient = value, True
         elif name in OWN:
@@ -105,6 +106,7 @@ def register(commands: Any) -> None:
         metavar="OPTIONS",
         help="options as in mount(8), such as ro,noexec,sync; may be repeated",
     )
+    add_http_option(parser)
     add_spec_options(parser)
     parser.set_defaults(run=start)
 
@@ -123,9 +125,8 @@ def start(args: argparse.Namespace) -> int:
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
-    from ..daemon.daemon import log_state_changes
+    from ..daemon.daemon import Monitor, Plan, monitored, start_mount_tasks
     from ..daemon.reloads import accepting_reloads, reloads_on_hangup
-    from ..daemon.schedule import start_heal_triggers
     from ..fuse.mount import mounted
     from ..fuse.mountpoint import usable
     from ..opening import SCHEME, made_reloadable, volume_on
@@ -136,20 +137,19 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     usable(graph, args.directory, source)  # fail early, not after waiting for the volume
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
-
-    def start_daemons(current: Graph) -> None:
-        start_heal_triggers(current)
-        current.tasks.start_daemon(log_state_changes(current, SpecWords(args.spec, spec_options_of(args))))
-
+    plan = Plan(SpecWords(args.spec, spec_options_of(args)), args.wait, http=args.http)
     is_service = args.background or reloads_on_hangup()  # without a terminal, nobody would see it crash
     with ExitStack() as last:
-        async with volume_on(made_reloadable(graph), args.wait, args.spec) as volume:
+        async with (
+            nullcontext(Monitor()) if args.http is None else monitored(plan, graph.seams) as monitor,
+            volume_on(made_reloadable(graph), args.wait, args.spec) as volume,
+        ):
             await warn_if_new(volume.graph, args.spec)
-            volume.graph.each_generation(start_daemons)
-            with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            volume.graph.each_generation(partial(start_mount_tasks, plan.spec, monitor))
+            with monitor.profiling(volume.graph), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with (
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,
-                    accepting_reloads(volume.graph),
+                    accepting_reloads(volume.graph, f"mount at {os.path.abspath(args.directory)}"),
                 ):
                     last.enter_context(mount.sign.dup())  # hold the liveness socket until the volume is closed
                     if args.background:
@@ -157,6 +157,8 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                     waits = sys.stdout.isatty() and not args.background
                     advice = " (press Ctrl-C to unmount, or use --background)" if waits else ""
                     print(f"{args.spec} is mounted at {args.directory}{advice}", flush=True)
+                    if monitor.url:
+                        print(f"status page: {monitor.url}", flush=True)
                     ready()
                     mount.leave_dead = is_service
                     async with anyio.create_task_group() as ends:

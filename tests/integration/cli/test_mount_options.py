@@ -49,7 +49,7 @@ def test_unsupported_option_is_accepted_with_warning(option: str, capsys: pytest
         ("allow-other", "option 'allow-other': did you mean allow_other?"),
         ("nofial", "option 'nofial': did you mean nofail?"),
         ("RO", "option 'RO'"),
-        ("read_only", "option 'read_only': choose from ro, noexec, .*, cache, wait"),
+        ("read_only", "option 'read_only': choose from ro, noexec, .*, cache, wait, http"),
     ],
 )
 def test_unknown_mount_option_is_refused_with_suggestion(text: str, message: str) -> None:
