@@ -130,7 +130,7 @@ def option(
                 kind = ValueError if isinstance(error, ValueError) else TypeError
                 raise kind(f"{where}: the secret is not a valid {type.name}") from None
             if error.__class__ in (ValueError, TypeError):
-                error.args = (f"{where}: {error}",)
+                error.args = (f"{where}: {_abridged(error)}",)
             else:  # a plugin's own exception keeps its arguments
                 error.add_note(f"in {where}")
             raise
@@ -145,6 +145,12 @@ def option(
         repr=not secret and "password" not in key,
         metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret, no_effect)},
     )
+
+
+def _abridged(error: Exception) -> str:
+    """Return the message of an invalid value. It may quote all of that, so the middle of a long one is cut."""
+    text = str(error)
+    return text if len(text) <= 500 else f"{text[:60]}...{text[-140:]}"
 
 
 def _keywords_of(node: object) -> dict[str, Any]:
@@ -469,7 +475,7 @@ def read_text(
             read = known.type.read(_resolve_relative(value, directory) if known.type is path else value)
         except ValueError as error:
             hint = NO_BASE_DIR_HINT if known.type is path and directory is None else f"it takes: {known.type.name}"
-            reason = "the secret is not valid" if known.secret else error
+            reason = "the secret is not valid" if known.secret else _abridged(error)
             wrong[key] = OptionError(f"option '{key}': {reason}", hint, in_value=True)
             continue
         if known.is_family:

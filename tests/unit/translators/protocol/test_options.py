@@ -182,3 +182,9 @@ def test_strict_auth_requires_login_despite_allowed_address() -> None:
     assert rules.refusal("b", "10.0.0.1:1", "anna", "wrong") == "wrong password"
     assert rules.refusal("b", "10.0.0.1:1", "anna", "secret") is None
     assert not rules.mistakes(["b"])
+
+
+@pytest.mark.parametrize("key", ["remote-host", "remote-port"])
+def test_error_does_not_echo_huge_value(key):
+    _, problems = read_text(Client, {"remote-host": "h", "remote-subvolume": "v", key: "9" * 100_000})
+    assert len(repr(problems[key])) < 500
