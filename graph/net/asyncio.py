@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ipaddress
 import os
 import re
 import socket
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import anyio
 
@@ -30,6 +32,9 @@ from .base import (
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, listening, unregister_socket
 
+NEXT_ADDRESS_SECONDS = 0.25
+"""How long a connection attempt runs before that to the host's next address begins (RFC 8305). trio does the same."""
+
 
 def _errno_of(error: OSError) -> int | None:
     """Return the errno of a failed connect, or None if the error should be raised as it is.
@@ -44,6 +49,54 @@ def _errno_of(error: OSError) -> int | None:
         tried = tried.exceptions[0]
     found = re.search(r"\[Errno (\d+)\]", f"{error} {tried}")
     return int(found[1]) if found else None
+
+
+def _is_numeric(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket:
+    """Return a socket that is connected to the first result of `getaddrinfo` to accept. Close all others.
+
+    asyncio can do this too, but uvloop cannot.
+    """
+    connected, errors = list[socket.socket](), list[OSError]()
+
+    async def attempt(family: int, address: Any, failed: anyio.Event) -> None:
+        try:
+            each = sockets.enter_context(socket.socket(family, socket.SOCK_STREAM))
+            await _connect_socket(each, address)
+        except OSError as error:
+            errors.append(error)
+            failed.set()
+        else:
+            connected.append(each)
+            attempts.cancel_scope.cancel()
+
+    with ExitStack() as sockets:
+        async with anyio.create_task_group() as attempts:
+            for family, *_, address in addresses:
+                attempts.start_soon(attempt, family, address, failed := anyio.Event())
+                with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
+                    await failed.wait()
+        if connected:
+            return socket.socket(fileno=connected[0].detach())
+    # A refusal shows that the host is reachable, which says more than the lack of a route to another of its addresses.
+    raise max(errors, key=lambda error: error.errno == errno.ECONNREFUSED, default=fail(errno.EHOSTUNREACH))
+
+
+async def _connect_socket(unconnected: socket.socket, address: Any) -> None:
+    unconnected.setblocking(False)
+    try:
+        unconnected.connect(address)
+    except (BlockingIOError, InterruptedError):
+        await anyio.wait_writable(unconnected.fileno())
+        if code := unconnected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise fail(code) from None
 
 
 class Sockets:
@@ -62,8 +115,15 @@ class Sockets:
 
             if is_path(host):
                 _, connection = await loop.create_unix_connection(made, host)
-            else:
+            elif _is_numeric(host):
                 _, connection = await loop.create_connection(made, host, port)
+            else:
+                winner = await _connect_to_any(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+                try:
+                    _, connection = await loop.create_connection(made, sock=winner)
+                finally:
+                    if not isinstance(loop, asyncio.BaseEventLoop):
+                        winner.detach()  # uvloop closes the descriptor itself, and this object would do so again
             if connection.is_self_connected:
                 raise fail(errno.ECONNREFUSED)
             return connection

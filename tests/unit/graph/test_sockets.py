@@ -13,7 +13,7 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.waiting import HANG_SECONDS
+from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph.net.asyncio import Sockets, _errno_of
 from volgraph.graph.net.base import Connection, Peer
@@ -373,3 +373,65 @@ def test_errno_is_extracted_from_multi_address_error() -> None:
     refused = "[Errno 111] Connect call failed"
     assert _errno_of(OSError(f"Multiple exceptions: {refused} ('::1', 7, 0, 0), {refused} ('127.0.0.1', 7)")) == 111
     assert _errno_of(TimeoutError(110, "too late")) is None
+
+
+# --- a name with several addresses ------------------------------------------------------------------------------------
+
+
+def resolve_to(monkeypatch, backend, *ports):
+    """Make every name resolve to these ports of the loopback address."""
+
+    async def getaddrinfo(*_, **__):
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in ports]
+
+    if backend == "trio":
+        monkeypatch.setattr("trio._highlevel_open_tcp_stream.getaddrinfo", getaddrinfo)
+    else:
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+
+
+@pytest.fixture
+def silent_port():
+    """A port whose backlog is full, so that the kernel drops connection requests."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        yield full.getsockname()[1]
+
+
+@pytest.fixture
+def refusing_port():
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
+def attempts_to(port):
+    """Count the sockets in the state SYN-SENT."""
+    return Path("/proc/net/tcp").read_text().count(f":{port:04X} 02 ")
+
+
+async def test_next_address_is_tried_if_one_is_silent(anyio_backend_name, monkeypatch, silent_port, refusing_port):
+    listener = await Sockets().listen("127.0.0.1", 0, acceptor := Acceptor(echo=True))
+    resolve_to(monkeypatch, anyio_backend_name, refusing_port, silent_port, listener.port)
+    with anyio.fail_after(HANG_SECONDS):
+        connection = await Sockets().connect("localhost", 1, receiver := Recorder())
+        assert (connection.peer, attempts_to(silent_port)) == (f"127.0.0.1:{listener.port}", 0)
+        connection.send((b"ping",))
+        await receiver.wait_for_bytes(4)
+        connection.close()
+        await (await acceptor.first())[1].wait_closed()
+    listener.close()
+
+
+async def test_cancelled_connect_closes_every_attempt(anyio_backend_name, monkeypatch, silent_port):
+    resolve_to(monkeypatch, anyio_backend_name, silent_port, silent_port)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(Sockets().connect, "localhost", 1, Recorder())
+        await until(lambda: attempts_to(silent_port) == 2)
+        tasks.cancel_scope.cancel()
+    assert attempts_to(silent_port) == 0
+
+
+async def test_name_is_refused_if_all_addresses_are(anyio_backend_name, monkeypatch, refusing_port):
+    resolve_to(monkeypatch, anyio_backend_name, refusing_port, refusing_port)
+    with pytest.raises(ConnectionRefusedError, match=r"Connection refused$"):
+        await Sockets().connect("localhost", 1, Recorder())
