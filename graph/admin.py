@@ -286,6 +286,10 @@ class Membership(ABC):
         """Describe the members, without I/O. A child that is left out counts as active while it is up."""
         return ()
 
+    def can_spare(self, names: Collection[str]) -> bool | None:
+        """Return whether a healthy mirror would serve every file without these children, or None if that is unknown."""
+        return None
+
     def log_missing(self) -> None:
         """With `logs_outages`: log `lost` for each member that was offline from the start. A daemon calls this once."""
         return

@@ -15,7 +15,18 @@ import anyio
 import attrs
 
 from .._attrs import frozen
-from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, members_of, mirrors_in
+from ..admin import (
+    Checkable,
+    Diagnosable,
+    Following,
+    Healable,
+    Membership,
+    Rebalancing,
+    Remote,
+    find,
+    members_of,
+    mirrors_in,
+)
 from ..errors import fail
 from ..features import features_of
 from ..graph import children_first, own_nodes
@@ -223,10 +234,24 @@ def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:
         status = attrs.evolve(status, progress=follower.progress(), lag=follower.lag())
     if (healer := implementation_of(node, Healable)) is not None:
         status = attrs.evolve(status, is_mirror=healer.is_mirror, progress=healer.progress(), scanned=healer.scanned())
+    if status.is_mirror and status.is_up:
+        status = attrs.evolve(status, required=_required_replicas(node))
     if implementation_of(node, Rebalancing) is not None:
         namespace = next((each.name for each in node.below if each not in node.children), "")
         status = attrs.evolve(status, is_pool=True, namespace=namespace)
     return status
+
+
+def _required_replicas(mirror: Translator) -> tuple[str, ...] | None:
+    """Return `NodeStatus.required`."""
+    if (membership := implementation_of(mirror, Membership)) is None:
+        return None
+    by_server = defaultdict[object, list[str]](list)
+    for child in mirror.children:
+        remote = find(child, Remote)
+        by_server[child if remote is None or remote.standbys else remote.server].append(child.name)
+    spared = {name: membership.can_spare(names) for names in by_server.values() for name in names}
+    return None if None in spared.values() else tuple(name for name in spared if not spared[name])
 
 
 def _only_partial(mirror: str, backlog: Backlog) -> Problem:

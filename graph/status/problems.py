@@ -69,6 +69,10 @@ class Code(StrEnum):
     """A pool may list files that none of its disks has."""
     ADOPTION_UNFINISHED = "adoption-unfinished"
     """The disks of a pool may have files that it does not list yet."""
+    CERTIFICATE_EXPIRING = "certificate-expiring"
+    """A certificate that a client or server has loaded expires within 30 days."""
+    CERTIFICATE_EXPIRED = "certificate-expired"
+    """Open connections continue, but new ones that depend on the certificate fail."""
     UNKNOWN = "unknown"
     """The node gave a reason as text only, as older peers and plugins without `diagnose` do."""
 
@@ -132,7 +136,10 @@ class Problem:
     code: str
     """A stable identifier: a `Code`, or another lower-case name with hyphens."""
     node: str
-    """The name of the node that it concerns. A cluster may report a problem of one of its children."""
+    """The name of the node that it concerns. A cluster may report a problem of one of its children.
+
+    It is empty for a certificate, which several nodes may share.
+    """
     message: str
     """The fact, in one line and without hints.
 

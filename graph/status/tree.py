@@ -52,6 +52,8 @@ class NodeStatus:
     - `last_change`: while a replica is missing, when the others were last changed or compared with all replicas.
     - `versions`: the number of conflict copies that the operator has not removed yet.
     - `parked`: with `strict-writes`, the number of removed objects whose space has not been freed yet.
+    - `required`: the replicas that may not stop even if all are current, because the mirror would lose its quorum or
+      some files. Replicas on one server stop together. None if unknown.
 
     For a replica:
 
@@ -123,6 +125,7 @@ class NodeStatus:
     scanned: int = 0
     leaves: int = 0
     parked: int = 0
+    required: tuple[str, ...] | None = None
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -268,6 +271,7 @@ def node_as_json(node: NodeStatus) -> dict[str, Any]:
         "damaged": list(node.damaged),
         "standbys": list(node.standbys),
         "spec": list(node.spec),
+        "required": None if node.required is None else list(node.required),
         "children": [node_as_json(child) for child in node.children],
         "behind": None if node.behind is None else node_as_json(node.behind),
         "progress": None if node.progress is None else attrs.asdict(node.progress),
@@ -344,6 +348,7 @@ def node_from_json(value: object) -> NodeStatus:
         scanned=fields.count("scanned") or 0,
         leaves=fields.count("leaves") or 0,
         parked=fields.count("parked") or 0,
+        required=None if fields.get("required", list, None) is None else fields.all("required", str),
         versions=fields.count("versions") or 0,
         behind=None if behind is None else node_from_json(behind),
         server=fields.get("server", str, ""),

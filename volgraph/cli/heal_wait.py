@@ -10,13 +10,15 @@ import argparse
 import os
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import anyio
 
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import Code, Impact, Problem, SpecWords, remedies_of
 from volgraph.graph.status.text import lines
+from volgraph.graph.status.tree import NodeStatus, nodes_of
+from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME
 
 from ..admin import admin_of, without_self_heal
@@ -33,12 +35,25 @@ FAILURES_SHOWN = 5
 
 BLOCKING_NOTICES = (Code.UNCHECKED, Code.NOT_IN_USE)
 """Findings that are waited for even as notices, which leave the verdict healthy."""
-NOT_HEALABLE = {Code.OFFLINE, Code.MAY_BE_NEWER, *BLOCKING_NOTICES}
+NOT_HEALABLE = {Code.OFFLINE, Code.MAY_BE_NEWER, Code.CERTIFICATE_EXPIRED, *BLOCKING_NOTICES}
 
 
 def obstacles(health: Health) -> list[Problem]:
     """Return the findings that make it unsafe to stop a server."""
     return [each for each in health.findings if each.impact is not Impact.NOTICE or each.code in BLOCKING_NOTICES]
+
+
+def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
+    """Yield a warning for each replica that may not stop although the volume is healthy, also behind servers."""
+    for node in nodes_of(tree):
+        if node.is_mirror and node.required is None:
+            yield f"{node.name}{where} does not report which of its replicas may stop"
+        for child in node.children:
+            if child.name in (node.required or ()):
+                replica = f"{child.name} ({child.server})" if child.server else child.name
+                yield f"do not stop replica {replica}: {node.name}{where} would lose its quorum or access to files"
+        if node.behind is not None:
+            yield from stop_warnings(node.behind, f" at the server of {node.name}")
 
 
 class HealthWait:
@@ -51,6 +66,7 @@ class HealthWait:
         self._outstanding: Sequence[Problem] = [self._problem("the first check has not finished")]
         self._heal_failures: Sequence[Problem] = ()
         self._healed = 0
+        self._warnings: Sequence[str] = ()
 
     def run(self) -> int:
         """Wait, print the outcome, and return the exit status."""
@@ -78,7 +94,9 @@ class HealthWait:
             if not self._spec.name.startswith(SCHEME):
                 await linked(self._args, self._spec.name)  # waiting would not fix a mistyped name
             if await self._wait():
-                print(f"healthy: every replica is online and current ({self._healed:,} healed)")
+                print(f"healthy: every replica is online and current ({self._healed:,} healed)", flush=True)
+                for warning in self._warnings:
+                    print(printable(f"warning: {warning}"), file=sys.stderr)
                 return 0
             self._report("not healthy: a conflict needs your decision")
             return 1
@@ -115,7 +133,7 @@ class HealthWait:
             own = as_dry_run(await linked(self._args, self._spec.name))
             async with entered(own, self._connect_seconds, brief=True) as graph:
                 health = judge(await admin_of(graph).status(), self._spec)
-                self._outstanding = obstacles(health)
+                self._outstanding, self._warnings = obstacles(health), list(stop_warnings(health.tree))
         except OSError as error:
             self._outstanding = [Problem(Code.UNCHECKED, self._spec.name, describe(error), (*remedies_of(error),))]
             return False

@@ -163,6 +163,12 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
             for child, name in enumerate(replicas.names)
         ]
 
+    def can_spare(self, names: Collection[str]) -> bool:
+        replicas = self.afr.replicas
+        others = {child for child in replicas.up if replicas.name_of(child) not in names}
+        lacks_data = any(others.isdisjoint(range(number)) for number in self.afr.wanted_copies.numbers)
+        return replicas.quorum.met(others) and not lacks_data
+
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
