@@ -2,16 +2,32 @@
 
 Such a file may be on a stick that has been removed, on a slow network mount, or in a mount of the node's own volume,
 which the event loop serves. So it is read on a thread. A reload reads the new spec's secrets before it stops any node,
-and keeps those of the running nodes for its rollback.
+and keeps those of the running nodes for its rollback. For nodes that keep running, it reads all secrets again, and
+replaces either all or none.
 """
 
 from __future__ import annotations
 
+import errno
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from typing import Any, Generic, TypeVar
 
+import anyio
+
+from .errors import fail
+from .graph import children_first
+from .logs import get_logger
+from .options import options_of
 from .runtime.seams import Blocking
+from .status import Problem, Remedy, refusal
+from .translator import Translator, implementation_of
+
+log = get_logger()
+
+SECRET_SECONDS = 10.0
+"""How long a reload waits for the file of a secret. Calls continue in the meantime."""
 
 T = TypeVar("T")
 
@@ -20,10 +36,16 @@ class SecretFile(Generic[T]):
     """A secret that is read once, on a thread.
 
     `read` returns the secret in the form that the node needs, or raises an OSError that names the file.
+
+    A reload replaces the value of a secret that `rotates`, such as a login, and then awaits each of `on_rotation`. Any
+    other secret, such as an encryption key, stays the same for as long as its node runs.
     """
 
-    def __init__(self, path: str, read: Callable[[], T]) -> None:
+    def __init__(self, path: str, read: Callable[[], T], rotates: bool = False) -> None:
         self.path = path
+        self.paths: tuple[str, ...] = (path,)
+        self.rotates = rotates
+        self.on_rotation: list[Callable[[T], Awaitable[None]]] = []
         self._read = read
         self._value: T | None = None
 
@@ -50,6 +72,26 @@ class SecretFile(Generic[T]):
         """Take the value that another node of the same spec has read."""
         self._value = other._value
 
+    def conflicts_with(self, value: T) -> bool:
+        """Return whether a value differs from a key that is in use. Objects that define no equality never do."""
+        is_comparable = type(value).__eq__ is not object.__eq__
+        return not self.rotates and self._value is not None and is_comparable and value != self._value
+
+    async def adopt(self, value: T) -> None:
+        """Use a value that a reload has read, unless this is a key that is in use."""
+        if self.rotates or self._value is None:
+            self._value = value
+            for notify in tuple(self.on_rotation):
+                await notify(value)
+
+    def expiry(self, now: float) -> Sequence[Problem]:
+        """Return a problem for each part of the loaded secret that has expired or soon will, without I/O."""
+        return ()
+
+    def expiry_on_disk(self, now: float) -> Sequence[Problem]:
+        """Like `expiry`, for the files as they are now. This blocks."""
+        return ()
+
 
 class HoldsSecrets(ABC):
     """A node with secrets in files. A reload reads them in advance, and `check` warns if they are world-readable."""
@@ -57,3 +99,58 @@ class HoldsSecrets(ABC):
     @abstractmethod
     def secret_files(self) -> Sequence[SecretFile[Any]]:
         """Return the secrets that the node's options name, as the same objects on each call. This needs no start."""
+
+
+def secrets_of(top: Translator) -> dict[str, Sequence[SecretFile[Any]]]:
+    """Return the secrets of a stack by node name, also of volumes that an option names, such as an off-site target."""
+    nodes, found = children_first(top), dict[str, Sequence[SecretFile[Any]]]()
+    for node in nodes:
+        if (holder := implementation_of(node, HoldsSecrets)) is not None:
+            found[node.name] = holder.secret_files()
+        for option in options_of(type(node)):
+            if isinstance(named := getattr(node, option.field), Translator) and named not in nodes:
+                found |= secrets_of(named)
+    return found
+
+
+def all_secrets(top: Translator) -> list[SecretFile[Any]]:
+    return [secret for secrets in secrets_of(top).values() for secret in secrets]
+
+
+def paths_of(secrets: Iterable[SecretFile[Any]]) -> list[str]:
+    """Return each file of some secrets once."""
+    return list(dict.fromkeys(path for secret in secrets for path in secret.paths))
+
+
+def expiring_secrets(top: Translator) -> list[Problem]:
+    """Return the `SecretFile.expiry` of a running stack, each problem once."""
+    now = top.seams.clock.time_ns() / 1e9
+    return list(dict.fromkeys(problem for secret in all_secrets(top) for problem in secret.expiry(now)))
+
+
+async def read_secrets(secrets: Iterable[SecretFile[Any]], threads: Blocking) -> dict[SecretFile[Any], Any]:
+    """Return the values for `adopt_secrets`. Raise OSError for an unusable file, and EINVAL for a changed key."""
+    values = {}
+    with closing(threads.alone(1)) as thread:  # a read that hangs must not occupy a thread of the bricks
+        for secret in secrets:
+            with anyio.move_on_after(SECRET_SECONDS) as timeout:
+                values[secret] = await thread.run(secret._read)
+            if timeout.cancelled_caught:
+                raise fail(errno.ETIMEDOUT, secret.path)
+            if secret.conflicts_with(values[secret]):
+                restore = Remedy("restore the file: data that was encrypted with the old key needs it")
+                restart = Remedy("only if the old key was never accepted, restart the process")
+                raise refusal(errno.EINVAL, f"{secret.path} no longer holds the key that is in use", restore, restart)
+    return values
+
+
+async def adopt_secrets(values: Mapping[SecretFile[Any], Any]) -> None:
+    for secret, value in values.items():
+        await secret.adopt(value)
+
+
+async def reread_secrets(top: Translator) -> None:
+    """Read all secrets of a running stack again. After an error, all the old ones are still in use."""
+    if secrets := all_secrets(top):
+        await adopt_secrets(await read_secrets(secrets, top.seams.blocking))
+        log.info("%s: reread %s", top.name, ", ".join(paths_of(secrets)))

@@ -13,7 +13,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import chain
 from types import TracebackType
 from typing import Any, NoReturn, TypeAlias
@@ -41,6 +41,15 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.graph.secret_files import (
+    SecretFile,
+    adopt_secrets,
+    all_secrets,
+    expiring_secrets,
+    read_secrets,
+    reread_secrets,
+    secrets_of,
+)
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
@@ -52,7 +61,7 @@ from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
-from .spec_checks import dropped_parts, kept_names, secrets_of, spec_warnings, volume_change
+from .spec_checks import dropped_parts, expiry_warnings, kept_names, spec_warnings, volume_change
 from .text import spec_words
 
 log = get_logger()
@@ -63,8 +72,6 @@ QUIET_SECONDS = 3.0
 """How long calls wait for replicas that do not reply, if the volume is up without them."""
 START_SECONDS = 10.0
 """How long calls wait for a volume that is not up."""
-SECRET_SECONDS = 10.0
-"""How long a reload waits for the file of a secret. Calls continue in the meantime."""
 RETRY_SECONDS = 5.0
 """The interval between attempts to start the old spec, if a rollback has failed."""
 SAMPLE_FILES = 16
@@ -256,9 +263,12 @@ class ReloadableGraph(Graph):
 
     async def _reconfigure(self, spec: Spec, top: str | None, anyway: bool, warn: Warn) -> bool:
         if not self._is_offline:
-            self._refuse_unsupported()
             if self.origin.has(spec):
+                await reread_secrets(self.top)
+                for warning in expiry_warnings(expiring_secrets(self.top), self):
+                    warn(warning)
                 return False
+            self._refuse_unsupported()
         new, old = await self._linked(spec, None if is_server(self.top) else top), await self._relinked()
         for check in self.reload_checks:
             await check(new)
@@ -267,8 +277,7 @@ class ReloadableGraph(Graph):
         _refuse_mode_change(old, new)
         donor = new.top
         keeps_nodes = self._server and not self._is_offline and _differs_only_in_top(self.origin.spec, spec, donor.name)
-        if not keeps_nodes:
-            await self._read_secrets(new)
+        kept_secrets = await self._read_secrets(None if keeps_nodes else new, warn)
         for warning in await spec_warnings(new):
             warn(warning)
         if not anyway and (change := volume_change(old.top, new.top)):
@@ -282,6 +291,7 @@ class ReloadableGraph(Graph):
                 await self._server.adopt_options(donor)
             self.origin = attrs.evolve(self.origin, spec=spec)
             self.spec, self.warnings = new.spec, new.warnings
+        await adopt_secrets(kept_secrets)
         return True
 
     @asynccontextmanager
@@ -319,18 +329,20 @@ class ReloadableGraph(Graph):
                 secret.inherit(in_use)
         return graph
 
-    async def _read_secrets(self, new: Graph) -> None:
-        secrets = secrets_of(new.top)
-        if self._server is not None:
-            secrets.pop(self._server.name, None)  # it keeps its listener
-        with closing(
-            self.seams.blocking.alone(1)
-        ) as thread:  # a read that hangs must not occupy a thread of the bricks
-            for secret in chain.from_iterable(secrets.values()):
-                with anyio.move_on_after(SECRET_SECONDS) as timeout:
-                    await secret.get(thread)
-                if timeout.cancelled_caught:
-                    raise fail(errno.ETIMEDOUT, secret.path)
+    async def _read_secrets(self, new: Graph | None, warn: Warn) -> dict[SecretFile[Any], Any]:
+        """Give the next generation its secrets, if there is one. Return those of the nodes that keep running."""
+        threads, in_use = self.seams.blocking, all_secrets(self.top)
+        if new is None:
+            return await read_secrets(in_use, threads)
+        secrets, kept = secrets_of(new.top), list[SecretFile[Any]]()
+        if self._server is not None and secrets.pop(self._server.name, None):
+            kept += secrets_of(self._server)[self._server.name]
+        values = await read_secrets(chain.from_iterable(secrets.values()), threads)
+        await adopt_secrets(values)
+        for secret, value in values.items():
+            if any(old.path == secret.path and old.conflicts_with(value) for old in in_use):
+                warn(f"{secret.path} holds another key than before; data encrypted with the old one still needs it")
+        return await read_secrets(kept, threads)
 
     def _refuse_unsupported(self) -> None:
         if self.top.exchanges_child:

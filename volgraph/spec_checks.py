@@ -11,18 +11,21 @@ import errno
 import os
 import shlex
 import stat
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 import anyio
 
-from volgraph.graph import Assumption, Graph, HoldsSecrets, SecretFile, Translator, children_first, options_of
+from volgraph.graph import Assumption, Graph, Translator, children_first
 from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
 from volgraph.graph.placement import placement_of
 from volgraph.graph.registry import also_declared, is_overridden
+from volgraph.graph.secret_files import all_secrets, secrets_of
+from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.block_transform import is_transform
 
+from .text import spec_words
 from .vfs.bricks import same_exports
 
 # --- warnings ---------------------------------------------------------------------------------------------------------
@@ -30,19 +33,20 @@ from .vfs.bricks import same_exports
 
 async def spec_warnings(graph: Graph) -> list[str]:
     """Return what `check` and `reload` warn of."""
-    exposed = await anyio.to_thread.run_sync(lambda: list(_exposed_secrets(graph.top)), abandon_on_cancel=True)
-    return [*graph.warnings, *_name_clashes(graph), *exposed, *same_exports(graph), *await _unknown_hosts(graph)]
+    secrets = await anyio.to_thread.run_sync(
+        lambda: [*_exposed_secrets(graph.top), *_expiring_files(graph)], abandon_on_cancel=True
+    )
+    return [*graph.warnings, *_name_clashes(graph), *secrets, *same_exports(graph), *await _unknown_hosts(graph)]
 
 
-def secrets_of(top: Translator) -> dict[str, Sequence[SecretFile[Any]]]:
-    """Return the secrets of a stack by node name, also of volumes that an option names, such as an off-site target."""
-    nodes = children_first(top)
-    found = {node.name: holder.secret_files() for node, holder in find_all(nodes, HoldsSecrets).items()}
-    for node in nodes:
-        for option in options_of(type(node)):
-            if isinstance(named := getattr(node, option.field), Translator) and named not in nodes:
-                found |= secrets_of(named)
-    return found
+def _expiring_files(graph: Graph) -> list[str]:
+    now = graph.seams.clock.time_ns() / 1e9
+    problems = dict.fromkeys(problem for secret in all_secrets(graph.top) for problem in secret.expiry_on_disk(now))
+    return expiry_warnings(problems, graph)
+
+
+def expiry_warnings(problems: Iterable[Problem], graph: Graph) -> list[str]:
+    return [one_line(each.message, each.remedies, spec_words(graph)) for each in problems]
 
 
 def _exposed_secrets(top: Translator) -> Iterator[str]:

@@ -22,12 +22,19 @@ async def connect(network: Network, host: str, port: int, receiver: Receiver, co
 
 
 async def listen(
-    network: Network, host: str, port: int, accept: Callable[[Connection], Receiver], context: ssl.SSLContext
+    network: Network,
+    host: str,
+    port: int,
+    accept: Callable[[Connection], Receiver],
+    context: Callable[[], ssl.SSLContext],
 ) -> Listener:
-    """Like `Network.listen`, with TLS. A client that does not speak TLS is disconnected."""
+    """Like `Network.listen`, with TLS. A client that does not speak TLS is disconnected.
+
+    `context` is called for each connection, so that a renewed certificate needs no new listener.
+    """
 
     def accept_tls(below: Connection) -> Receiver:
-        connection = TlsConnection(context, None)
+        connection = TlsConnection(context(), None)
         connection.begin(below)
         connection.receiver = accept(connection)
         return connection
@@ -60,6 +67,11 @@ class TlsConnection:
         self.certified_name = ""
         """The common name in the peer's certificate."""
         self.process: Peer | None = None
+
+    @property
+    def peer_certificate(self) -> bytes:
+        """The certificate that the peer presented in the handshake, in DER. Empty before that."""
+        return (self._secure and self._tls.getpeercert(binary_form=True)) or b""
 
     def begin(self, below: Connection) -> None:
         self._below, self.peer, self.process = below, below.peer, below.process

@@ -6,6 +6,7 @@ Modules, in reading order:
     client/           protocol/client, which sends each fop to a server
     server/           protocol/server, which executes the fops that its clients send
     auth              access rules for attaching to a volume, and TLS configuration
+    certificates      the TLS files as one secret, and warnings before they expire
     gluster_compat    translates heal-related requests for GlusterFS peers and nested mirrors
     spec_watch        protocol/spec-watch, which switches to a volume's new spec when glusterd changes it
 

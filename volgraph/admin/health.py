@@ -593,7 +593,8 @@ _THROUGH_CLIENT = (_run("", "status"), _run("", "heal"), VERIFY, LIST_CONFLICT_C
 
 def _behind_server(client: NodeStatus, served: NodeStatus) -> Iterator[Problem]:
     for finding in _findings(served):
-        where = "" if finding.impact is Impact.NOTICE else f", at the server of {client.name}"
+        concerns_host = finding.impact is not Impact.NOTICE or not finding.node
+        where = f", at the server of {client.name}" if concerns_host else ""
         yield _from_server(client, served, attrs.evolve(finding, message=finding.message + where))
 
 

@@ -29,7 +29,8 @@ ABOUT = (
     "Each process reads its spec again, with the options that it was started with. Applications wait for a moment,"
     " and keep their locks, listings and open files, except files that have been unlinked. A spec that cannot start,"
     " or that describes another volume, is refused: the old one stays in use, and the exit status is 1. A process"
-    " without a controlling terminal also reloads on SIGHUP."
+    " without a controlling terminal also reloads on SIGHUP. Certificates, keys and credentials are read again even if"
+    " the spec is unchanged; if one is unusable, all the old ones stay in use, and the exit status is 1."
 )
 
 
@@ -66,7 +67,7 @@ async def _reload(runner: Runner, anyway: bool) -> int:
         report(f"pid {runner.pid} sent a malformed reply")
         return 1
     if refused := bool(reply.get("refused")):
-        report(f"{runner.name}: pid {runner.pid} has refused the spec, and continues with the old one")
+        report(f"{runner.name}: pid {runner.pid} has refused the spec, and continues with the old one and its secrets")
     else:
         outcome = "has reloaded the spec" if reply.get("reloaded") else "already runs this spec"
         print(printable(f"{runner.name}: pid {runner.pid} {outcome}"))

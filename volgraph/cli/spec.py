@@ -13,6 +13,8 @@ from volgraph.graph import Graph, Option, Translator, Types, options_of, render
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
+from volgraph.graph.secret_files import all_secrets
+from volgraph.graph.status import Remedy, one_line
 from volgraph.graph.status.text import advice, remedies_of
 from volgraph.volspec import Spec, SpecError
 
@@ -80,7 +82,7 @@ async def check(args: argparse.Namespace) -> int:
             complain(error)
             status = 1
             continue
-        for warning in await spec_warnings(graph):
+        for warning in (*await spec_warnings(graph), *await _outdated_certificates(graph, spec)):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if unusable := list(_unusable_bricks(graph)):
             print(_located(await read(args, spec), unusable), file=sys.stderr)
@@ -89,6 +91,18 @@ async def check(args: argparse.Namespace) -> int:
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     return status
+
+
+async def _outdated_certificates(graph: Graph, spec: str) -> list[str]:
+    """Return a warning for each expiring certificate that a running process has, and the files no longer do."""
+    if not (secrets := [each for each in all_secrets(graph.top) if each.rotates]):
+        return []
+    from ..daemon.reloads import expiry_in_runners
+
+    now, reload = graph.seams.clock.time_ns() / 1e9, Remedy("to load the new one", ("volgraph", "reload", spec))
+    on_disk = {problem for secret in secrets for problem in secret.expiry_on_disk(now)}
+    outdated = [(pid, problem) for pid, problem in await expiry_in_runners(spec) if problem not in on_disk]
+    return [one_line(f"as loaded by pid {pid}, {problem.message}", [reload]) for pid, problem in outdated]
 
 
 class UnusableBrick(NamedTuple):

@@ -28,19 +28,22 @@ import anyio
 
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Attached, find
 from volgraph.graph.graph import Origin, exported_volume
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
+from volgraph.graph.secret_files import all_secrets, expiring_secrets, paths_of
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.diagnosis import checked
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
-from volgraph.graph.status.tree import NodeStatus, nodes_of
+from volgraph.graph.status.tree import NodeStatus, nodes_of, problem_as_json, problem_from_json
 from volgraph.volspec import Spec, SpecError, parse
 from volgraph.volspec.reading import SCHEME
 from volgraph.volspec.source import FILE_SIZE_MAX
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
+from ..text import spec_words
 from ..vfs.bricks import is_stopped, why_unresponsive
 
 log = get_logger()
@@ -55,6 +58,8 @@ A connection is listed under its listener's name, even after a reload has replac
 """
 LINE_BYTES_MAX = 8 * FILE_SIZE_MAX
 QUERY_SECONDS = 15.0
+REMINDER_HOURS = 24
+"""The interval at which the log repeats that a certificate expires."""
 CREDENTIALS = struct.Struct("iII")
 
 
@@ -108,10 +113,11 @@ def ignore_hangups() -> None:
 
 @asynccontextmanager
 async def accepting_reloads(graph: Graph, role: str = "process") -> AsyncIterator[None]:
-    """Reload a running graph on request and on SIGHUP. This does nothing if its spec cannot be read again.
+    """Reload a running graph on request and on SIGHUP, if its spec can be read again. Log expiring certificates.
 
     `role` is what `volgraph top` calls this process.
     """
+    graph.tasks.start_daemon(log_expiry(graph))
     if graph.origin is None or not graph.origin.source:
         yield
         return
@@ -127,6 +133,18 @@ async def accepting_reloads(graph: Graph, role: str = "process") -> AsyncIterato
         reloader.end_profiles()
         if on_hangup:
             ignore_hangups()
+
+
+async def log_expiry(graph: Graph) -> None:
+    """Warn of each loaded certificate within an hour after it begins to expire or has expired, and then daily."""
+    while True:
+        logged = set[Problem]()
+        for _ in range(REMINDER_HOURS):
+            for problem in expiring_secrets(graph.top):
+                if problem not in logged:
+                    logged.add(problem)
+                    warn_lines(log, lines(problem, spec=spec_words(graph)))
+            await graph.seams.clock.sleep(3600)
 
 
 class Reloader:
@@ -187,6 +205,8 @@ class Reloader:
         graph, origin = self._graph, self._origin
         if request["request"] == "spec":
             return {"text": origin.spec.to_vol(), "folder": origin.spec.folder, "top": exported_volume(graph.top).name}
+        if request["request"] == "expiry":
+            return [problem_as_json(each) for each in expiring_secrets(graph.top)]
         name = str(request["name"])
         words = SpecWords(name, () if request["is_mount"] else tuple(graph.options.spec_options))
         if request["request"] == "reload":
@@ -195,13 +215,23 @@ class Reloader:
                 findings = list[Problem]()
                 if (tree := await checked(graph.top, "check the volume", self._status, findings)) is not None:
                     findings += judge(tree, words).findings
-                # Every start briefly looks for heals.
-                outcome["lines"] += lines(*(each for each in findings if each.code != Code.HEALING), spec=words)
+                # Every start briefly looks for heals, and the reload has warned of its certificates.
+                warned = {each.message for each in expiring_secrets(graph.top)}
+                news = [each for each in findings if each.code != Code.HEALING and each.message not in warned]
+                outcome["lines"] += lines(*news, spec=words)
             return outcome
-        has_same_options = request["options"] == list(graph.options.spec_options)
-        if (has_same_options or not request["options"]) and (problem := await self._edit(name)) is not None:
+        return await self._health(words, request["options"])
+
+    async def _health(self, words: SpecWords, options: object) -> dict[str, Any] | None:
+        """Reply to `health_from_runner`."""
+        graph = self._graph
+        has_same_options = options == list(graph.options.spec_options)
+        problems = expiring_secrets(graph.top) if has_same_options else []
+        if (has_same_options or not options) and (edit := await self._edit(words.name)) is not None:
+            problems.append(edit)
+        if problems:
             tree = await self._status()
-            return judge(with_problems(tree, (*tree.problems, problem)), words).as_json()
+            return judge(with_problems(tree, dict.fromkeys((*tree.problems, *problems))), words).as_json()
         if has_same_options and graph.top.state is State.DOWN:
             tree = await self._status()
             if any(node.has(Code.BLANK) or node.has(Code.REPLACED) for node in nodes_of(tree)):
@@ -227,12 +257,22 @@ class Reloader:
         except Exception as error:
             why = _explained(error, words)
             is_bug = not isinstance(error, OSError | SpecError)
-            warn_lines(log, [f"{source} is refused, and the old spec stays in use:", *why], exc_info=is_bug)
+            warn_lines(
+                log, [f"{source} is refused, and the old spec stays in use, with its secrets:", *why], exc_info=is_bug
+            )
             return {"reloaded": False, "refused": True, "lines": [*why, *warnings]}
-        log.warning("%s is reloaded" if changed else "%s is unchanged", source)
+        reread = [f"reread {path}" for path in await self._secret_paths()]
+        warn_lines(log, [f"{source} is {'reloaded' if changed else 'unchanged'}", *reread])
         if self._server is not None:
             await self.listen()  # a symlink may lead to another file now
-        return {"reloaded": changed, "refused": False, "lines": warnings}
+        return {"reloaded": changed, "refused": False, "lines": [*reread, *warnings]}
+
+    async def _secret_paths(self) -> list[str]:
+        graph = self._graph
+        if find(graph.top, Attached) is not None:  # the owner of the bricks has the nodes
+            with best_effort(log), suppress(SpecError):
+                graph = await graph.seams.blocking.run(self._origin.link, self._origin.spec, None)
+        return paths_of(all_secrets(graph.top))
 
     async def log_edit(self) -> None:
         """Warn if the spec's file has changed since it was read, as while a keeper waited for the bricks."""
@@ -341,10 +381,21 @@ async def running_spec(directory: str) -> Spec | None:
     return None
 
 
+async def expiry_in_runners(name: str) -> list[tuple[int, Problem]]:
+    """Return the expiring certificates that this user's processes have loaded for a spec, each with the pid."""
+    found = []
+    for runner in runners_of(name):
+        with best_effort(log), anyio.move_on_after(QUERY_SECONDS):
+            if isinstance(reply := await runner.ask("expiry"), list):  # an earlier release does not know the request
+                found += [(runner.pid, problem_from_json(each)) for each in reply]
+    return found
+
+
 async def health_from_runner(name: str, options: Sequence[str] = ()) -> Health | None:
     """Return the health as seen by a process that opening the spec may not reach, or None if there is none.
 
-    Either its spec file has been edited, or it is down because a disk was swapped, along with its control socket.
+    Its spec file has been edited, or it has loaded a certificate that expires, or it is down because a disk was
+    swapped, along with its control socket.
     `options`, such as `--set`, select among processes that use one file for different volumes.
     """
     for runner in runners_of(name):

@@ -45,6 +45,7 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
 from volgraph.graph.xdata import FRESH_GFID_KEY, fresh_gfid_xdata
@@ -485,11 +486,13 @@ class AttachedGraph(Graph):
     ) -> bool:
         if not self.is_reloadable or self.origin is None:
             return await super().reconfigure(spec, top)
+        new = await self.seams.blocking.run(self.origin.link, spec, top)  # it may stat a file in our own mount
         if self.origin.has(spec):
+            if all_secrets(new.top):
+                await self.top.client.ask("reread_secrets")
             return False
         if self.top.why_read_only:
             raise refusal(errno.EROFS, self.top.why_read_only)
-        new = await self.seams.blocking.run(self.origin.link, spec, top)  # it may stat a file in our own mount
         for check in self.reload_checks:
             await check(new)
 

@@ -19,6 +19,7 @@ from volgraph.graph import State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Handover, MigrationReport, Remaining, Unmoved, find_all
 from volgraph.graph.graph import Warn, exported_volume
+from volgraph.graph.secret_files import reread_secrets
 from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import absences, quarantines
 from volgraph.graph.status.probe import query
@@ -172,6 +173,11 @@ async def _make_way(admin: LocalAdmin) -> None:
     make_way(admin.graph)
 
 
+async def _reread_secrets(admin: LocalAdmin) -> None:
+    async with admin.graph.stable():
+        await reread_secrets(admin.graph.top)
+
+
 async def _reconfigure(
     admin: LocalAdmin, text: str, folder: str | None, top: str, progress: Warn, anyway: bool = False
 ) -> bool:
@@ -197,7 +203,7 @@ class Request:
     step_seconds: float = 0.0
     """The minimum interval between forwarded steps. Those in between are dropped."""
     reloads: bool = False
-    """The request replaces the nodes. A spec can name any file, so only the owner's user and root may send it."""
+    """The request is a reload. A spec can name any file, so only the owner's user and root may send it."""
 
 
 REQUESTS: Mapping[str, Request] = {
@@ -215,6 +221,7 @@ REQUESTS: Mapping[str, Request] = {
     "undo_drain": Request(LocalAdmin.undo_drain),
     "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),
     "reconfigure": Request(_reconfigure, Codec(decode=bool), PLAIN, reloads=True),
+    "reread_secrets": Request(_reread_secrets, reloads=True),
     # attaching and failover
     "volume": Request(_fingerprint),
     "missing": Request(_absences, Codec(_problems_as_json, _problems_from_json, _sentences)),

@@ -9,9 +9,10 @@ import pytest
 
 import volgraph
 from tests.support.protocol.authority import Authority
+from tests.support.reloading import service
 from tests.support.small_s3 import SmallS3
-from volgraph import reloading
-from volgraph.graph import Translator, fail
+from volgraph.daemon.reloads import Reloader
+from volgraph.graph import Translator, fail, secret_files
 from volgraph.translators.common.encryption import new_key_file
 
 pytestmark = pytest.mark.anyio
@@ -95,7 +96,7 @@ async def test_missing_secret_refuses_reload_and_rollback_reuses_old_one(stack):
 async def test_secret_whose_read_hangs_does_not_block_the_event_loop(stack, tmp_path, monkeypatch):
     text, secret = stack
     os.mkfifo(fifo := tmp_path / "fifo")
-    monkeypatch.setattr(reloading, "SECRET_SECONDS", 0.05)
+    monkeypatch.setattr(secret_files, "SECRET_SECONDS", 0.05)
     async with volgraph.open(text, reloadable=True) as vol:
         await assert_refused(vol, text.replace(str(secret), str(fifo)), errno.ETIMEDOUT)
         await assert_works(vol, "/file")
@@ -108,3 +109,40 @@ async def test_reload_warns_of_a_world_readable_secret(stack, caplog):
     async with volgraph.open(text, reloadable=True) as vol:
         await vol.reconfigure(text + volume("locks", "features/locks", "top"))
     assert f"chmod o-rwx {secret}" in caplog.text
+
+
+async def test_reload_of_unchanged_spec_refuses_missing_or_other_secret(stack):
+    text, secret = stack
+    async with volgraph.open(text, reloadable=True) as vol:
+        await assert_works(vol, "/before")
+        moved = secret.rename(secret.with_name("moved"))
+        await assert_refused(vol, text, errno.ENOENT)
+        secret.write_bytes(b'{"cut": "sho' if secret.name == "credentials" else new_key_file())
+        await assert_refused(vol, text, errno.EINVAL)
+        await assert_works(vol, "/refused")
+        moved.rename(secret)
+        await vol.reconfigure(text)
+        await assert_works(vol, "/after")
+
+
+@pytest.mark.parametrize("stack", ["off-site key"], indirect=True)
+async def test_reload_of_edited_spec_warns_of_other_key(stack, caplog):
+    text, secret = stack
+    secret.chmod(0o600)
+    async with volgraph.open(text, reloadable=True) as vol:
+        await assert_works(vol, "/before")
+        secret.write_bytes(new_key_file())
+        await vol.reconfigure(text + volume("locks", "features/locks", "top"))
+        assert str(secret) in caplog.text
+
+
+@pytest.mark.parametrize("stack", ["cipher"], indirect=True)
+async def test_attached_client_makes_owner_reread_secrets(stack, tmp_path):
+    text, secret = stack
+    (spec := tmp_path / "vault.vol").write_text(text)
+    with service("keep", spec, cwd=tmp_path):
+        async with volgraph.open(spec, reloadable=True) as vol:
+            assert f"reread {secret}" in (await Reloader(vol.graph).reload())["lines"]
+            secret.write_bytes(new_key_file())
+            await assert_refused(vol, spec, errno.EINVAL)
+            await assert_works(vol, "/file")

@@ -10,20 +10,30 @@ import pytest
 class Authority:
     """A certificate authority. Its own certificate is `<name>.pem` in its directory."""
 
-    def __init__(self, directory: Path, name: str = "ca") -> None:
+    def __init__(self, directory: Path, name: str = "ca", days: int = 365) -> None:
         if shutil.which("openssl") is None:
             pytest.skip("NOT RUN: openssl")
         self.directory, self.name = directory, name
-        self._run("req", "-x509", *self._new(name), "-days", "2")
+        self._run("req", "-x509", *self._new(name), "-days", str(days))
 
-    def issue(self, name: str, host: str = "") -> dict[str, str]:
+    def issue(self, name: str, host: str = "", days: int = 365) -> dict[str, str]:
         """Issue a certificate for this name and host, and return the TLS options that use it."""
         extension = self.directory / f"{name}.ext"
         extension.write_text(f"subjectAltName = {host}\n" if host else "")
         self._run("req", *self._new(name), "-out", f"{name}.csr")
         signing = ("-CA", f"{self.name}.pem", "-CAkey", f"{self.name}.key", "-CAcreateserial")
         self._run(
-            "x509", "-req", "-in", f"{name}.csr", *signing, "-days", "2", "-extfile", extension, "-out", f"{name}.pem"
+            "x509",
+            "-req",
+            "-in",
+            f"{name}.csr",
+            *signing,
+            "-days",
+            str(days),
+            "-extfile",
+            extension,
+            "-out",
+            f"{name}.pem",
         )
         return self.options(name)
 

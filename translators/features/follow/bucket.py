@@ -6,6 +6,7 @@ obstore's async calls need asyncio, so its blocking calls run on threads. It is 
 from __future__ import annotations
 
 import errno
+import json
 import os
 import queue
 import re
@@ -117,6 +118,11 @@ def read_credentials(path: str) -> dict[str, str]:
         message = f"cannot read the credentials file {path}: {error.strerror}"
         raise refusal(error.errno or errno.EIO, message, cause=Code.MISCONFIGURED) from None
     if text.lstrip().startswith("{"):
+        try:
+            json.loads(text)
+        except (ValueError, RecursionError):
+            message = f"the credentials file {path} is not valid JSON"
+            raise refusal(errno.EINVAL, message, cause=Code.MISCONFIGURED) from None
         return {"GOOGLE_SERVICE_ACCOUNT": path}
     found, profile = dict[str, str](), "[default]"
     for line in map(str.strip, text.splitlines()):
@@ -327,16 +333,31 @@ class BucketTarget(Target):
         self._empty_objects = set[int]()
         """The hashes of the listed entries that are known not to be directory markers."""
         self._in_flight: set[ReplyFuture[Any]] = set()
+        if file is not None:
+            file.on_rotation.append(self._rotate)
 
     def close(self) -> None:
+        if self._file is not None and self._rotate in self._file.on_rotation:
+            self._file.on_rotation.remove(self._rotate)
         self._threads.close()
+
+    async def _rotate(self, credentials: dict[str, str]) -> None:
+        """Use the credentials of a reload. Equal ones may name a file that has changed."""
+        if self._credentials is not None:
+            try:
+                await self._log_in(credentials)
+            except OSError as error:
+                log.warning("%s: cannot use the new credentials: %s", self._settings.url, error.strerror)
 
     async def _connect(self) -> None:
         """Read the credentials, which may have been replaced."""
         credentials = await self._file.refresh(self._threads) if self._file else self._settings.credentials()
         if credentials != self._credentials:
-            self._stores = await self._open(credentials, self._checksums or {})
-            self._credentials = credentials
+            await self._log_in(credentials)
+
+    async def _log_in(self, credentials: dict[str, str]) -> None:
+        self._stores = await self._open(credentials, self._checksums or {})
+        self._credentials = credentials
 
     def _open(self, credentials: Mapping[str, str], checksums: Mapping[str, str]) -> ReplyFuture[Stores]:
         return self._start(partial(Stores.open, self._settings, {**credentials, **checksums}), credentials)

@@ -162,7 +162,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
         if self.key_file or self.passphrase_file:
             self._key = secret_file(self.key_file, self.passphrase_file)
         if self.url and self.credentials_file:
-            self._credentials = SecretFile(self.credentials_file, self._bucket().credentials)
+            self._credentials = SecretFile(self.credentials_file, self._bucket().credentials, rotates=True)
 
     def secret_files(self) -> Sequence[SecretFile[Any]]:
         return [each for each in (self._key, self._credentials) if each is not None]

@@ -42,6 +42,7 @@ from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
+from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
@@ -76,6 +77,8 @@ class VolumeTarget(Target):
     def __init__(self, top: Translator, owner: Translator) -> None:
         """`owner` is the node whose graph provides the seams, and outlives the target's."""
         self._top, self._owner = top, owner
+        self._secrets = all_secrets(top)
+        """Those that a reload knows. They pass new values on to the nodes that are rebuilt."""
         self._running: ReplyFuture[Graph] | None = None
         self._was_used = False
         self._call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), client=owner.name)
@@ -102,6 +105,8 @@ class VolumeTarget(Target):
     async def _run(self, running: ReplyFuture[Graph]) -> None:
         if self._was_used:  # a node can be started only once, even if that failed
             self._top = _rebuilt(self._top, {})
+            for known, in_use in zip(self._secrets, all_secrets(self._top), strict=False):
+                known.on_rotation = [in_use.adopt]
         self._was_used, seams = True, self._owner.seams
         try:
             async with Graph(

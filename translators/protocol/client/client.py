@@ -7,7 +7,6 @@ import math
 import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Literal, ParamSpec, TypeVar
 
 import anyio
@@ -89,8 +88,8 @@ from ..auth import (
     UNUSED,
     is_local,
     missing_files,
-    tls_context,
 )
+from ..certificates import TlsFiles, decode_certificate
 from ..gluster_compat import split_xattrop
 from ..wire import handshake, rpc
 from ..wire.extensions import PLACES_MAX, encode_path_hint
@@ -112,9 +111,6 @@ from .handshake import (
 from .locks import ForwardedLocks, LongWaits, anonymous, wire_owner
 from .unsynced import UnsyncedFiles
 from .xdata import SharedLookups, is_unreadable, without_unlisted
-
-if TYPE_CHECKING:
-    from ssl import SSLContext
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -270,8 +266,7 @@ class Client(
         no_effect=UNLESS_TLS,
     )
 
-    _tls_files: SecretFile[SSLContext] = attrs.field(init=False)
-    _tls: SSLContext | None = attrs.field(init=False, default=None)
+    _tls_files: TlsFiles = attrs.field(init=False)
     _candidates: list[Candidate] = attrs.field(init=False)
     """The entries of `remote-host` in rotation. The first is in use, or being tried."""
     _attached: Calls | None = attrs.field(init=False, default=None)
@@ -358,7 +353,7 @@ class Client(
         self._long_waits = LongWaits(self, self.server, self.endpoint.port is None)
         self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
         own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
-        self._tls_files = SecretFile(self.ssl_private_key, partial(tls_context, False, *own, self.ssl_check_host))
+        self._tls_files = TlsFiles(False, *own, self.ssl_check_host)
 
     def secret_files(self) -> Sequence[SecretFile[Any]]:
         return [self._tls_files] if self.ssl_enabled else []
@@ -390,7 +385,7 @@ class Client(
 
     async def start(self) -> None:
         if self.ssl_enabled:
-            self._tls = await self._tls_files.get(self.seams.blocking)
+            await self._tls_files.get(self.seams.blocking)
         elif self._sends_cleartext_password:
             log.warning("%s: %s", self.name, CLEARTEXT_PASSWORD)
         self._uuid = self.seams.new_gfid().text
@@ -545,9 +540,9 @@ class Client(
         return await self._try_server()
 
     async def _try_server(self) -> Calls:
-        endpoint = self.endpoint
+        endpoint, context = self.endpoint, self._tls_files.context() if self.ssl_enabled else None
         return await connect_to_brick(
-            self.seams.network, endpoint.host, endpoint.port, self.remote_subvolume, self._new_calls, self._tls
+            self.seams.network, endpoint.host, endpoint.port, self.remote_subvolume, self._new_calls, context
         )
 
     def _new_calls(self) -> Calls:
@@ -753,6 +748,21 @@ class Client(
     # --- diagnosis ---------------------------------------------------------------------------------------------------
 
     def diagnose(self) -> Sequence[Problem]:
+        return [*self._connection_problems(), *self._certificate_problems()]
+
+    def _certificate_problems(self) -> Sequence[Problem]:
+        """A server that can renew its certificate reports it in its status: that of the handshake may be old."""
+        if not self._tls_files.is_loaded:
+            return ()
+        now, calls = self.seams.clock.time_ns() / 1e9, self._attached
+        found = [*self._tls_files.expiry(now)]
+        if calls is not None and not calls.limits.certificates:
+            renew = Remedy("replace it, and restart that server", host=self.endpoint.host)
+            if certificate := decode_certificate(getattr(calls.connection, "peer_certificate", b"")):
+                found += certificate.expiry(now, f"of the server {self.server}", (renew,))
+        return found
+
+    def _connection_problems(self) -> Sequence[Problem]:
         if self.state is State.UP:
             if self._ready is None or not self._ready.limits.first_release:
                 return ()
@@ -821,7 +831,8 @@ class Client(
                     Remedy(f"the server may not use TLS: turn transport.socket.ssl-enabled off in {SPEC}, or on there")
                 ]
             case Failure.CERTIFICATE_REFUSED:
-                return [Remedy(f"the server rejects this client's certificate: put a new one at {self.ssl_own_cert}")]
+                replace = f"put a new one at {self.ssl_own_cert}, and reload the processes that use it"
+                return [Remedy(f"the server rejects this client's certificate: {replace}")]
         return ()
 
     def _cluster_remedies(self, host: str, failure: Failure) -> Sequence[Remedy]:

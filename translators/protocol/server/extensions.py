@@ -36,7 +36,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import Checkable, Following, Healable, find_all
+from volgraph.graph.admin import Checkable, Diagnosable, Following, Healable, find_all
 from volgraph.graph.disks import locations_below, mark_taken_in
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
@@ -384,10 +384,12 @@ async def _status_xattr(volume: Translator) -> Xattrs:
 
 async def _status(volume: Translator) -> bytes:
     from volgraph.graph.status.compat import CLI_VERSION
-    from volgraph.graph.status.probe import query  # imported late: few servers are asked
+    from volgraph.graph.status.probe import query, with_problems  # imported late: few servers are asked
     from volgraph.graph.status.tree import node_as_json
 
     status = attrs.evolve(await query(volume), spec=_spec_words(volume), cli_version=CLI_VERSION)
+    if isinstance(server := exporting_server(volume), Diagnosable) and (own := server.diagnose()):
+        status = with_problems(status, (*status.problems, *own))
     return json.dumps(node_as_json(status)).encode()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -31,11 +30,12 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import Listening
+from volgraph.graph.admin import Diagnosable, Listening
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.options import Converted
 from volgraph.graph.redaction import secret_options
+from volgraph.graph.status import Problem
 from volgraph.translators.base.exchange import Frontend
 from volgraph.translators.common.descriptors import Use, is_available, soft_limit
 from volgraph.volspec import SpecError, parse
@@ -53,8 +53,8 @@ from ..auth import (
     is_local,
     missing_files,
     no_effect,
-    tls_context,
 )
+from ..certificates import TlsFiles
 from ..wire import codecs, rpc
 from ..wire.handshake import PORT, SPEC_BYTES_MAX
 from ..wire.xdr import RECORD_BYTES_MAX
@@ -87,7 +87,7 @@ _PARAMETER = r"\$\{([^}\s]+)\}"
 
 
 @attrs.define(eq=False, repr=False)
-class Server(Translator, Listening, Frontend, HoldsSecrets):
+class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
     """Export the volumes below to other processes and machines, over the GlusterFS 4.x protocol.
 
         volume server
@@ -111,7 +111,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     clients are disconnected, including those that do not use TLS.
 
     The server trusts the user and group that a client claims. It therefore listens only on the loopback address, unless
-    `bind-address` names another one (`0.0.0.0`: all addresses of the machine).
+    `bind-address` names another one (`0.0.0.0`: all IPv4 addresses of the machine; `::0`: all IPv6 addresses;
+    `::`: both).
 
     A served mirror can be a replica of a client's own mirror, whatever their names are: the server keeps their
     changelogs and locks separate (`trusted.afr.above.*`).
@@ -177,7 +178,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     lock_grace: Converted[float] = option(
         kinds.duration(0, 86400),
         default=90.0,
-        help="how long a silent client that holds an fcntl lock keeps the locks that others want; 0: no limit",
+        help="how long a silent client that holds an fcntl lock keeps the locks that others want; 0: no limit."
+        " It does not cover a host that sleeps or is unreachable, whose connection TCP ends after about 40 s",
     )
     volume_filename: Converted[str | None] = option(
         kinds.path,
@@ -230,8 +232,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     process_uuid: str = attrs.field(init=False, default="")
     spec_words: tuple[str, ...] = attrs.field(init=False, default=())
     _rules: Rules = attrs.field(init=False)
-    _tls_files: SecretFile[Any] = attrs.field(init=False)
-    _listener: Listener | None = attrs.field(init=False, default=None)
+    _tls_files: TlsFiles = attrs.field(init=False)
+    _listeners: list[Listener] = attrs.field(init=False, factory=list)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
     _closing: dict[Session, ReplyFuture[None]] = attrs.field(init=False, factory=dict)
     """Sessions that have ended but whose connections are not closed yet."""
@@ -254,11 +256,14 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     def __attrs_post_init__(self) -> None:
         self._rules = self._configured_rules()
         own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
-        self._tls_files = SecretFile(self.ssl_private_key, partial(tls_context, True, *own))
+        self._tls_files = TlsFiles(True, *own)
 
     def secret_files(self) -> Sequence[SecretFile[Any]]:
         listens = self._graph is None or self._graph.options.listen
         return [self._tls_files] if self.ssl_enabled and listens else []
+
+    def diagnose(self) -> Sequence[Problem]:
+        return self._tls_files.expiry(self.seams.clock.time_ns() / 1e9) if self._tls_files.is_loaded else ()
 
     def _configured_rules(self) -> Rules:
         return Rules(
@@ -315,7 +320,7 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
     @property
     def port(self) -> int:
         """The port on which the server listens, once it has started."""
-        return self.listen_port if self._listener is None else self._listener.port
+        return self._listeners[0].port if self._listeners else self.listen_port
 
     @property
     def address(self) -> str:
@@ -347,18 +352,26 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
         for warning in await self.resolve_hosts():
             log.warning("volume %s: %s", self.name, warning)
         try:
-            self._listener = await self._listen()
+            self._listeners.append(await self._listen(self.bind_address))
         except OSError as error:
             error.add_note(f"{self.name}: cannot listen on {self.bind_address}:{self.listen_port}")
             raise
+        if self.bind_address == "::":  # a second listener, so that rules and logs see no IPv4-mapped addresses
+            try:
+                self._listeners.append(await self._listen("0.0.0.0"))
+            except OSError as error:
+                log.warning(
+                    "%s accepts only IPv6: cannot listen on 0.0.0.0:%d (%s)", self.name, self.port, error.strerror
+                )
 
-    async def _listen(self) -> Listener:
-        network, where = self.seams.network, (self.bind_address, self.listen_port, self._accept)
+    async def _listen(self, address: str) -> Listener:
+        network, where = self.seams.network, (address, self.port, self._accept)
         if not self.ssl_enabled:
             return await network.listen(*where)
         from volgraph.graph.net import tls  # imported late: few servers use TLS
 
-        return await tls.listen(network, *where, await self._tls_files.get(self.seams.blocking))
+        await self._tls_files.get(self.seams.blocking)
+        return await tls.listen(network, *where, self._tls_files.context)
 
     def notify(self, event: Event) -> None:
         if isinstance(event, Contention):
@@ -400,8 +413,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets):
 
     def stop_serving(self) -> None:
         """Stop accepting connections and calls, and finish the calls in flight."""
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         for session in list(self._sessions):
             session.stop()
 

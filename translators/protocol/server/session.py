@@ -349,6 +349,7 @@ class Session:
             heals_all=True,
             fresh_gfids=True,
             releases=True,
+            certificates=hasattr(self.connection, "peer_certificate"),
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
             losses=loss_state_of(volume),

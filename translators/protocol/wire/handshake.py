@@ -78,6 +78,7 @@ FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 HEALS_ALL_KEY = "volgraph-heals-all"
 FRESH_GFIDS_KEY = "volgraph-fresh-gfids"
+CERTIFICATES_KEY = "volgraph-certificates"
 RELEASES_KEY = "volgraph-releases"
 OUTLINE_KEY = "volgraph-outline"
 OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
@@ -258,6 +259,8 @@ class Limits:
     """The server accepts batched releases (see `wire.extensions`)."""
     incarnation: bytes = field(default=b"", kw_only=True)
     """The volume's incarnation, if it is up and the client has asked (see `translators.common.incarnation`)."""
+    certificates: bool = field(default=False, kw_only=True)
+    """The server uses TLS, and the volume's status reports the expiry of its certificates."""
 
     @property
     def known(self) -> bool:
@@ -280,6 +283,7 @@ class Limits:
             HEALS_ALL_KEY: int(self.heals_all),
             FRESH_GFIDS_KEY: int(self.fresh_gfids),
             RELEASES_KEY: int(self.releases),
+            **({CERTIFICATES_KEY: 1} if self.certificates else {}),
             BRICK_KEY: self.brick.value,
             VERIFIERS_KEY: self.losses.verifiers,
             ALERTS_KEY: self.losses.alerts,
@@ -297,6 +301,7 @@ class Limits:
         heals_all, fresh_gfids = (codecs.old_text(answered, key) == "1" for key in (HEALS_ALL_KEY, FRESH_GFIDS_KEY))
         releases = codecs.old_text(answered, RELEASES_KEY) == "1"
         limits = cls(record_bytes, open_fds, *knows, heals_all=heals_all, fresh_gfids=fresh_gfids, releases=releases)
+        limits = attrs.evolve(limits, certificates=codecs.old_text(answered, CERTIFICATES_KEY) == "1")
         first_release = is_ours and record_bytes == NO_LIMIT
         brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
         outline = _outline_from_options(answered)
