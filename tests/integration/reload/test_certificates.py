@@ -103,12 +103,12 @@ async def test_renewal_ends_warnings_and_keeps_connections_and_locks(server, tmp
 
 @pytest.mark.parametrize("edit", ["server", "brick"])
 async def test_reload_of_edited_spec_renews_server_certificate(server, tmp_path, edit):
-    issued(Authority(tmp_path))
+    issued(Authority(tmp_path)).issue("server", HERE, days=9)
     await server.reconfigure(
         server_spec("lock-grace 7") if edit == "server" else server_spec(of_brick=["io-timeout 9"])
     )
     async with volgraph.open(client_spec(server.graph.top.port)) as vol:
-        assert await expiry(vol) == []
+        assert await expiry(vol) == [(EXPIRING, "127.0.0.1")] * 3
 
 
 async def test_client_reconnects_with_renewed_certificate(server, tmp_path):
