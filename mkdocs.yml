@@ -27,6 +27,7 @@ nav:
           - guide/watch.md
           - guide/fsspec.md
       - Running a volume:
+          - guide/deploy.md
           - guide/servers.md
           - guide/strict-writes.md
           - guide/unify.md

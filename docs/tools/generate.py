@@ -67,6 +67,7 @@ EXIT_CONDITIONS = {
         "the results were printed, whatever they are",
         "the spec is invalid, accepts no write, or has a plugin that was not allowed",
     ),
+    "renew": ("the certificates were written", "the authority or a certificate is missing or unusable"),
     "keygen": ("the key file was created", "it exists or could not be written"),
     "ls": ("every path was listed", "one could not be"),
     "tree": ("every directory was listed", "one could not be"),

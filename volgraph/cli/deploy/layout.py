@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
+from volgraph.text import quoted
 
-from ...text import quoted
 from ..common import UsageError, report
 from ..init_specs import SpecFile, operand
 from . import units

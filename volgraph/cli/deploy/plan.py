@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import glob
 import os
 import posixpath
 import re
@@ -14,11 +15,11 @@ import attrs
 
 from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
+from volgraph.opening import PORT, graph_of
+from volgraph.text import quoted
 from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
-from ...opening import PORT, graph_of
-from ...text import quoted
 from ..common import UsageError
 from ..init_specs import REMOTE, STRICT, STRICT_MEMBERS_MIN, Member, SpecFile, Specs, parse_member, with_ports
 
@@ -119,7 +120,7 @@ def add_tls(file: SpecFile) -> None:
     file.about = "Written by `volgraph init --deploy`. Keep it private. Do not rename volumes: bricks record names."
     file.has_tls = True
     for node in file.of_type("protocol/client", "protocol/server"):
-        stem = CLIENT if node.type == "protocol/client" else server_stem(served_by(file).host)
+        stem = server_stem(served_by(file).host) if node.children else CLIENT
         tls = {"enabled": "on", "own-cert": f"{stem}.pem", "private-key": f"{stem}.key", "ca-list": f"{AUTHORITY}.pem"}
         node.options.update({f"transport.socket.ssl-{key}": value for key, value in tls.items()})
         node.options.update({key: CLIENT for key in node.options if key.endswith(".ssl-allow")})
@@ -180,7 +181,7 @@ def _warnings(plan: Plan) -> Iterator[str]:
     main = plan.specs.main
     for mirror in main.of_type(*MIRRORS)[-1:]:
         if len(mirror.children) == 2 and mirror.options.get("quorum-type", "none") == "none":
-            yield "with two replicas, a network partition can still cause split-brain; three servers prevent that"
+            yield "with two replicas, a network partition can still cause split-brain; three prevent that"
     for host, count in Counter(member.host for member in plan.replicas).items():
         if count > 1:
             yield f"{host} has {count} bricks, which go offline together"
@@ -218,7 +219,22 @@ def _read(specs: Specs, file: SpecFile, above: Sequence[str]) -> None:
         node.options["remote-host"] = f"{member.host}:{port}"
         server = specs.server_file(attrs.evolve(member, name=node.name, port=port))
         if not os.path.exists(server.path):
-            copy = Remedy(f"copy it from {member.host} to {server.path}")
-            raise refusal(errno.ENOENT, f"the spec of the server of {node.name} is missing", copy)
+            server.path = _spec_of_inner_mirror(server)
         _read(specs, server, [*above, node.name])
+        if len(server.of_type("protocol/server")) != 1:
+            raise UsageError(f"{server.path} must have exactly one protocol/server")
         specs.servers.append(server)
+
+
+def _spec_of_inner_mirror(server: SpecFile) -> str:
+    """Find the spec of a tree's inner server, which is named after its brick. Raise ENOENT if there is none."""
+    member = served_by(server)
+    found = []
+    for path in glob.glob(glob.escape(server.path.removesuffix(f"{member.name}.vol")) + "*.vol"):
+        volume = load(path).volumes.get(member.name)
+        if volume is not None and volume.type.text in MIRRORS and NAME.fullmatch(os.path.basename(path)):
+            found.append(path)
+    if len(found) != 1:
+        copy = Remedy(f"copy it from {member.host} to {server.path}")
+        raise refusal(errno.ENOENT, f"the spec of the server of {member.name} is missing", copy)
+    return found[0]

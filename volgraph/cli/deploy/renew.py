@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from volgraph.graph.status import Remedy, refusal
+from volgraph.text import quoted
 from volgraph.volspec import load
 
-from ...text import quoted
 from ..common import UsageError, add_command
 from ..init_specs import Specs, parse_member, with_names, with_ports
 from .layout import (
@@ -22,7 +22,6 @@ from .layout import (
     CERTIFICATE_DAYS,
     SERVERS,
     Bundle,
-    check_new_directory,
     create_directory,
     expiry,
     install_commands,
@@ -112,7 +111,9 @@ def _add_server(root: Path, authority: Authority, days: int, text: str) -> None:
         raise UsageError(f"{quoted(text)} is not on a server", "write HOST[:PORT]:/DIR")
     check_path(member.directory)
     directory = root / SERVERS / host_name(member.host)
-    check_new_directory(str(directory))
+    if directory.exists():
+        replace = Remedy("to replace its disk or its machine, run its install script with --new-disk")
+        raise refusal(errno.EEXIST, f"{member.host} is already a server of this deployment", replace)
     found = [each for each in (root / CLIENT).iterdir() if each.suffix in SPEC_SUFFIXES]
     if len(found) != 1:
         raise refusal(errno.EINVAL, f"{root / CLIENT} must contain exactly one spec")

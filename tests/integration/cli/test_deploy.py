@@ -1,0 +1,368 @@
+"""`init --deploy`, `renew` and the install scripts, with stubs for systemd. The interop tier runs the units."""
+
+import os
+import shlex
+import shutil
+import socket
+import ssl
+import subprocess
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+import volgraph
+from tests.support.commands import VOLGRAPH, command, shell_environment
+from tests.support.init import fill, refused, snapshot, succeeds
+from tests.support.paths import ROOT
+from volgraph.cli.deploy import layout, units
+
+THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
+ODD = "x y%n$HOME${z}'\"\\n`id`#"
+ETC = Path("root/etc/volgraph/data")
+
+
+@pytest.fixture(autouse=True)
+def workdir(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def deploy(*words, spec="data.vol", directory="D"):
+    done = command("init", "--deploy", directory, spec, *words)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def options(name, spec="D/client/data.vol"):
+    return volgraph.load(spec).volumes[name].option_map
+
+
+def holders(pattern):
+    return sorted(path.parent.name for path in Path("D").rglob(pattern))
+
+
+# --- init -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("members", "rules", "keepers", "may_split"),
+    [
+        (THREE, {"strict-writes", "strict-reads", "laggard-timeout"}, [*"abc"], False),
+        ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer"}, [*"ab"], True),
+        ((*THREE, "d:/x", "--tree"), set(), [*"abcd"], True),
+        ((*THREE, "here"), set(), ["client"], False),
+        ((*THREE, "here", "--strict"), {"strict-writes"}, ["client"], False),
+    ],
+)
+def test_rules_and_keepers_depend_on_the_members(members, rules, keepers, may_split):
+    done = deploy(*members)
+
+    assert set(options("mirror")) == {*rules, "quorum-wait"}
+    assert "--strict" in members or all(rule in done.stdout for rule in options("mirror"))
+    assert ("split-brain" in done.stderr) == may_split
+    assert holders("*-keep.service") == keepers
+    assert holders("client.key") == holders("data.vol") == sorted({*keepers, "client"})
+    assert os.listdir() == ["D"]
+    succeeds("check", *map(str, Path("D").rglob("*.vol")))
+
+
+def test_secrets_are_private_and_the_authority_keeps_its_key():
+    output = deploy(*THREE).stdout
+
+    assert not any(path.stat().st_mode & 0o077 for path in Path().rglob("*"))
+    for key in (Path("D/authority/ca.key"), Path("D/servers/a/server-a.key")):
+        assert [path for path, data in snapshot().items() if data and key.read_bytes() in data] == [key]
+    assert options("a")["password"] not in output
+
+
+def test_two_bricks_of_a_host_get_their_own_ports_and_units():
+    done = deploy("a:/one", "a:/two", "b:/three", spec="data.yaml")
+
+    assert holders("*-serve-*") == [*"aab"]
+    assert [options(name, "D/client/data.yaml")["remote-host"] for name in ("one", "two")] == ["a:24007", "a:24008"]
+    assert "warning" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("data.vol",),
+        ("data.vol", "one", "two"),
+        ("my data.vol", *THREE),
+        ("ca.pem", *THREE),
+        *(("data.vol", *THREE, word) for word in ("--pool", "--merge", "--resume", "--offsite=here", "--mount=mnt")),
+        *(("data.vol", *THREE, word) for word in ("--mount=/srv", "--mount=/srv/x/y", "localhost:/x", "d:/a\tb")),
+    ],
+)
+def test_undeployable_arguments_are_refused(words):
+    assert refused("--deploy", "D", *words, status=2)
+
+
+def test_existing_directory_spec_or_brick_is_not_taken_for_new():
+    succeeds("init", "old.vol", "one", "two")
+
+    assert "two" in refused("--deploy", "two", "data.vol", *THREE)
+    assert "old.vol" in refused("--deploy", "D", "old.vol", *THREE, status=2)
+    assert "one" in refused("--deploy", "D", "data.vol", "one", *THREE)
+
+
+def test_dry_run_writes_nothing():
+    assert "strict-reads" in volgraph.parse(deploy(*THREE, "--dry-run").stdout).volumes["mirror"].option_map
+    assert not os.listdir()
+
+
+def test_missing_cryptography_names_the_extra(monkeypatch):
+    monkeypatch.setattr(layout, "find_spec", lambda name: None)
+    assert "volgraph[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
+
+
+@pytest.mark.parametrize("shape", [(), ("--strict",), ("--pool",), ("d:/x", "--tree")])
+def test_existing_volume_keeps_its_names_and_options(shape):
+    succeeds("init", "data.vol", *THREE, *shape)
+    deploy()
+
+    for old in Path().glob("*.vol"):
+        new = next(Path("D").rglob(old.name))
+        for name, volume in volgraph.load(old).volumes.items():
+            changed = dict(options(name, new).items() ^ volume.option_map.items())
+            assert all("ssl-" in key or key == "quorum-wait" or name == "namespace" for key in changed)
+            assert ("transport.socket.ssl-enabled" in changed) == volume.type.text.startswith("protocol/")
+    os.unlink("data.b.vol")
+    assert "data.b.vol" in refused("--deploy", "E", "data.vol")
+
+
+def test_cipher_key_stays_with_the_client():
+    succeeds("init", "data.vol", *THREE)
+    succeeds("keygen", "key")
+    with open("data.vol", "a") as spec:
+        spec.write("volume top\n type features/cipher\n option key-file key\n subvolumes mirror\nend-volume\n")
+    deploy()
+
+    assert options("top") == {"key-file": os.path.abspath("key")}
+    assert holders("*-keep.service") == ["client"]
+
+
+def test_units_escape_specifiers_variables_and_quotes():
+    lines = units.serve_unit("data", "data.a.vol", ['/a b%n$c"\\'], 24007).splitlines()
+
+    assert r'RequiresMountsFor="/a b%%n$c\"\\"' in lines
+    assert any(line.startswith("ExecStartPre=") and line.endswith(r' "/a b%%n$$c\"\\"') for line in lines)
+
+
+def test_example_unit_has_the_same_confinement():
+    assert "\n".join(units.CONFINEMENT) in (ROOT / "examples/volgraph-serve@.service").read_text()
+
+
+# --- certificates -----------------------------------------------------------------------------------------------------
+
+
+def handshake(server, client, host):
+    """Connect two certificates in memory, with strict verification on both sides. Return whether both finish."""
+    ends, pipes = [], [ssl.MemoryBIO(), ssl.MemoryBIO()]
+    for path, name in ((Path(client), host), (Path(server), None)):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if name else ssl.PROTOCOL_TLS_SERVER)
+        context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_STRICT
+        context.load_cert_chain(path, path.with_suffix(".key"))
+        context.load_verify_locations(path.with_name("ca.pem"))
+        ends.append(context.wrap_bio(*pipes, server_side=not name, server_hostname=name))
+        pipes.reverse()
+    with suppress(ssl.SSLCertVerificationError):
+        for end in ends * 3:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        return all(end.getpeercert() for end in ends)
+    return False
+
+
+@pytest.mark.parametrize("host", ["nas.example", "192.0.2.1", "[2001:db8::1]", "long." * 20 + "example"])
+def test_old_and_renewed_certificates_pass_strict_verification_in_their_role_only(host):
+    deploy(f"{host}:/one", f"{host}:/two")
+    shutil.copytree("D", "old")
+    succeeds("renew", "D")
+
+    for ours, theirs in (("D", "old"), ("old", "D")):
+        (server,), client = Path(ours).rglob("server-*.pem"), f"{theirs}/client/client.pem"
+        assert handshake(server, client, host.strip("[]"))
+        assert not handshake(server, client, "other.example")
+        assert not handshake(server, server, host.strip("[]"))
+        assert not handshake(client, client, "client")
+
+
+def test_renew_replaces_exactly_the_certificates():
+    deploy(*THREE)
+    before, now = snapshot(), datetime.now(UTC)
+    succeeds("renew", "D", "--days", "9")
+
+    changed = dict(snapshot().items() - before.items())
+    assert set(changed) == {path for path in before if path.suffix == ".pem" and path.name != "ca.pem"}
+    assert len({data for path, data in changed.items() if path.name == "client.pem"}) == 1
+    for certificate in map(x509.load_pem_x509_certificate, changed.values()):
+        assert certificate.not_valid_before_utc < now - timedelta(days=1)
+        assert round((certificate.not_valid_after_utc - now) / timedelta(days=1)) == 9
+
+
+@pytest.mark.parametrize("name", ["authority/ca.key", "servers/c/server-c.pem"])
+def test_renew_changes_nothing_if_a_file_is_foreign_damaged_or_missing(name):
+    deploy(*THREE)
+    deploy(*THREE, directory="other")
+    for damage in (Path("other", name).replace, lambda path: path.write_text("x"), Path.unlink):
+        damage(Path("D", name))
+        before = snapshot()
+        assert command("renew", "D").returncode == 1
+        assert snapshot() == before
+
+
+def test_added_server_matches_its_client_volume_and_is_never_overwritten():
+    deploy(*THREE)
+    succeeds("renew", "D", "--add", "a.example:/x")
+    new, before = Path("D/servers/a.example"), snapshot()
+
+    assert handshake(new / "server-a.example.pem", "D/client/client.pem", "a.example")
+    assert options("a-new", new / "for-clients.txt")["password"] in options("server", new / "data.a-new.vol").values()
+    assert command("renew", "D", "--add", "a.example:/y").returncode == 1
+    assert snapshot() == before
+
+
+# --- install scripts --------------------------------------------------------------------------------------------------
+
+STUBS = {
+    "systemctl": 'cd "$DESTDIR"; case "$1 $2" in *is-active) test -e "$3";; re*) : >"$2"; echo "$1 $2" >>calls;; esac',
+    "systemd-escape": "echo disk.mount",
+    "chattr": 'pwd >"$DESTDIR/immutable"; chmod 700 "$(pwd)"',
+    "volgraph": '[ "$1" != stat ] || mkdir "$BRICK/.glusterfs"',
+    "ssh": 'cd /; echo "$1" >"$DESTDIR/host"; sh -c "$2"',
+    "sudo": '"$@"',
+    "sync": "",
+}
+SERVE, KEEP = "volgraph-data-serve-a.service", "volgraph-data-keep.service"
+
+
+@pytest.fixture
+def install(tmp_path):
+    """A function that runs a script below `root`. It returns the exit status, and the units restarted or reloaded."""
+    fill("bin", {name: f"#!/bin/sh\n{text}\n" for name, text in STUBS.items()})
+    for stub in Path("bin").iterdir():
+        stub.chmod(0o700)
+    os.makedirs("root/tmp")
+    environment = shell_environment() | {"DESTDIR": f"{tmp_path}/root", "TMPDIR": f"{tmp_path}/root/tmp"}
+    environment |= {"PATH": f"{tmp_path}/bin:{environment['PATH']}", "BRICK": str(tmp_path / ODD), "VOLGRAPH": ""}
+
+    def run(*words, directory="D/servers/a"):
+        Path("root/calls").write_text("")
+        done = subprocess.run(["sh", f"{directory}/install.sh", *words], env=environment, stdin=subprocess.DEVNULL)
+        return done.returncode, Path("root/calls").read_text().splitlines()
+
+    return run
+
+
+@pytest.fixture
+def members(tmp_path):
+    return f"a:{tmp_path / ODD}", *THREE[1:]
+
+
+def append(path, text):
+    Path(path).write_text(Path(path).read_text() + text)
+
+
+def test_second_install_loads_certificates_without_a_restart(install, members):
+    deploy(*members)
+    assert install("admin@a") == (0, [f"restart {SERVE}", f"restart {KEEP}"])
+    assert (Path("root/host").read_text(), os.listdir("root/tmp")) == ("admin@a\n", [])
+    succeeds("renew", "D")
+
+    assert install() == (0, [f"reload {SERVE}", f"reload {KEEP}"])
+    assert (ETC / "server-a.pem").read_text() == Path("D/servers/a/server-a.pem").read_text()
+    assert not any(path.stat().st_mode & 0o077 for path in (ETC, *ETC.rglob("*")))
+
+
+def test_install_never_overwrites_an_edited_spec(install, members):
+    deploy(*members)
+    install()
+    append("D/servers/a/data.vol", "# first\n")
+    assert install()[0] == 0
+    append(ETC / "data.vol", "# on the host\n")
+    assert install()[0] == 0
+    append("D/servers/a/data.vol", "# second\n")
+
+    assert install() == (1, [])
+    assert (ETC / "data.vol").read_text().endswith("# first\n# on the host\n")
+
+
+def test_install_refuses_to_replace_another_deployment(install, members):
+    deploy(*members)
+    deploy(*members, directory="other")
+    install()
+
+    assert install(directory="other/servers/a") == (1, [])
+    assert (ETC / "client.key").read_text() == Path("D/client/client.key").read_text()
+
+
+def test_blank_disk_is_formatted_again_only_on_request(install, members):
+    deploy(*members)
+    install()
+    Path(ODD, ".glusterfs").rmdir()
+
+    assert (install()[0], os.listdir(ODD)) == (1, [])
+    assert subprocess.run(["sh", "-c", units.REQUIRE_BRICK, ODD]).returncode == 1
+    assert install("--new-disk")[0] == 0
+    assert subprocess.run(["sh", "-c", units.REQUIRE_BRICK, ODD]).returncode == 0
+
+
+def test_missing_brick_of_an_existing_volume_is_not_created(install, members):
+    succeeds("init", "data.vol", *members)
+    deploy()
+
+    assert install()[0] == 1
+    assert not os.path.exists(ODD)
+
+
+@pytest.mark.parametrize("name", [".hidden", ".glusterfs/x"])
+def test_directory_with_files_needs_adopt_which_starts_no_client(install, members, name):
+    deploy(*members)
+    fill(ODD, {name: ""})
+
+    assert install() == (1, [])
+    assert not ETC.exists()
+    assert install("--adopt") == (0, [f"restart {SERVE}"])
+
+
+def test_server_can_be_a_client_whose_mount_point_is_empty_and_immutable(install, members, tmp_path):
+    point = tmp_path / "mnt" / ODD
+    deploy(*members, "--mount", str(point))
+    install()
+    fill(point, {"file": ""})
+    assert install(directory="D/client") == (1, [])
+    (point / "file").unlink()
+
+    assert install(directory="D/client") == (0, ["restart volgraph-data-mount.service"])
+    assert point.samefile(Path("root/immutable").read_text().strip())
+
+
+@contextmanager
+def serving(spec):
+    with subprocess.Popen([*VOLGRAPH, "serve", spec], env=shell_environment(), stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout.readline().startswith(b"serving")
+            yield
+        finally:
+            server.terminate()
+
+
+@pytest.mark.soak
+def test_existing_volume_serves_its_files_after_the_installation(install, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    fill("far")
+    succeeds("init", "data.vol", "near", f"127.0.0.1:{port}:{tmp_path}/far")
+    with serving("data.far.vol"):
+        succeeds("init", "--resume", "data.vol")
+    deploy("--mount", f"{tmp_path}/mnt")
+    Path("bin/volgraph").write_text(f'#!/bin/sh\nexec {shlex.join(VOLGRAPH)} "$@"\n')
+    assert install(directory="D/servers/127.0.0.1")[0] == 0
+
+    with serving(ETC / "data.far.vol"):
+        assert succeeds("cat", "--top", "far", "D/client/data.vol:/letter") == "dear"
+        succeeds("status", "--check", "D/client/data.vol")
+        assert command("cat", "--top", "far", "data.vol:/letter").returncode == 1
