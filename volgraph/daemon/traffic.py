@@ -11,7 +11,7 @@ import attrs
 
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
-from volgraph.graph.admin import Attached, Listening, Remote, find_all
+from volgraph.graph.admin import Attached, Listening, Remote, find_all, members_of
 from volgraph.graph.profile import FopStats, NodeProfile, Profile, Snapshot, slow_replicas
 from volgraph.graph.status.tree import Fields
 from volgraph.volspec.errors import printable
@@ -29,8 +29,8 @@ class Traffic:
     """The server of each client node, as HOST:PORT."""
     clients: Mapping[str, tuple[str, ...]]
     """The addresses of the clients of each server node."""
-    offline: tuple[str, ...]
-    """The nodes that are not up. Their counts alone would look idle, or fast."""
+    inactive: Mapping[str, str]
+    """`offline`, or `unused` for a node that its cluster has fenced or quarantined. Its counts would look idle."""
     is_attached: bool
     """Whether another process owns the bricks, so that their nodes are in its profile instead."""
 
@@ -38,11 +38,12 @@ class Traffic:
     def of(cls, graph: Graph, snapshot: Snapshot) -> Traffic:
         nodes = graph.nodes
         is_attached = bool(find_all(nodes, Attached))
+        unused = {name: "unused" for node in nodes for name, member in members_of(node).items() if not member.active}
         return cls(
             snapshot,
             {} if is_attached else {node.name: remote.server for node, remote in find_all(nodes, Remote).items()},
             {node.name: tuple(server.client_addresses) for node, server in find_all(nodes, Listening).items()},
-            tuple(node.name for node in nodes if node.state is not State.UP),
+            unused | {node.name: "offline" for node in nodes if node.state is not State.UP},
             is_attached,
         )
 
@@ -56,18 +57,18 @@ class Traffic:
     def from_json(cls, value: object) -> Traffic:
         """Decode the output of `to_json` in another process. Raise EPROTO if it is malformed."""
         fields = Fields.of(value)
-        servers, clients = fields.get("servers", dict, {}), fields.get("clients", dict, {})
+        servers, clients, inactive = (fields.get(key, dict, {}) for key in ("servers", "clients", "inactive"))
         return cls(
             Snapshot.from_json(fields.get("snapshot", dict, None)),
             {name: Fields(servers).get(name, str, "") for name in servers},
             {name: Fields(clients).all(name, str) for name in clients},
-            fields.all("offline", str),
+            {name: Fields(inactive).get(name, str, "") for name in inactive},
             fields.get("is_attached", bool, False),
         )
 
     def label(self, name: str) -> str:
         """Return a node's name for display, such as `c (nas3:24007, offline)`."""
-        facts = ", ".join(filter(None, (self.servers.get(name), "offline" if name in self.offline else "")))
+        facts = ", ".join(filter(None, (self.servers.get(name), self.inactive.get(name))))
         return printable(f"{name} ({facts})") if facts else name
 
     def labelled(self) -> Snapshot:
@@ -101,7 +102,7 @@ class Traffic:
             "name": node.name,
             "type": node.type,
             "children": node.children,
-            "up": node.name not in self.offline,
+            "state": self.inactive.get(node.name, "up"),
             "server": self.servers.get(node.name),
             "clients": self.clients.get(node.name),
             **_stats_summary(node.total),

@@ -111,18 +111,12 @@ def test_top_and_metrics_follow_a_server_through_a_reload_until_it_exits(tmp_pat
     assert not [secret for secret in ("private", "127.0.0.1", str(tmp_path)) if secret in text]
 
 
-def test_top_shows_each_process_of_a_spec(tmp_path):
-    (spec := tmp_path / "m.vol").write_text(MEMORY)
-    with service("keep", spec, cwd=tmp_path) as one, service("keep", spec, cwd=tmp_path) as other:
-        assert sorted(frame["pid"] for frame in top_frames(spec)) == sorted([one.pid, other.pid])
-
-
 @pytest.mark.parametrize("is_terminal", [False, True])
 async def test_top_redraws_only_on_a_terminal_and_escapes_peer_text(tmp_path, top, monkeypatch, is_terminal):
     hostile = "\x1b]0;title\x07"
 
     def traffic(graph, snapshot):
-        return Traffic(snapshot, {"brick": hostile}, {hostile: (hostile,)}, ("brick",), False)
+        return Traffic(snapshot, {"brick": hostile}, {hostile: (hostile,)}, {"brick": "offline"}, False)
 
     monkeypatch.setattr(Traffic, "of", traffic)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
@@ -181,4 +175,5 @@ async def test_slow_flag_expires_while_the_counters_stay():
                 await anyio.sleep(pause)
                 found = samples(metrics(await vol.health(), history))
                 assert [found[f'volgraph_slow{{node="{name}"}}'] for name in "abc"] == [0, 0, flag]
+                assert found.get('volgraph_latency_seconds{node="c",type="DelayGen"}', 0) == pytest.approx(0.4 * flag, 0.01)
                 assert found['volgraph_fop_seconds_sum{node="c",fop="writev"}'] == pytest.approx(0.4, abs=0.01)

@@ -64,7 +64,8 @@ function lines(node, slow) {
   else if (node.pending) facts.push(`${node.pending} to be healed`);
   if (node.lag?.objects) facts.push(`${duration(node.lag.seconds)}, ${bytes(node.lag.bytes)} behind`);
   else if (node.lag) facts.push(node.lag.in_sync ? "in sync" : "unconfirmed");
-  if (node.size !== null && node.free !== null) facts.push(`${bytes(node.free)} free`);
+  if (node.out_of_inodes) facts.push("no free inodes");
+  else if (node.size !== null && node.free !== null) facts.push(`${bytes(node.free)} free`);
   return [state, facts.join(", ")];
 }
 
@@ -126,12 +127,12 @@ function drawGraph(top, slow) {
 // --- traffic ----------------------------------------------------------------------------------------------------------
 
 function trafficRow(node, depth, { seconds, slow }) {
-  const flow = (count) => (count ? `${bytes(count / seconds)}` : "–");
+  const flow = (count) => (count ? bytes(count / seconds) : "–");
   const busiest = Object.entries(node.fops).filter(([, fop]) => fop.calls).sort(([, a], [, b]) => b.seconds - a.seconds);
-  const row = made("tr", "", !node.up ? "down" : slow.some(({ name }) => name === node.name) ? "slow" : "");
+  const row = made("tr", "", node.state !== "up" ? "down" : slow.some(({ name }) => name === node.name) ? "slow" : "");
   const cells = [
     node.name,
-    !node.up ? "offline" : node.latency === null ? "–" : latency(node.latency),
+    node.state !== "up" ? node.state : node.latency === null ? "–" : latency(node.latency),
     node.calls ? (node.calls / seconds).toFixed(1) : "–",
     flow(node.bytes_read),
     flow(node.bytes_written),
