@@ -591,6 +591,11 @@ class Listening(ABC):
         """The number of attached clients."""
 
     @property
+    def client_addresses(self) -> Sequence[str]:
+        """The address of each attached client, for display."""
+        return ("unknown",) * self.clients
+
+    @property
     @abstractmethod
     def accepted(self) -> int:
         """The total number of connections accepted so far."""

@@ -221,7 +221,7 @@ def tree_text(top: NodeStatus, strokes: Strokes, row: Callable[[NodeStatus], str
 
 
 def row_text(node: NodeStatus, brief: bool = False) -> str:
-    """Format a node: `near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`.
+    """Format a node: `near (storage/posix) up, suspect, lookup 0.1 ms, 7.5 GiB of 20 GiB free`.
 
     `brief` omits the sentences that `status` prints above the tree.
     """
@@ -241,7 +241,9 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
         if node.lag.history_bytes:
             facts.append(f"{human(node.lag.history_bytes)} of history")
     if node.latency is not None:
-        facts.append(f"{node.latency * 1000:.1f} ms" if node.latency >= LATENCY_SECONDS_MIN else "<0.1 ms")
+        facts.append(
+            f"lookup {node.latency * 1000:.1f} ms" if node.latency >= LATENCY_SECONDS_MIN else "lookup <0.1 ms"
+        )
     if node.size is not None and node.free is not None:
         facts.append(f"{human(node.free)} of {human(node.size)} free")
     return printable(f"{node.name} ({node.type}) {', '.join(facts)}")

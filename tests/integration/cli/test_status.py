@@ -240,7 +240,7 @@ def test_status_row_is_one_printable_line() -> None:
     node = NodeStatus("near", "storage/posix", "up", health=("suspect", "full"), latency=0.00123, size=2048, free=1024)
     down = NodeStatus("far", "protocol/client", "down", reason="host: \x1b[31mrefused\n")
 
-    assert row_text(node) == "near (storage/posix) up, suspect, full, 1.2 ms, 1.0 KiB of 2.0 KiB free"
+    assert row_text(node) == "near (storage/posix) up, suspect, full, lookup 1.2 ms, 1.0 KiB of 2.0 KiB free"
     assert row_text(down) == "far (protocol/client) down: host: ?[31mrefused?"
 
 
@@ -248,7 +248,12 @@ def test_tiny_latency_is_shown_as_upper_bound() -> None:
     node = NodeStatus("near", "storage/posix", "up")
     rows = [row_text(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
 
-    assert [line.partition(" up, ")[2] for line in rows] == ["<0.1 ms", "<0.1 ms", "0.1 ms", "250.0 ms"]
+    assert [line.partition(" up, ")[2] for line in rows] == [
+        "lookup <0.1 ms",
+        "lookup <0.1 ms",
+        "lookup 0.1 ms",
+        "lookup 250.0 ms",
+    ]
 
 
 def test_sizes_are_formatted_in_binary_units() -> None:

@@ -14,7 +14,7 @@ from anyio.to_thread import run_sync
 import volgraph
 from tests.support.commands import VOLGRAPH, command
 from tests.support.daemon.kept_mirror import PLAN
-from tests.support.daemon.profiles import fetch, page_url, samples, top_frames
+from tests.support.daemon.profiles import fetch, page_url, samples
 from tests.support.reloading import service
 from tests.support.waiting import HANG_SECONDS, until, wait_until
 from volgraph.command import main
@@ -175,5 +175,7 @@ async def test_slow_flag_expires_while_the_counters_stay():
                 await anyio.sleep(pause)
                 found = samples(metrics(await vol.health(), history))
                 assert [found[f'volgraph_slow{{node="{name}"}}'] for name in "abc"] == [0, 0, flag]
-                assert found.get('volgraph_latency_seconds{node="c",type="DelayGen"}', 0) == pytest.approx(0.4 * flag, 0.01)
+                assert found.get('volgraph_latency_seconds{node="c",type="DelayGen"}', 0) == pytest.approx(
+                    0.4 * flag, 0.01
+                )
                 assert found['volgraph_fop_seconds_sum{node="c",fop="writev"}'] == pytest.approx(0.4, abs=0.01)
