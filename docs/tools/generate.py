@@ -106,6 +106,7 @@ EXIT_CONDITIONS = {
     "adopt": ("nothing is left to do", "the volume has no pool, a disk is offline, or a file needs your decision"),
     "forget": ("the replica or disk is forgotten", "that was refused"),
     "reload": ("every process runs the edited spec", "one refused it and keeps its old spec, or none is running"),
+    "top": ("it has shown `--count` frames", "no process runs the volume, or one cannot be watched or has exited"),
     "restore": ("everything was restored", "something was not restored"),
     "drain": ("the disk is empty, or `--undo` succeeded", "files remain on it"),
     "balance": ("every selected file was moved", "one could not be"),

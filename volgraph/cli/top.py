@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 
 ABOUT = (
     "Each frame covers one interval, and names any replica that is much slower than the others. A process counts only"
-    " its own calls, so watch the mount or server that is in use. The output is redrawn on a terminal. The exit status"
-    " is 1 if a process cannot be watched, or exits."
+    " its own calls, so watch the mount or server that is in use. The output is redrawn on a terminal."
 )
 INTERVAL_MIN = 0.1
 CLIENTS_SHOWN = 8

@@ -56,7 +56,7 @@ COMMANDS = {
 OPENING = [name for name in COMMANDS if name not in ("check", "show", "rehearse", "convert")]
 PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal", "scrub", "versions"]
 OTHERS = {"init", "completion", "keygen", "restore", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
-OTHERS |= {"renew", "watch"}
+OTHERS |= {"renew", "top", "watch"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
 
