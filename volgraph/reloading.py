@@ -46,6 +46,7 @@ from volgraph.graph.secret_files import (
     adopt_secrets,
     all_secrets,
     expiring_secrets,
+    paths_of,
     read_secrets,
     reread_secrets,
     secrets_of,
@@ -292,6 +293,8 @@ class ReloadableGraph(Graph):
             self.origin = attrs.evolve(self.origin, spec=spec)
             self.spec, self.warnings = new.spec, new.warnings
         await adopt_secrets(kept_secrets)
+        if paths := paths_of(all_secrets(self.top)):
+            log.info("%s: reread %s", self.top.name, ", ".join(paths))
         return True
 
     @asynccontextmanager

@@ -279,8 +279,11 @@ class Volume(VolumeFiles):
         that has been unlinked fails with ESTALE, and locks are free for a moment. Each such file, and each warning
         about the spec, is logged.
 
-        After any of these errors the old spec is still in use:
+        Certificates and other secrets are read again even if the spec is unchanged. No call waits then.
 
+        After any of these errors the old spec is still in use, with its secrets:
+
+        - The error of a secret's file, or EINVAL if it is malformed or no longer holds the encryption key in use.
         - `SpecError` if the spec is invalid, and the errors of `open` if it cannot start, such as ENOTCONN.
         - EINVAL if it describes another volume: it drops or bypasses a mirror or a pool, or adds or drops a content
           transform such as a cipher. `anyway` allows that.

@@ -98,6 +98,8 @@ class SpecWords:
         if not names_spec(argv):
             return tuple(argv)
         words = [self.name + word.removeprefix(SPEC) if _is_spec(word) else word for word in argv]
+        if words[1:2] == ["reload"]:  # it takes no options: each process uses its own
+            return tuple(words)
         return (*words[:2], *redacted(self.options), *words[2:])
 
     def resolve(self, remedy: Remedy) -> Remedy:

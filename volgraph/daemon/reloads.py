@@ -262,7 +262,7 @@ class Reloader:
             )
             return {"reloaded": False, "refused": True, "lines": [*why, *warnings]}
         reread = [f"reread {path}" for path in await self._secret_paths()]
-        warn_lines(log, [f"{source} is {'reloaded' if changed else 'unchanged'}", *reread])
+        log.warning("%s is reloaded" if changed else "%s is unchanged", source)
         if self._server is not None:
             await self.listen()  # a symlink may lead to another file now
         return {"reloaded": changed, "refused": False, "lines": [*reread, *warnings]}

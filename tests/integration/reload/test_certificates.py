@@ -164,6 +164,7 @@ async def test_expired_certificate_degrades_server_and_its_clients(server, autho
         monkeypatch.setattr(Clock, "time_ns", lambda _: time.time_ns() + 6 * DAY * 10**9)
         assert [(await each.health()).verdict for each in (server, vol)] == ["degraded"] * 2
         assert await expiry(vol) == [(EXPIRED, "127.0.0.1")]
+        assert [each.line for each in (await vol.health()).commands] == ["volgraph reload SPEC"]
 
 
 async def test_client_judges_older_server_by_its_handshake(server, authority):
