@@ -188,7 +188,7 @@ def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | 
 
 
 def _is_from_glusterd(volume: Volume) -> bool:
-    """Recognize glusterd's volfiles by a type and an option that it writes, and that do nothing here."""
+    """Recognize glusterd's volfiles by a type and an option that it writes, and that other specs rarely have."""
     return volume.type.text == "debug/io-stats" or "transport.address-family" in volume.option_map
 
 

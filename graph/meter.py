@@ -14,10 +14,11 @@ import errno
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from types import CoroutineType
+from typing import Any, TypeAlias, TypeVar
 
 from .errors import errno_of
-from .features import Compound, Features, PathQuery, Resolved, Resolver, Step
+from .features import NO_FEATURES, Compound, Features, PathQuery, Resolved, Resolver, Step
 from .fops import FOPS
 from .graph import retarget
 from .helpers import below_change_reports
@@ -28,6 +29,7 @@ from .translator import Translator
 from .types import Call, EntryLockCommand, LockCommand
 from .xdata import CONTENT_KEY, CONTENTS_KEY
 
+R = TypeVar("R")
 Fop: TypeAlias = Callable[..., Awaitable[Any]]
 Args: TypeAlias = Sequence[Any]
 
@@ -82,8 +84,21 @@ def _bytes_written_inline(args: Args, reply: object) -> int:
     return _length(args[0].asked(CONTENTS_KEY)) if args else 0
 
 
-READS = {"readv": _bytes_read, "lookup": _bytes_read_inline}
-WRITES = {"writev": _bytes_written, "copy_file_range": _bytes_written, "mknod": _bytes_written_inline}
+def _bytes_read_directly(args: Args, reply: object) -> int:
+    return _length(getattr(reply, "contents", None))
+
+
+def _bytes_written_directly(args: Args, reply: object) -> int:
+    return _length(args[-1].contents)
+
+
+READS = {"readv": _bytes_read, "lookup": _bytes_read_inline, "direct_read": _bytes_read_directly}
+WRITES = {
+    "writev": _bytes_written,
+    "copy_file_range": _bytes_written,
+    "mknod": _bytes_written_inline,
+    "direct_write": _bytes_written_directly,
+}
 
 
 # --- counters ---------------------------------------------------------------------------------------------------------
@@ -172,7 +187,8 @@ def _metered(name: str, fop: Fop, counter: Counter) -> Fop:
             record(began, False, args, None, error)
             raise
         if type(answer) is not ReadyReply:
-            return _follow(answer, counter, record, began, is_lock and _waits_for_lock(name, args, kwargs), args)
+            follow = _awaited if type(answer) is CoroutineType else _follow
+            return follow(answer, counter, record, began, is_lock and _waits_for_lock(name, args, kwargs), args)
         seconds = now() - began  # `record`, inlined for local bricks
         counter.seconds += seconds
         buckets[0 if seconds <= fastest else bisect_left(BOUNDS, seconds)] += 1
@@ -197,14 +213,31 @@ def metered_with(nodes: Sequence[Translator]) -> list[Translator]:
     return found
 
 
+def call_directly(node: Translator, name: str, function: Callable[..., R], *args: object) -> R:
+    """Run a healer's `direct_read` or `direct_write` of a file on a brick, and count it if the brick is metered."""
+    meter = node._profile_meter
+    if not isinstance(meter, Meter):
+        return function(*args)
+    counter = meter.counters[name]
+    began = counter.now()
+    try:
+        result = function(*args)
+    except Exception as error:
+        counter.record(began, False, args, None, error)
+        raise
+    counter.record(began, False, args, result, None)
+    return result
+
+
 class Meter:
     """The counters of one node, which all profiles of it share."""
 
     def __init__(self, node: Translator) -> None:
         self.node = node
         self._now = stopwatch_here(node.seams.clock)
-        self.counters = {name: Counter(name, self._now) for name in (*FOPS, "resolve")}
+        self.counters = {name: Counter(name, self._now) for name in (*FOPS, "resolve", "direct_read", "direct_write")}
         self._users = 0
+        self._plain_features = self._metered_features = NO_FEATURES
         self._plain: dict[str, Fop] = {}
         self._metered: dict[str, Fop] = {}
         self._of_class = FOPS.keys() - vars(node).keys()
@@ -264,13 +297,14 @@ class Meter:
     # --- fast paths that are not fops ---------------------------------------------------------------------------------
 
     def __call__(self, features: Features) -> Features:
-        """Return the same fast paths, metered."""
-        if features.resolve is None and features.compound is None:
-            return features
-        return features._replace(
-            resolve=features.resolve and partial(self._resolve, features.resolve),
-            compound=features.compound and partial(self._compound, features.compound),
-        )
+        """Return the same fast paths, metered. The result is cached, as a mirror asks several times for each fop."""
+        if features != self._plain_features:
+            self._metered_features = features._replace(
+                resolve=features.resolve and partial(self._resolve, features.resolve),
+                compound=features.compound and partial(self._compound, features.compound),
+            )
+            self._plain_features = features
+        return self._metered_features
 
     def _resolve(
         self, resolver: Resolver, call: Call, queries: Sequence[PathQuery], cached: bool
@@ -285,7 +319,9 @@ class Meter:
         if type(answer) is not ReadyReply:
             return _follow(answer, counter, counter.record, began, False, ())
         if any(answer.value):
-            counter.record(began, False, (), None, None)
+            seconds = self._now() - began  # `record`, inlined for local bricks
+            counter.seconds += seconds
+            counter.buckets[bisect_left(BOUNDS, seconds)] += 1
         return answer
 
     def _compound(self, compound: Compound, steps: Sequence[Step]) -> Awaitable[Sequence[Any]]:

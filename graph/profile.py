@@ -116,7 +116,7 @@ class NodeProfile:
     replicas: tuple[str, ...] = ()
     """The children of a mirror. Empty for other nodes."""
     fops: Mapping[str, FopStats] = field(factory=dict, converter=_used)
-    """The fops that were used. `resolve` is the fast path that stats a path without lookups."""
+    """The fops that were used, and the fast paths `resolve`, `direct_read` and `direct_write`."""
 
     def __getitem__(self, fop: str) -> FopStats:
         return self.fops.get(fop, _UNUSED)

@@ -30,7 +30,7 @@ BUILT_IN = {
     "cluster/unify": "cluster.unify:Unify",
     "debug/delay-gen": "debug.delay_gen:DelayGen",
     "debug/error-gen": "debug.error_gen:ErrorGen",
-    "debug/io-stats": "performance.pass_through:PassThrough",
+    "debug/io-stats": "debug.io_stats:IoStats",
     "debug/trace": "debug.trace:Trace",
     "features/barrier": "performance.pass_through:PassThrough",
     "features/changelog": "performance.pass_through:PassThrough",

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from .cluster.unify import Unify
     from .debug.delay_gen import DelayGen
     from .debug.error_gen import ErrorGen
+    from .debug.io_stats import IoStats
     from .debug.trace import Trace
     from .features.cipher import Cipher
     from .features.follow import Follow
@@ -41,6 +42,7 @@ _HOMES = {
     "ErrorGen": ".debug.error_gen",
     "Follow": ".features.follow",
     "Index": ".features.index",
+    "IoStats": ".debug.io_stats",
     "Locks": ".features.locks",
     "Memory": ".storage.memory",
     "PassThrough": ".performance.pass_through",
@@ -67,6 +69,7 @@ __all__ = [
     "ErrorGen",
     "Follow",
     "Index",
+    "IoStats",
     "Locks",
     "Memory",
     "PassThrough",

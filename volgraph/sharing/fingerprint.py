@@ -26,10 +26,14 @@ from .plugins import (
 Description: TypeAlias = Sequence[Mapping[str, Any]]
 """One JSON object per node, children first."""
 
-NOT_COMPARED = frozenset(("self-heal-daemon",))
+NOT_COMPARED = frozenset(("self-heal-daemon", "count-fop-hits"))
 """Options that control a process's background work and do not define the volume."""
 CLUSTER_OPTIONS = frozenset(("bricks",))
 """Options that track a GlusterFS cluster as it changes, like the nodes below it."""
+RELEASED_CLASSES = {
+    "volgraph.translators.debug.io_stats.IoStats": "volgraph.translators.performance.pass_through.PassThrough"
+}
+"""The names under which processes of earlier releases know these classes."""
 
 
 def described(top: Translator) -> Description:
@@ -41,9 +45,10 @@ def _node(node: Translator) -> Mapping[str, Any]:
     left_out |= CLUSTER_OPTIONS if node.has_other_users else frozenset()
     options = {key: value for key, value in options_set(node).items() if key not in left_out}
     directory = options.pop(DIRECTORY_OPTION, None)
+    cls = f"{type(node).__module__}.{type(node).__qualname__}"
     return {
         "name": node.name,
-        "type": f"{type(node).__module__}.{type(node).__qualname__}",
+        "type": RELEASED_CLASSES.get(cls, cls),
         "code": code_of(type(node)),
         "options": options,
         "settings": {name: setting.digest for name, setting in settings_of(node).items()},

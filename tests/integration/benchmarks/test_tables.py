@@ -7,6 +7,7 @@ import pytest
 from benchmarks.inodes import as_row, by_name, synthetic_target
 from benchmarks.jobs import jobs
 from benchmarks.measure import FULL, QUICK
+from benchmarks.paths import LABELS
 from benchmarks.strict import strict_writes
 from tests.support.benchmarks import quick_run
 
@@ -49,6 +50,7 @@ LOCAL_ROWS = {
         "1 MiB sequential write",
         "create + close",
     ],
+    "profile": [f"{where}: {label}" for where in ("local", "served") for label in LABELS.values()],
     "trees": [
         "copy_in of 5 files",
         "copy_in of 5 files, against cp",

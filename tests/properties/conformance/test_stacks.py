@@ -22,6 +22,7 @@ from volgraph.translators import (
     ErrorGen,
     Follow,
     Index,
+    IoStats,
     Locks,
     Memory,
     PassThrough,
@@ -45,6 +46,7 @@ LAYERS: dict[str, Callable[[str], Translator]] = {
         "e", [DelayGen("d", [ReadOnly("r", [Memory("brick")], read_only=False)], delay_percentage=0)], failure=0
     ),
     "every-fop-late-over-memory": lambda _: DelayGen("d", [Memory("brick")], delay_percentage=100, delay_duration=0),
+    "profiled-memory": lambda _: IoStats("stats", [Memory("brick")]),
     "layers-over-posix": lambda directory: Trace(
         "t", [Locks("l", [Index("i", [Posix("brick", directory=directory)])])]
     ),

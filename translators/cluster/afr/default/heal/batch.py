@@ -50,6 +50,7 @@ from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.graph.meter import call_directly
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
@@ -876,7 +877,7 @@ class DirectCopy:
             return None
         sources, marks, first = frozenset(range(len(sessions))) - sinks, dict[int, Mapping[str, bytes]](), None
         for child in sorted(sources):
-            stored = sessions[child].read(gfid, BYTES_MAX)
+            stored = call_directly(self.afr.children[child], "direct_read", sessions[child].read, gfid, BYTES_MAX)
             if stored is None or (blame := self._blame_of(stored, sinks)) is None:
                 return None
             marks[child], first = blame, first or stored
@@ -885,7 +886,8 @@ class DirectCopy:
         created = {keys.incomplete: COUNTERS.pack(*created_by_heal_flag(first.iatt))}
         xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | created
         for child in sinks:
-            sessions[child].stage(missing.place, StoredFile(first.iatt, xattrs, first.contents))
+            file = StoredFile(first.iatt, xattrs, first.contents)
+            call_directly(self.afr.children[child], "direct_write", sessions[child].stage, missing.place, file)
             marks[child] = created
         for child in sources:
             sessions[child].lock(gfid)
