@@ -74,6 +74,7 @@ nav:
           - reference/translators/cluster-unify.md
           - reference/translators/debug-delay-gen.md
           - reference/translators/debug-error-gen.md
+          - reference/translators/debug-io-stats.md
           - reference/translators/debug-trace.md
           - reference/translators/features-cipher.md
           - reference/translators/features-follow.md

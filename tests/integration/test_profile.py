@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 from collections import Counter
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -269,14 +271,20 @@ def test_profile_continues_across_reloads(tmp_path, served):
     assert (profile.snapshot() - earlier)["brick"].bytes_written == 6
 
 
-def test_attached_volume_counts_only_its_own_calls(tmp_path):
-    with volgraph.open_sync(spec_of(tmp_path)) as owner, volgraph.open_sync(spec_of(tmp_path)) as attached:
-        with owner.profile() as everything, attached.profile() as own:
-            owner.mkdir("/a")
-            attached.mkdir("/b")
-            attached.close()
-        assert everything.snapshot()["brick"]["mkdir"].calls == 2
-        assert own.snapshot()[attached.graph.top.name]["mkdir"].calls == 1
+ATTACHED = """
+import sys, volgraph
+with volgraph.open_sync(sys.argv[1]) as vol, vol.profile() as profile:
+    vol.mkdir("/b")
+    vol.close()
+print(*(node["mkdir"].calls for node in profile.snapshot().nodes.values()))
+"""
+
+
+def test_attached_process_counts_its_own_calls_and_the_owner_all(tmp_path):
+    with volgraph.open_sync(spec_of(tmp_path)) as owner, owner.profile() as profile:
+        owner.mkdir("/a")
+        assert subprocess.check_output([sys.executable, "-c", ATTACHED, spec_of(tmp_path)]).split() == [b"1", b"1"]
+    assert profile.snapshot()["brick"]["mkdir"].calls == 2
 
 
 # --- slow replicas ----------------------------------------------------------------------------------------------------
@@ -284,7 +292,9 @@ def test_attached_volume_counts_only_its_own_calls(tmp_path):
 
 @virtual_time
 @both_protocols
-@pytest.mark.parametrize(("laggard_timeout", "slow", "fops"), [(0, "a", "writev"), (0.1, "c", "writev"), (0.1, "a", ())])
+@pytest.mark.parametrize(
+    ("laggard_timeout", "slow", "fops"), [(0, "a", "writev"), (0.1, "c", "writev"), (0.1, "a", ())]
+)
 async def test_slow_server_is_named(options, laggard_timeout, slow, fops):
     async with empty_tree() as tree:
         bricks = [delayed(name, 0, fops) if name == slow else Memory(name) for name in "abc"]

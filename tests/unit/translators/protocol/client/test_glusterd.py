@@ -296,6 +296,20 @@ def test_added_brick_becomes_active_and_open_files_keep_locks(backend: str) -> N
     on_simulated_time(test, backend)
 
 
+def test_profile_follows_an_added_brick(backend: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with cluster.running(0, 1, 2), cluster.opened() as volume:
+            with volume.profile() as profile:
+                await volume.symlink("x", "/before")
+                await volume.unlink("/before")
+                cluster.change(mirror_of(0, 1, 2))
+                await anyio.sleep(5)
+                await volume.symlink("x", "/after")
+            assert [profile.snapshot()[each.name]["symlink"].calls for each in volume.graph.find(Client)] == [2, 2, 1]
+
+    on_simulated_time(test, backend)
+
+
 def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
