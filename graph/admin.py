@@ -635,6 +635,16 @@ class LocalDisk(ABC):
         """Whether the node is up and the previous owner did not shut down cleanly, so changes may be half done."""
         return False
 
+    @property
+    def process_uid(self) -> int | None:
+        """The user as whom the node accesses the disk, or None if unknown."""
+        return None
+
+    @property
+    def keeps_owners(self) -> bool | None:
+        """Whether the node can store files for any owner, or None if unknown."""
+        return None
+
     def check_file_system(self) -> None:
         """Raise a `status.refusal` if the directory's file system cannot hold the brick. This needs no start."""
         return

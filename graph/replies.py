@@ -159,9 +159,14 @@ class Space:
     xdata: Xdata | None = None
 
     @property
+    def out_of_inodes(self) -> bool:
+        """Whether too few inodes are free for a new file. A brick needs up to three."""
+        return self.files > 0 and self.ffree < 3
+
+    @property
     def room(self) -> int:
-        """The bytes available for new files, or 0 if inodes have run out. A brick needs up to three per file."""
-        return 0 if self.files > 0 and self.ffree < 3 else self.bavail * self.frsize
+        """The bytes available for new files, or 0 if inodes have run out."""
+        return 0 if self.out_of_inodes else self.bavail * self.frsize
 
 
 @define

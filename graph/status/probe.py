@@ -20,6 +20,7 @@ from ..admin import (
     Diagnosable,
     Following,
     Healable,
+    LocalDisk,
     Membership,
     Rebalancing,
     Remote,
@@ -33,6 +34,7 @@ from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
 from ..logs import get_logger, ignoring
 from ..placement import placement_of
+from ..replies import Space
 from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
@@ -60,6 +62,7 @@ class Probe:
     behind: NodeStatus | None = None
     history: HealHistory | None = None
     conflict_copies: int = 0
+    out_of_inodes: bool = False
 
 
 async def query(top: Translator) -> NodeStatus:
@@ -127,15 +130,16 @@ async def _probe_leaf(leaf: Translator, problems: list[Problem]) -> Probe:
     behind = None
     if features_of(leaf).native_server:
         behind = await checked(leaf, f"get the status from the server of {name}", lambda: status_behind(leaf), problems)
-    size, free = await checked(leaf, f"read the free space of {name}", lambda: _space(leaf), problems) or (None, None)
-    return Probe((), latency, size, free, behind)
+    space = await checked(leaf, f"read the free space of {name}", lambda: _space(leaf), problems)
+    if space is None:
+        return Probe((), latency, behind=behind)
+    return Probe((), latency, space.blocks * space.frsize, space.room, behind, out_of_inodes=space.out_of_inodes)
 
 
-async def _space(leaf: Translator) -> tuple[int, int] | None:
+async def _space(leaf: Translator) -> Space | None:
     """Return the size and the free space of a leaf, or None if it does not implement statfs."""
     with ignoring(log, *UNSUPPORTED):
-        space = await leaf.statfs(Call(), ROOT_LOC)
-        return space.blocks * space.frsize, space.room
+        return await leaf.statfs(Call(), ROOT_LOC)
     return None
 
 
@@ -183,6 +187,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             latency=probed.latency,
             size=probed.size,
             free=probed.free,
+            out_of_inodes=probed.out_of_inodes,
             children=tuple(made[child] for child in node.below),
             conflicts=counts.conflicts,
             unfinished=counts.unfinished,
@@ -229,7 +234,9 @@ def _with_server(status: NodeStatus, remote: Remote, probes: Mapping[str, Probe]
 
 
 def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:
-    """Add the fields that only a follower, a healer or a pool has."""
+    """Add the fields that only a disk, a follower, a healer or a pool has."""
+    if (disk := implementation_of(node, LocalDisk)) is not None:
+        status = attrs.evolve(status, uid=disk.process_uid, keeps_owners=disk.keeps_owners)
     if (follower := implementation_of(node, Following)) is not None:
         status = attrs.evolve(status, progress=follower.progress(), lag=follower.lag())
     if (healer := implementation_of(node, Healable)) is not None:

@@ -40,6 +40,9 @@ class NodeStatus:
     For a leaf:
 
     - `latency` in seconds, `size` and `free` in bytes: from the last probe. None if not probed, or without a reply.
+    - `out_of_inodes`: it has no inodes for new files. `free` is then 0.
+    - `uid`: the user that a brick runs as. `keeps_owners`: whether it can store files for any owner. None if unknown,
+      as for an older server.
 
     For a mirror:
 
@@ -126,6 +129,9 @@ class NodeStatus:
     leaves: int = 0
     parked: int = 0
     required: tuple[str, ...] | None = None
+    out_of_inodes: bool = False
+    uid: int | None = None
+    keeps_owners: bool | None = None
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -244,9 +250,14 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
         facts.append(
             f"lookup {node.latency * 1000:.1f} ms" if node.latency >= LATENCY_SECONDS_MIN else "lookup <0.1 ms"
         )
-    if node.size is not None and node.free is not None:
-        facts.append(f"{human(node.free)} of {human(node.size)} free")
+    facts += _space_facts(node)
     return printable(f"{node.name} ({node.type}) {', '.join(facts)}")
+
+
+def _space_facts(node: NodeStatus) -> list[str]:
+    if node.size is None or node.free is None:
+        return []
+    return ["no free inodes" if node.out_of_inodes else f"{human(node.free)} of {human(node.size)} free"]
 
 
 def _below(placed: _Placed) -> Sequence[_Placed]:
@@ -332,6 +343,9 @@ def node_from_json(value: object) -> NodeStatus:
         latency=fields.number("latency"),
         size=fields.count("size"),
         free=fields.count("free"),
+        out_of_inodes=fields.get("out_of_inodes", bool, False),
+        uid=fields.count("uid"),
+        keeps_owners=fields.get("keeps_owners", bool, None),
         children=tuple(node_from_json(child) for child in fields.all("children", dict)),
         is_mirror=fields.get("is_mirror", bool, False),
         conflicts=fields.count("conflicts") or 0,

@@ -3,6 +3,7 @@
 interface    `Admin`: what the commands can do
 local        `LocalAdmin`, and the choice between it and the `RemoteAdmin` of `volgraph.sharing`
 health       the verdict on a status tree, with suggested next steps
+bricks       bricks that cannot keep owners or are full
 dry_run      starting a graph without changing its bricks
 report       pending heals and the versions of each conflict
 heal         healing every mirror of a graph, in rounds

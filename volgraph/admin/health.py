@@ -39,6 +39,8 @@ from volgraph.graph.status.tree import (
     with_served,
 )
 
+from .bricks import bricks_in, owner_problems
+
 Verdict: TypeAlias = Literal["healthy", "degraded", "healing", "conflicts", "down"]
 """The verdict of a volume is that of its most severe finding (see `_severity`)."""
 VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
@@ -207,7 +209,7 @@ def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
 
 def judge(tree: NodeStatus, spec: SpecWords) -> Health:
     """Derive the health from a status tree. `spec` appears in the remedies, and should be as the user gave it."""
-    found = (*_findings(tree), *misplacements(outline_of_status(tree)))
+    found = (*_findings(tree), *misplacements(outline_of_status(tree)), *owner_problems(bricks_in(tree)))
     if all(_verdict(finding) == "healthy" for finding in found):
         found += tuple(_unconfirmed(tree))
     findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(found)]
@@ -506,7 +508,10 @@ def _stale(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Problem]:
         if read_only := _read_only(replica):
             remedies = (*remedies_in(read_only), _run(f"when {name} is writable", "heal"))
         elif _shortfall(replica) or _is_full(replica):
-            message += f", and needs {human(_shortfall(replica))} more free space" if _shortfall(replica) else ""
+            if any(each.out_of_inodes for each in with_served(replica)):
+                message += ", and has no free inodes"
+            elif _shortfall(replica):
+                message += f", and needs {human(_shortfall(replica))} more free space"
             remedies = (FREE_SPACE, _run(f"when {name} has free space", "heal"))
         yield Problem(Code.STALE, name, message, remedies)
 

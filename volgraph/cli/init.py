@@ -57,6 +57,7 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin import without_self_heal
+from ..admin.bricks import owner_problems, query_bricks
 from ..fuse.mountpoint import usable
 from ..opening import graph_of, started, volume_on
 from ..text import quoted
@@ -754,6 +755,7 @@ async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root],
     if not (is_strict and any(root.is_strict for root in roots.values())):
         async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
             try:
+                await _warn_of_owners(volume.graph)
                 if not await _first_heal(args, volume, empty):
                     if is_strict:
                         print(*hints([Remedy("to run the commands that resolve it, turn strict-writes off meanwhile")]))
@@ -762,6 +764,14 @@ async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root],
                 report("interrupted: the volume is incomplete", [_resume(args, "to continue")])
                 raise
     return not is_strict or await convert(args) == 0
+
+
+async def _warn_of_owners(graph: Graph) -> None:
+    """Name the bricks that cannot keep owners. Beside a brick of another user, a heal to one may fail with EPERM."""
+    bricks = await query_bricks(graph.nodes)
+    users = {brick.status.uid for brick in bricks} - {None}
+    for problem in owner_problems(bricks, shared=len(users) > 1):
+        report(f"warning: {problem.message}", problem.remedies)
 
 
 def _with_top(args: argparse.Namespace, name: str) -> argparse.Namespace:

@@ -125,6 +125,7 @@ def start(args: argparse.Namespace) -> int:
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
+    from ..admin.bricks import BrickLog
     from ..daemon.daemon import Monitor, Plan, monitored, start_mount_tasks
     from ..daemon.reloads import accepting_reloads, reloads_on_hangup
     from ..fuse.mount import mounted
@@ -138,6 +139,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     usable(graph, args.directory, source)  # fail early, not after waiting for the volume
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
     plan = Plan(SpecWords(args.spec, spec_options_of(args)), args.wait, http=args.http)
+    bricks = BrickLog(plan.spec, shared=args.allow_other)
     is_service = args.background or reloads_on_hangup()  # without a terminal, nobody would see it crash
     with ExitStack() as last:
         async with (
@@ -145,6 +147,9 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
             volume_on(made_reloadable(graph), args.wait, args.spec) as volume,
         ):
             await warn_if_new(volume.graph, args.spec)
+            if args.allow_other:  # now, while a background mount still has its stderr
+                await bricks.check(volume.graph)
+            volume.graph.each_generation(bricks.start)
             volume.graph.each_generation(partial(start_mount_tasks, plan.spec, monitor))
             with monitor.profiling(volume.graph), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with (

@@ -49,6 +49,7 @@ from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind
 
 from ..base import Forgotten, Leaf
 from ..locks import LockStatus
+from .disk.access_checks import can_keep_owners
 from .disk.brick import Brick
 from .disk.diagnose import FAILED, HUNG, LOWER_LAYER, brick_at, problem_of
 from .disk.health import (
@@ -361,6 +362,14 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
     def down_error(self) -> OSError:
         """Return the error for a fop while the brick is down."""
         return fail(errno.ENOTCONN, f"{self.name}: {self.fault.message if self.fault else 'down'}")
+
+    @property
+    def process_uid(self) -> int:
+        return os.geteuid()
+
+    @property
+    def keeps_owners(self) -> bool | None:
+        return can_keep_owners()
 
     @property
     def holds_disk(self) -> bool:

@@ -19,7 +19,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, ReadyReply
 from volgraph.graph._attrs import define
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage import permissions as acls
 
@@ -27,6 +27,24 @@ from .brick import Brick
 from .paths import READ_DIRECTORY, Found, Where, itself, link_to
 
 log = get_logger("posix")
+
+OWNER_CAPABILITIES = 0b11011
+"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
+
+
+def can_keep_owners() -> bool | None:
+    """Return whether a brick in this process can create and manage the files of any user, or None if unknown."""
+    if os.geteuid():
+        return False
+    with best_effort(log):
+        with suppress(FileNotFoundError), open("/proc/self/uid_map", "rb") as ranges:
+            if ranges.read().split()[2::3] == [b"1"]:  # a user namespace with no other user
+                return False
+        with open("/proc/self/status", "rb") as status:
+            for line in status:
+                if line.startswith(b"CapEff:"):
+                    return int(line.split()[1], 16) & OWNER_CAPABILITIES == OWNER_CAPABILITIES
+    return None
 
 
 @define
