@@ -316,7 +316,7 @@ class Meter:
         except Exception as error:
             counter.record(began, False, (), None, error)
             raise
-        if type(answer) is not ReadyReply:
+        if not isinstance(answer, ReadyReply):
             return _follow(answer, counter, counter.record, began, False, ())
         if any(answer.value):
             seconds = self._now() - began  # `record`, inlined for local bricks

@@ -25,6 +25,7 @@ INNER |= {"mounted"}  # it needs /dev/fuse: tests/interop/test_mount_lifecycle.p
 INNER |= {"list_trash", "restore_trash", "empty_trash"}  # they need a trash: tests/integration/cli/test_trash.py
 INNER |= {"list_offsite", "restore_offsite", "check_offsite"}  # tests/integration/cli/test_restore.py
 INNER |= {"watch"}  # tests/integration/test_watch.py
+INNER |= {"profile"}  # tests/integration/test_profile.py
 INNER |= {"admin"}  # the commands are built on it: tests/integration/cli
 INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/reload
 
