@@ -221,8 +221,8 @@ def _read(specs: Specs, file: SpecFile, above: Sequence[str]) -> None:
         if not os.path.exists(server.path):
             server.path = _spec_of_inner_mirror(server)
         _read(specs, server, [*above, node.name])
-        if len(server.of_type("protocol/server")) != 1:
-            raise UsageError(f"{server.path} must have exactly one protocol/server")
+        if not server.of_type("protocol/server"):
+            raise UsageError(f"{server.path} is not the spec of a server")
         specs.servers.append(server)
 
 
