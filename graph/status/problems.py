@@ -63,6 +63,8 @@ class Code(StrEnum):
     """Every active replica is empty, and an inactive one may have the volume's files."""
     NOT_IN_USE = "not-in-use"
     """A replica is back, and some running client does not use it yet."""
+    WAITING_FOR_PEER = "waiting-for-peer"
+    """A replica does not serve, because its missing peer may have newer data. `accept` lets it serve alone."""
     NO_MAJORITY = "no-majority"
     """A mirror with `strict-writes` has too few filled replicas online. It cannot forget a lost one."""
     LOST_FILES = "lost-files"

@@ -20,7 +20,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
-from volgraph.graph.status import SPEC, Problem, Remedy, refusal, remedies_of
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.text import hints, lines, with_remedies
 from volgraph.graph.status.tree import NodeStatus, nodes_of
@@ -270,7 +270,8 @@ async def adopt(args: argparse.Namespace) -> int:
 def _add_accept(commands: Any) -> None:
     about = (
         "A mirror fills the replica from the others. Check first that the disk is mounted, because an empty mount"
-        " point looks like a new disk. If the command is interrupted, repeat it."
+        " point looks like a new disk. If the command is interrupted, repeat it. With --anyway, a replica that"
+        " waits for its peer (option wait-for-peer) serves alone instead."
     )
     parser = add_command(commands, "accept", about, example="photos.vol b")
     _add_member_arguments(parser)
@@ -387,7 +388,10 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
     where = job.where
     words = SpecWords(where.spec, spec_options_of(args))
     # Accept before opening the volume, which may be down until the replica is accepted.
-    before, old = await _accepted(args, job, job.accept) if job.accept else (None, ())
+    accepted = await _accepted(args, job, job.accept) if job.accept else (None, ())
+    if accepted is None:
+        return 0
+    before, old = accepted
     adopted = await _namespaces_built(args, where) if job.adopt else []
     limit = SHOWN if (job.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
@@ -438,10 +442,19 @@ async def _check_pools(job: HealJob, volume: Volume) -> list[Finding]:
         return await volume.admin.check(job.where.path, job.adopt, job.keep, not job.info)
 
 
-async def _accepted(args: argparse.Namespace, job: HealJob, name: str) -> tuple[HealReport, Sequence[OldDiskEntries]]:
-    """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
+async def _accepted(
+    args: argparse.Namespace, job: HealJob, name: str
+) -> tuple[HealReport, Sequence[OldDiskEntries]] | None:
+    """Accept a replica. Return what that healed, and the entries that only its disk had beforehand.
+
+    Return None if it was waiting for its peer, without which there is nothing to heal.
+    """
     async with entered(without_self_heal(await linked(args, job.where.spec)), args.wait, brief=True) as graph:
         admin = admin_of(graph)
+        if any(node.name == name and node.has(Code.WAITING_FOR_PEER) for node in nodes_of(await admin.current())):
+            await admin.accept(name, job.join, job.anyway)
+            print(json.dumps({"serves_alone": name}) if args.format == "json" else f"{name} now serves alone")
+            return None
         try:
             with _with_resume_hint(args, job), _scan_shown(graph, f"{job.where.spec}: accepting {name}"):
                 old = await admin.entries_only_on(name)

@@ -15,7 +15,10 @@ def rows(page, heading):
 
 
 def keys_by_field(heading):
-    return {field: f"trusted.afr.{key}" for key, field, _ in rows("replication.md", heading)}
+    return {
+        field: key if key.startswith("trusted.") else f"trusted.afr.{key}"
+        for key, field, _ in rows("replication.md", heading)
+    }
 
 
 def test_every_entry_rule_has_one_row():

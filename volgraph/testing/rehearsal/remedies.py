@@ -43,6 +43,11 @@ def _majority(node: Translator) -> Options:
     return {"quorum-type": "fixed", "quorum-count": str(majority)} if quorum < majority else {}
 
 
+def _wait_for_peer(node: Translator) -> Options:
+    is_served_pair = [leaf.remote for leaf in children_first(node) if not leaf.below] == [True, True]
+    return _switch_on("wait-for-peer")(node) if is_served_pair else {}
+
+
 def _laggard_timeout(node: Translator) -> Options:
     """Only for the lowest mirrors, because one above them would need a longer time."""
     return {"laggard-timeout": "2"} if len(mirrors_in(children_first(node))) == 1 else {}
@@ -53,6 +58,7 @@ def _ping_timeout(node: Translator) -> Options:
 
 
 REMEDIES = (
+    Remedy([Column.STALE_READS, Column.CONFLICTS], _wait_for_peer),
     Remedy(SAFETY, _majority),
     Remedy([Column.STALE_READS], _switch_on("strict-reads")),
     Remedy([Column.WRITABLE, *SAFETY], _switch_on("strict-writes", children_min=3)),

@@ -126,6 +126,16 @@ def in_turn(deployment: Deployment) -> Iterator[Case]:
         yield case.then().get(case.other).probe(case.other)
 
 
+def boot_order(deployment: Deployment) -> Iterator[Case]:
+    """The last step has both servers, so waiting for the second does not count as a refusal."""
+    pairs = [units for units in deployment.mirrors if len(units) == 2 and not any(unit.is_local for unit in units)]
+    for first, second in dict.fromkeys(order for units in pairs for order in permutations(units)):
+        case = Case(deployment, f"{first.name} stops before {second.name}, and starts before it")
+        case.disks("dies", first).then().put().then().restart_clients().disks("dies", second).then()
+        case.disks("back", first).then().get(case.other).put(case.other).then()
+        yield case.disks("back", second).then().get(case.other).probe(case.other)
+
+
 def partition(deployment: Deployment) -> Iterator[Case]:
     units = deployment.units
     if deployment.local_disks:
@@ -168,6 +178,7 @@ SITUATIONS = {
     "lost": Situation("one is lost for good", lost),
     "unhealed": Situation("one is lost before a heal", lost_unhealed),
     "in-turn": Situation("two fail in turn", in_turn),
+    "boot-order": Situation("the stale one is first", boot_order),
     "partition": Situation("clients are partitioned", partition),
     "power": Situation("power is lost", power),
 }

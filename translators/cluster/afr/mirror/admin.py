@@ -34,6 +34,7 @@ from .heal.throttle import ScrubThrottle
 from .members import Reject
 from .membership.last_use import last_change
 from .membership.reconfigure import Foreign, ForeignDisk, files
+from .status import waiting_for_peer
 from .trigger import HealTrigger
 
 log = get_logger("afr")
@@ -178,6 +179,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def check_accept(self, name: str) -> None:
         await _require_no_older_replicas(self.afr, name)
+        if (waiting := self.afr.pair.waiting) is not None and waiting.name == name:
+            problem = waiting_for_peer(self.afr, waiting)
+            raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
         _require_own_place(self.afr, name)
         self.afr.protocol.check_accept(name)
 

@@ -43,6 +43,7 @@ from .members import State as MemberState
 from .membership.clients import DegradedLocks, StaleMarkers
 from .membership.mode import require_matching_mode
 from .membership.monitor import MembershipMonitor
+from .membership.pair import Pair
 from .membership.reconfigure import older_than, resync_sources
 from .membership.resync import ResyncMarkers
 from .policy import Policy
@@ -67,6 +68,7 @@ class Assembly(ReplicaSet, LossReporter):
     caller_locks: CallerLocks = attrs.field(init=False, repr=False)
     application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
     monitor: MembershipMonitor = attrs.field(init=False, repr=False)
+    pair: Pair = attrs.field(init=False, repr=False)
     resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
     healer: HealService = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
@@ -105,6 +107,7 @@ class Assembly(ReplicaSet, LossReporter):
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
         self.changed = self.monitor.generations.changed
+        self.pair = Pair(self, self.monitor)
         self.resync_markers = ResyncMarkers(self)
         self.heal_log = HealLog(self)
         self.indices = JoinedIndices(self)
@@ -162,11 +165,15 @@ class Assembly(ReplicaSet, LossReporter):
             self.healer.wake()
             self._notify_parents(better=True)
             self.monitor.changed(child)
+            if self.pair.is_active:  # its incarnation may have ended
+                self.monitor.probe(child)
+                self.update_members(better=False)
 
     def _about_to_stop(self) -> None:
         self.offline_log.close()
         self.stale_markers.close()
         self.monitor.close()
+        self.pair.close()
         self.fencing.close()
         self.application_locks.close()
         self.lazy_close.close()
@@ -192,6 +199,7 @@ class Assembly(ReplicaSet, LossReporter):
         """
         members, was_suspect = self.replicas.members, self.suspects.decisive
         self.stale_markers.exchange()
+        self.pair.judge_members()
         members.select_serving(self.fencing.fenced)
         online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
         arrived, departed = online - members.online, members.active - active
@@ -210,6 +218,7 @@ class Assembly(ReplicaSet, LossReporter):
             self.application_locks.child_down(child)
         self.application_locks.wake()
         self.protocol.members_changed(bool(arrived))
+        self.pair.members_changed()
         if self.monitor.checking:
             for child in sorted(members.rolled_back & members.quarantined):
                 self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
@@ -248,7 +257,7 @@ class Assembly(ReplicaSet, LossReporter):
 
     @property
     def _status(self) -> AfrStatus:
-        return AfrStatus(self, self.monitor, self.protocol)
+        return AfrStatus(self, self.monitor, self.protocol, self.pair)
 
     @property
     def kept_out(self) -> Mapping[str, str]:
@@ -285,7 +294,7 @@ class Assembly(ReplicaSet, LossReporter):
 
     @property
     def settled(self) -> bool:
-        return self.monitor.settled
+        return self.monitor.settled and self.pair.settled
 
     @property
     def health(self) -> str:
@@ -333,10 +342,15 @@ class Assembly(ReplicaSet, LossReporter):
         missed may now exist on a single replica, since the replaced disk is gone. If that replica went offline, the new
         disk and the stale one would form a quorum.
 
+        A replica that only waits for its peer is instead allowed to serve alone.
+
         Raise EINVAL if there is no such child or no other child to resync from, ENOTCONN if a child is unreachable, and
         ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
         await self.monitor.quiet()
+        if (waiting := self.pair.waiting) is not None and waiting.name == child_name:
+            await self.pair.force(waiting.index)
+            return
         if len(self.replicas.up) > 1 and child_name in self.kept_out:
             with best_effort(log):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)

@@ -34,7 +34,7 @@ class State(Enum):
     REJECTED = auto()
     """Its disk is wrong, incomplete or failing. `Member.rejection` has the reason."""
     STANDBY = auto()
-    """It has the right disk, but has missed changes that no admitted replica has."""
+    """It has the right disk, but may have missed changes that no admitted replica has."""
     ONLINE = auto()
     """It serves. It may still have stale copies of some objects, which the changelog records."""
     FENCED = auto()
@@ -50,7 +50,7 @@ class Event(Enum):
     REJECT = "its disk cannot be used"
     RECHECK = "its disk must be checked again"
     CURRENT = "any change that it is known to have missed can be healed"
-    OUTDATED = "it has missed a change that no admitted replica has"
+    OUTDATED = "it may have missed a change that no admitted replica has"
     LATE = "it did not reply within laggard-timeout after a quorum had"
     CAUGHT_UP = "it has replied to all outstanding requests"
 
@@ -221,6 +221,8 @@ class Member:
     """
     reported_newer: tuple[str, ...] = ()
     """Like a set in `needs` that is not met, but by name and from the stale marker of another client."""
+    needs_peer: bool = False
+    """Whether `wait-for-peer` forbids it to serve alone."""
     suspect: bool = False
     """Whether its host lost power while it was in use."""
     blames_peers: bool = False
@@ -330,6 +332,8 @@ class Members:
         """Move each admitted replica to `STANDBY`, `ONLINE` or `FENCED`."""
         admitted = self.admitted
         current = self.may_serve(admitted) - self.where(lambda member: member.reported_newer)
+        if len(responsive := current.difference(fenced) or current) == 1:
+            current -= responsive & self.where(lambda member: member.needs_peer)
         for member in map(self.__getitem__, admitted):
             if (member.index in current) == (member.state is State.STANDBY):
                 member.fire(Event.CURRENT if member.index in current else Event.OUTDATED)

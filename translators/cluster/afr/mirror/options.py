@@ -12,10 +12,12 @@ import attrs
 from volgraph.graph import Capability, Translator, all_capabilities, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Remote, find
 from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.options import Converted, unless
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
+from volgraph.translators.common.incarnation import IncarnationSource
 from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
 
 from .changelog import NO_REPLICAS, is_ambiguous_name
@@ -99,6 +101,12 @@ def loses_journal(child: Translator) -> bool:
 
 def no_journal_warning(replica: str) -> str:
     return f"replica {replica} does not keep the journal of missed changes, so a heal may restore deleted files"
+
+
+def _has_one_server(child: Translator) -> bool:
+    leaf, *others = [node for node in children_first(child) if not node.below]
+    remote = find(leaf, Remote)
+    return not others and remote is not None and not remote.standbys and find(leaf, IncarnationSource) is not None
 
 
 def _uses_quorum_count(afr: AfrSettings) -> bool:
@@ -255,6 +263,10 @@ class AfrSettings(Translator, ModeUser):
         default=False,
         help="with two served replicas: a restarted replica serves alone only if it was the last one online."
         " Otherwise it waits for its peer, which may have newer data",
+        no_effect=unless(
+            "there are two replicas, each on one server, either is a quorum, and known-children is on",
+            lambda afr: afr.is_served_pair or not afr.wait_for_peer,
+        ),
     )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
@@ -395,6 +407,11 @@ class AfrSettings(Translator, ModeUser):
             if self.wanted_copies.of(b"") == 1:  # the empty name matches only `*`
                 found.append("option replicate gives most files only one copy, so they are lost if its disk fails")
         return found
+
+    @property
+    def is_served_pair(self) -> bool:
+        """Whether `wait-for-peer` applies. A larger quorum needs no wait, and a local disk restarts with its client."""
+        return self.asked_quorum == Quorum(2, 1) and self.known_children and all(map(_has_one_server, self.children))
 
     @property
     def asked_quorum(self) -> Quorum:

@@ -13,7 +13,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import NamedTuple
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, wind
+from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, fail, wind
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.fanout import call_each
 from volgraph.graph.features import PathHint, lookup_path
@@ -88,7 +88,16 @@ async def query(
         outcomes = await afr.fencing.gather(answers, replicas.known_readable(loc.gfid) or frozenset(replicas.up))
     else:
         outcomes = await afr.fencing.gather_all(answers)
+    if afr.wait_for_peer and on is None:
+        _discard_lone_reply(afr, outcomes)
     return Lookups({replicas.index[outcome.child]: outcome for outcome in outcomes})
+
+
+def _discard_lone_reply(afr: ReplicaSet, outcomes: Sequence[Outcome[LookedUp]]) -> None:
+    """Treat a replica that may not serve alone as unreachable if its peer was lost during the query."""
+    reached = [outcome for outcome in outcomes if outcome.errno != errno.ENOTCONN]
+    if len(reached) == 1 and afr.replicas.members[afr.replicas.index[reached[0].child]].needs_peer:
+        reached[0].value, reached[0].error = None, fail(errno.ENOTCONN, f"{reached[0].child.name} waits for its peer")
 
 
 def copies_of(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:

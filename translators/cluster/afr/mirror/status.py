@@ -27,12 +27,14 @@ from .membership import mode
 from .membership.clients import missing_clients, not_used_by_all
 from .membership.last_use import has_missed_something, last_change, last_use
 from .membership.monitor import MembershipMonitor
+from .membership.pair import Pair
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
 from .options import no_journal_warning
 from .protocol import ReplicationProtocol
 from .query import query
 from .replica_set import ReplicaSet
 from .scan import is_at, walk
+from .superblock import GrantKind
 
 log = get_logger("afr")
 
@@ -72,6 +74,17 @@ def check_again(purpose: str) -> Remedy:
     return Remedy(purpose, ("volgraph", "status", SPEC))
 
 
+def waiting_for_peer(afr: ReplicaSet, member: Member) -> Problem:
+    name, peer = member.name, afr.replicas.name_of(1 - member.index)
+    risk = f"changes that only {peer} has are missing until it returns, and files changed on both become conflicts"
+    remedies = (
+        Remedy(f"bring {peer} back online; clients then continue by themselves"),
+        Remedy.run(f"only if you cannot wait, to let {name} serve alone ({risk})", "accept", name, "--anyway"),
+    )
+    fact = f"it waits for {peer}, which may have newer data"
+    return Problem(Code.WAITING_FOR_PEER, name, fact, remedies, Impact.QUARANTINED)
+
+
 @frozen
 class AfrStatus(Diagnosable):
     """The `Diagnosable` of an afr that has started."""
@@ -79,6 +92,7 @@ class AfrStatus(Diagnosable):
     afr: ReplicaSet
     monitor: MembershipMonitor
     protocol: ReplicationProtocol
+    pair: Pair
 
     @property
     def _members(self) -> Members:
@@ -104,6 +118,7 @@ class AfrStatus(Diagnosable):
         if afr.state is not State.UP:
             problems.append(self.down())
         problems += self.protocol.diagnose()
+        problems += self._without_failover()
         if self.monitor.began_new:
             verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
             fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
@@ -133,6 +148,7 @@ class AfrStatus(Diagnosable):
             "not replying yet": unprobed - heard,
             "quarantined": members.in_state(MemberState.REJECTED),
             "outdated": members.where(self._unmet_needs),
+            "waiting": members.where(lambda each: each is self.pair.waiting and not self._unmet_needs(each)),
             "fenced": members.in_state(MemberState.FENCED),
         }
         who = ", ".join(
@@ -249,6 +265,9 @@ class AfrStatus(Diagnosable):
 
     def outdated(self) -> Iterator[Problem]:
         """Yield the replicas that cannot serve because every replica with their missed changes is absent."""
+        if (waiting := self.pair.waiting) is not None:
+            yield waiting_for_peer(self.afr, waiting)
+            return
         for member in self._members:
             name = member.name
             for newer in self._unmet_needs(member):
@@ -258,6 +277,18 @@ class AfrStatus(Diagnosable):
                     lost = f"only if {others} is lost for good, along with the changes that only it has"
                     remedies.append(Remedy.run(lost, "forget", others))
                 yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
+
+    def _without_failover(self) -> Iterator[Problem]:
+        """Yield the online replicas that `wait-for-peer` cannot protect, or would stop along with their peer."""
+        for child in sorted(self._members.online) if self.pair.is_active else ():
+            name, peer = self._name(child), self._name(1 - child)
+            if not self.pair.known(child).is_supported:
+                fact = f"wait-for-peer has no effect on replica {name}, which may serve stale files after a restart"
+                upgrade = Remedy(f"serve {name} as a single brick, with a volgraph later than 0.3.0")
+                yield Problem("peer-wait-unsupported", self.afr.name, fact, (upgrade,), Impact.NOTICE)
+            elif self._members[child].needs_peer:
+                heal = Remedy.run(f"before you stop {peer}", "scrub" if self._members.suspects else "heal")
+                yield Problem("no-failover", self.afr.name, f"replica {name} cannot serve without {peer} yet", (heal,))
 
     def _unmet_needs(self, member: Member) -> list[Sequence[str]]:
         """Return the groups of replica names from each of which a connected member lacks one."""
@@ -467,6 +498,9 @@ class AfrStatus(Diagnosable):
     def _may_have_run_alone(self, child: int) -> bool:
         replicas = self.afr.replicas
         if replicas.quorum.overlaps or child in replicas.left_out or self._members[child].departures:
+            return False
+        grant = self.pair.known(1 - child).grant if self.pair.is_active else None
+        if grant is not None and grant.kind is not GrantKind.FORCED:
             return False
         return replicas.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
 

@@ -5,7 +5,8 @@ absent, so a damaged root never prevents a mirror from opening. The mode marker,
 (see `storage.strict_mode`).
 
 The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
-`.volgraph-milestone`, so that bricks do not mistake the values for changelog counters.
+`.volgraph-milestone`, so that bricks do not mistake the values for changelog counters. Only the grant has another
+prefix.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ import re
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from enum import IntEnum
 from typing import Any, TypeAlias, TypeVar
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import Label, synced
+from volgraph.translators.common.incarnation import INCARNATION_BYTES
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 from volgraph.translators.storage.strict_mode import ModeMarker
@@ -301,6 +304,47 @@ class ResyncMarker:
         return self.is_outdated and self.sources == (name,)
 
 
+# --- grant ------------------------------------------------------------------------------------------------------------
+
+GRANT_VERSION = 1
+_GRANT = struct.Struct(f">BB{ID_BYTES}s{INCARNATION_BYTES}s{INCARNATION_BYTES}s")
+
+
+class GrantKind(IntEnum):
+    PAIRED = 1
+    """Both replicas were in sync. The grant ends with this replica's incarnation."""
+    LAST = 2
+    """The peer went offline or missed a change. The grant outlasts restarts."""
+    FORCED = 3
+    """Like `LAST`, but decided by the operator."""
+
+
+@frozen
+class Grant:
+    """With `wait-for-peer`, a replica's permission to serve alone (see `membership.pair`)."""
+
+    kind: GrantKind
+    disk: bytes
+    """The replica's UUID. The grant is void on any other disk."""
+    incarnation: bytes
+    peer_incarnation: bytes
+    """The incarnations when it was stored. In a `FORCED` grant the second is random, so that no two are equal."""
+
+    @property
+    def is_exclusive(self) -> bool:
+        return self.kind is not GrantKind.PAIRED
+
+    @classmethod
+    def decode(cls, value: bytes) -> Grant | None:
+        if len(value) != _GRANT.size:
+            return None
+        version, kind, *ids = _GRANT.unpack(value)
+        return cls(GrantKind(kind), *ids) if version == GRANT_VERSION and kind in tuple(GrantKind) else None
+
+    def encode(self) -> bytes:
+        return _GRANT.pack(GRANT_VERSION, self.kind, self.disk, self.incarnation, self.peer_incarnation)
+
+
 # --- heal history -----------------------------------------------------------------------------------------------------
 
 UNDECIDED_MAX = 50
@@ -391,6 +435,7 @@ class Superblock:
     """The `replicate` rules that were last applied to all files (see `ReplicaCounts.stamp`)."""
     leaves: Mapping[str, int] = field(factory=dict)
     """The number of replicas behind each protocol client whose server has several. Only `status` uses it."""
+    grant: Grant | None = None
 
     def has_retired(self, disk: bytes) -> bool:
         """Return whether this replica knows that the disk with this UUID was replaced or removed."""
@@ -408,9 +453,10 @@ class Field:
     encode: Callable[[Any], bytes]
     probed: bool = False
     """Whether admission depends on it, so that the probe of a child requests it."""
+    prefix: str = AFR_PREFIX
 
     def key(self, afr: str) -> str:
-        return f"{AFR_PREFIX}{afr}{self.suffix}"
+        return f"{self.prefix}{afr}{self.suffix}"
 
 
 def _decode_rules(value: bytes) -> tuple[str, ...]:
@@ -446,6 +492,8 @@ FIELDS = (
     Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: os.fsencode("\0".join(rules))),
     # With `ID_SUFFIX`, earlier releases would take this key for the identity of another mirror.
     Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
+    # No release compares or heals a key with this prefix. A probe gets it with the list of all xattrs.
+    Field("grant", "", Grant.decode, Grant.encode, prefix="trusted.glusterfs.volgraph-grant."),
 )
 PROBED = tuple(each.name for each in FIELDS if each.probed)
 _BY_NAME = {each.name: each for each in FIELDS}
@@ -473,7 +521,7 @@ def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | No
     the `siblings`, the other keys of the same root. Otherwise it is the identity of mirror `a.history`.
     """
     for each in _LONGEST_FIRST:
-        name = key.removeprefix(AFR_PREFIX).removesuffix(each.suffix)
+        name = key.removeprefix(each.prefix).removesuffix(each.suffix)
         if name and key == each.key(name) and (each in (IDENTITY, GENERATIONS) or IDENTITY.key(name) in siblings):
             return name, each
     return None

@@ -12,6 +12,8 @@ from volgraph.translators.cluster.afr.mirror.options import ReplicaCounts
 from volgraph.translators.cluster.afr.mirror.superblock import (
     FIELDS,
     NO_ID,
+    Grant,
+    GrantKind,
     History,
     Identity,
     ResyncMarker,
@@ -35,6 +37,7 @@ GOLDEN = {
     "trusted.afr.m.history.volgraph-id": b"\0\0\0\0\0\0\0\2\0\0\0\0\0\0\0\1" + A,
     "trusted.afr.m.compared.volgraph-id": C,
     "trusted.afr.m.leaves.volgraph-milestone": b"1\0x=2\0y=4",
+    "trusted.glusterfs.volgraph-grant.m": b"\1\2" + B + b"aaaaaaaacccccccc",
     "trusted.afr.m.versions.volgraph-id": A + b"\4name" + B + b"\0",
     "trusted.afr.m.wanted.volgraph-id": b"any case\0*.pdf:2,*:1\0trusted.afr.x\0trusted.afr.y",
 }
@@ -52,6 +55,7 @@ DECODED = Superblock(
     suspect=True,
     history=History(2, 1, (Gfid(A),)),
     scrub_cursor=C,
+    grant=Grant(GrantKind.LAST, B, A[:8], C[:8]),
     leaves={"x": 2, "y": 4},
     conflict_copies=((Gfid(A), b"name"), (Gfid(B), b"")),
     replica_rules=ReplicaCounts.parse("*.pdf:2,*:1", 2).stamp(PENDING),

@@ -137,7 +137,8 @@ class DegradedLocks:
         """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
         members, servers = afr.replicas.members, _servers(afr)
-        unused = members.quarantined | members.where(lambda member: member.absent or member.needs) | self.unrecovered()
+        unused = members.where(lambda member: member.absent or member.needs or member.needs_peer)
+        unused |= members.quarantined | self.unrecovered()
         if any(self._locked.get(server, NO_REPLICAS) - unused for server in servers):
             self._invalidate_cache()
         for server in servers:

@@ -345,6 +345,7 @@ class MembershipMonitor:
         news |= was_marked != member.marked_strict
         if self.checking:
             news |= (root.resync is None) != (member.resync is None) or root.predecessors != member.predecessors
+            news |= member.superblock is not None and member.superblock.grant != root.grant
             member.resync = root.resync
             self._members.refresh()
             news |= self._learn_superblock(member, root)
