@@ -213,7 +213,7 @@ DEPLOY_LATER = "use init without --deploy first, and then with --deploy and only
 def _deploy(args: argparse.Namespace) -> int:
     _check_arguments(args)
     if args.resume or args.merge:
-        adopt = "to replicate existing files, run each install script with --adopt, and follow its hints"
+        adopt = "to replicate existing files, run each install script with --existing, and follow its hints"
         raise UsageError(f"--deploy copies no files, so it takes no {'--resume' if args.resume else '--merge'}", adopt)
     require_cryptography()
     check_new_directory(args.deploy)

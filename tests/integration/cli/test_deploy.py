@@ -319,13 +319,13 @@ def test_missing_brick_of_an_existing_volume_is_not_created(install, members):
 
 
 @pytest.mark.parametrize("name", [".hidden", ".glusterfs/x"])
-def test_directory_with_files_needs_adopt_which_starts_no_client(install, members, name):
+def test_directory_with_files_needs_an_option_that_starts_no_client(install, members, name):
     deploy(*members)
     fill(ODD, {name: ""})
 
     assert install() == (1, [])
     assert not ETC.exists()
-    assert install("--adopt") == (0, [f"restart {SERVE}"])
+    assert install("--existing") == (0, [f"restart {SERVE}"])
 
 
 def test_server_can_be_a_client_whose_mount_point_is_empty_and_immutable(install, members, tmp_path):

@@ -6,12 +6,12 @@ set -eu
 
 usage() {
     cat <<END
-usage: install.sh [--adopt | --new-disk] [[USER@]HOST]
+usage: install.sh [--existing | --new-disk] [[USER@]HOST]
 
 Install this directory in $home, and start its units: here, or on HOST through ssh.
 Run it again to load renewed certificates or an edited spec.
 
-  --adopt     take brick directories that have files, and start no keeper or mount yet
+  --existing  take brick directories that have files, and start no keeper or mount yet
   --new-disk  format the empty directories of bricks whose disks were replaced
 
 VOLGRAPH names the volgraph executable. DESTDIR is a prefix for /etc.
@@ -115,13 +115,13 @@ check_brick() {
         fi
     elif has_files "$1"; then
         if [ -d "$1/.glusterfs" ]; then
-            [ "$option" = --adopt ] || fail "$1 is already a brick" \
-                "if it belongs to this deployment, as after reinstalling the host, add --adopt" \
+            [ "$option" = --existing ] || fail "$1 is already a brick" \
+                "if it belongs to this deployment, as after reinstalling the host, add --existing" \
                 "to deploy an existing volume, give its spec to init --deploy, without members"
         elif $is_tree; then
             fail "$1 is not empty" "start a tree with empty directories, and copy the files into its mount"
-        elif [ "$option" != --adopt ]; then
-            fail "$1 is not empty" "to replicate its files, first install every host with --adopt"
+        elif [ "$option" != --existing ]; then
+            fail "$1 is not empty" "to replicate its files, first install every host with --existing"
         fi
     elif [ ! -d "$(dirname "$1")" ]; then
         fail "$(dirname "$1") does not exist" "mount its disk, or run: mkdir -p $(quote "$1")"
@@ -189,20 +189,20 @@ start() { # UNIT [--no-block]
 start_units() {
     systemctl daemon-reload
     for unit in $servers; do start "$unit"; done
-    if [ "$option" != --adopt ]; then
+    if [ "$option" != --existing ]; then
         for unit in $clients; do start "$unit" --no-block; done
         return
     fi
     for unit in $clients; do systemctl --quiet disable --now "$unit"; done
-    say "hint: for a new volume, once all hosts are installed with --adopt, run: volgraph init --resume $home/$spec"
-    say "hint: then run install.sh again without --adopt"
+    say "hint: for a new volume, once all hosts are installed with --existing, run: volgraph init --resume $home/$spec"
+    say "hint: then run install.sh again without --existing"
 }
 
 option='' host='' status=0
 for word; do
     case $word in
     -h | --help) usage && exit ;;
-    --adopt | --new-disk) [ -z "$option" ] && option=$word ;;
+    --existing | --new-disk) [ -z "$option" ] && option=$word ;;
     '' | -*) false ;;
     *) [ -z "$host" ] && host=$word ;;
     esac || { usage >&2 && exit 2; }
