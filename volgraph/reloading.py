@@ -338,7 +338,7 @@ class ReloadableGraph(Graph):
         if new is None:
             return await read_secrets(in_use, threads)
         secrets, kept = secrets_of(new.top), list[SecretFile[Any]]()
-        if self._server is not None and secrets.pop(self._server.name, None):
+        if self._server is not None and secrets.pop(self._server.name, None) is not None:
             kept += secrets_of(self._server)[self._server.name]
         values = await read_secrets(chain.from_iterable(secrets.values()), threads)
         await adopt_secrets(values)
