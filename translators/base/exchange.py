@@ -55,7 +55,8 @@ from volgraph.graph.features import (
 )
 from volgraph.graph.helpers import subscribe_changes
 from volgraph.graph.logs import get_logger, log_ignored
-from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, WITHDRAW_KEY
+from volgraph.graph.quorum_wait import decline_lost_fast_paths, forbid_repeat
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..storage.fd_locks import FdLocks
 
@@ -219,6 +220,7 @@ class Exchange(Translator):
             flags = 0 if name == "opendir" else args[2]
             answer = _on_success(answer, partial(self._fds.__setitem__, args[-1], (flags, args[0].pid)))
         elif name in FLUSHING and args[1] in self._write_errors:
+            forbid_repeat()
             answer = _raise_after(answer, self._write_errors.pop(args[1]))
         return self._track(answer)
 
@@ -528,16 +530,8 @@ class Gate(Exchange):
 
     def _send(self, name: str, args: Any, kwargs: Any) -> Awaitable[Any]:
         if self._epoch and name in ("mknod", "create"):
-            self._decline_lost_fast_paths(args[0])
+            decline_lost_fast_paths(self.child, args[0])
         return Exchange._send(self, name, args, kwargs)
-
-    def _decline_lost_fast_paths(self, call: Call) -> None:
-        """Raise EOPNOTSUPP if the caller chose a fast path that only an earlier child had. It then falls back."""
-        inline, checked = (call.asked(key) is not None for key in (CONTENTS_KEY, CHECKED_CREATE_KEY))
-        if inline or checked:
-            features = features_of(self.child)
-            if (inline and not features.inline_contents) or (checked and not features.checked_create):
-                raise fail(errno.EOPNOTSUPP, self.name)
 
     def features(self, inherited: Features) -> Features:
         return inherited._replace(resolve=self._resolve, compound=None, local_locks=False)

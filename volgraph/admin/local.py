@@ -13,6 +13,7 @@ from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.helpers import report_repair
+from volgraph.graph.quorum_wait import without_waiting
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
 from volgraph.graph.status.probe import Probe, backlogs, probe, query, status_of
@@ -85,7 +86,9 @@ class LocalAdmin(Admin):
         old = () if accept is None else await self.entries_only_on(accept)
         if accept is not None:
             await self.accept(accept, join)
-        healed = await heal(self._client, path, verify or accept is not None, resolution, progress, rate or math.inf)
+        is_full = verify or accept is not None
+        with without_waiting():
+            healed = await heal(self._client, path, is_full, resolution, progress, rate or math.inf)
         if accept is not None:
             await mark_taken_in(self.graph.top)
         if old:

@@ -585,9 +585,10 @@ class VolumeTree:
         """
         top = self.volume.graph.top
         was_up = top.state is State.UP  # if it goes down meanwhile, the open may succeed and only its reply be lost
-        opening = self.volume.graph.tasks.start(self._create_or_truncate(path, follow, needs, only_new, keeps))
         try:
-            file, made = await opening
+            with self.volume._caller.quorum_wait.scope():
+                opening = self.volume.graph.tasks.start(self._create_or_truncate(path, follow, needs, only_new, keeps))
+                file, made = await opening
         except OSError as error:
             if error.errno == errno.ENOTCONN and was_up and top.state is not State.UP and not keeps:
                 error.add_note(f"{self.named(path)} may be left empty")
@@ -673,9 +674,10 @@ class VolumeTree:
 
     async def mkdir(self, path: str) -> None:
         """Create a directory. A cancelled caller waits for the outcome, since it must still set the mode."""
-        making = self.volume.graph.tasks.start(self.volume.mkdir(path, 0o700))
         try:
-            await making
+            with self.volume._caller.quorum_wait.scope():
+                making = self.volume.graph.tasks.start(self.volume.mkdir(path, 0o700))
+                await making
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), best_effort(log):

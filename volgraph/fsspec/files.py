@@ -207,9 +207,10 @@ class Uncommitted(Writer):
 async def create_or_clean_up(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:
     """Create a file. If the caller is interrupted, the creation still completes, and the file is then removed."""
     tasks = volume.graph.tasks
-    coming = tasks.start(making)
     try:
-        return await coming
+        with volume._caller.quorum_wait.scope():
+            coming = tasks.start(making)
+            return await coming
     except OSError:
         raise
     except BaseException:

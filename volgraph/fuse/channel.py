@@ -21,6 +21,7 @@ from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.quorum_wait import WaitScope
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
 from volgraph.graph.stalls import StallGuard
@@ -33,7 +34,7 @@ from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
 from .groups import may_clear_set_gid, with_relevant_groups
 from .inodes import Node
-from .interrupts import READING, RELEASING, Interrupts
+from .interrupts import READING, RELEASING, UNORDERED, Interrupts
 from .readdir import Directories
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -87,6 +88,8 @@ def answering(session: Session) -> dict[int, RequestHandler]:
     Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
     """
     attributes, directories = Attributes(session, SelfCopyGuard(session)), Directories(session)
+    if session.quorum_wait.is_enabled:
+        session.graph.tasks.start(attributes.remember_root())
     memory = SharedMemory(session)
     locks = Locks(session, memory)
     names, files = Names(session, memory, attributes.self_copy), Files(session, locks, memory, attributes)
@@ -311,10 +314,24 @@ class Device:
             if not self.session.has_root_attributes:
                 self.session.has_root_attributes = kind in (Request.LOOKUP, Request.OPENDIR)
             if kind in self._answering:
-                return self._answer(kind, unique, number, (uid, gid, pid), body)
+                answer = self._answer_in_scope if self.session.quorum_wait.is_enabled else self._answer
+                return answer(kind, unique, number, (uid, gid, pid), body)
             self._handle_inline(kind, unique, number, body)
 
     # --- replies ------------------------------------------------------------------------------------------------------
+
+    async def _answer_in_scope(
+        self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer
+    ) -> None:
+        """Like `_answer`, with `quorum-wait`. `status` and an unmount query the mount point, so that never waits."""
+        with WaitScope() as scope:
+            if kind in RELEASING or (kind in UNORDERED and number == self.session.nodes.root.number):
+                scope.cancel()
+            self._interrupts.wait_scopes[unique] = scope
+            try:
+                await self._answer(kind, unique, number, who, body)
+            finally:
+                del self._interrupts.wait_scopes[unique]
 
     async def _answer(self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer) -> None:
         session, interrupts = self.session, self._interrupts
@@ -422,6 +439,7 @@ class Device:
             (interrupted,) = abi.INTERRUPT.unpack_from(body)
             self._interrupts.watch(interrupted)
             if (task := self._waiting.get(interrupted)) is not None:
+                self._interrupts.cancel_wait(interrupted)
                 task.cancel()
         elif kind == Request.INIT:
             minor, read_ahead, offered = abi.init_request(bytes(body))

@@ -25,7 +25,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import NO_OBJECT
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import FINAL_CTIME_KEY
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
@@ -330,6 +330,15 @@ class Attributes:
     self_copy: SelfCopyGuard
     _root: Iatt | None = field(init=False, default=None)
     """The root's last known attributes."""
+    _root_acl: bytes | None = field(init=False, default=None)
+    """Its last known ACL."""
+
+    async def remember_root(self) -> None:
+        """Fetch what every path walk needs first. These requests do not wait for a quorum, and must not fail."""
+        caller = self.session.callers.of((os.geteuid(), os.getegid(), os.getpid()))
+        with best_effort(log):
+            await self._found_root(caller)
+            await self._acl(caller, self.session.nodes.root)
 
     async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         flags, _, number = abi.GETATTR.unpack_from(body)
@@ -484,6 +493,17 @@ class Attributes:
         return _sized(values[name], size)
 
     async def _acl(self, caller: Caller, node: Node) -> bytes:
+        """With `quorum-wait`, the root has its last known ACL during an outage, as in `_found_root`."""
+        if node is not self.session.nodes.root or not self.session.quorum_wait.is_enabled:
+            return await self._stored_acl(caller, node)
+        try:
+            self._root_acl = await self._stored_acl(caller, node)
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or self._root_acl is None:
+                raise
+        return self._root_acl
+
+    async def _stored_acl(self, caller: Caller, node: Node) -> bytes:
         with ignoring(log, errno.ENODATA):
             return bytes((await self._xattrs(caller, node, ACCESS)).get(ACCESS, b""))
         return b""

@@ -5,7 +5,8 @@ signal pending gets EINTR early, which it never sees. Any other process keeps wa
 mean that nothing has changed.
 
 Such an *abandoned* request still runs to its end. The kernel has released its inode locks by then, so the mount keeps
-the order itself: otherwise a dead process's write could land on top of a later one.
+the order itself: otherwise a dead process's write could land on top of a later one. A request that still waits for
+a quorum ends there.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
+from volgraph.graph.quorum_wait import WaitScope
 
 from . import abi
 from .abi import Request
@@ -55,6 +57,8 @@ class Interrupts:
     running: dict[int, tuple[int, int, int, Buffer]] = field(init=False, factory=dict)
     """The pid, opcode, node ID and body of each request that awaits its reply, by request ID."""
     abandoned: dict[int, Abandoned] = field(init=False, factory=dict)
+    wait_scopes: dict[int, WaitScope] = field(init=False, factory=dict)
+    """With `quorum-wait`, the scope of each request."""
     _watched: set[int] = field(init=False, factory=set)
     _timer: asyncio.TimerHandle | None = field(init=False, default=None)
 
@@ -83,7 +87,12 @@ class Interrupts:
         for node in nodes:
             node.lookups += 1
         self.abandoned[unique] = Abandoned(kind, nodes)
+        self.cancel_wait(unique)
         self.reply_eintr(unique)
+
+    def cancel_wait(self, unique: int) -> None:
+        if unique in self.wait_scopes:
+            self.wait_scopes[unique].cancel()
 
     def _nodes(self, kind: int, number: int, body: Buffer) -> list[Node]:
         """Return the objects that a request concerns, as far as the kernel knows them."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, Ty
 
 from volgraph.graph import Graph, State
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status.tree import NodeStatus
 
@@ -190,6 +191,7 @@ class VolumeSync(Unpicklable, Blocking):
             for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
                 if not isinstance(layer, FileSync):  # it buffers nothing
                     steps.callback(layer.close)
+            self._end_waits(QuorumWait.close)
 
     @property
     def _is_inherited(self) -> bool:
@@ -198,7 +200,16 @@ class VolumeSync(Unpicklable, Blocking):
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         if self._todo:
             self._catch_up()
-        return self._portal.wait(function, *args, **kwargs)
+        try:
+            return self._portal.wait(function, *args, **kwargs)
+        except KeyboardInterrupt:  # the files that the application now closes must not wait for the quorum again
+            self._end_waits(QuorumWait.give_up)
+            raise
+
+    def _end_waits(self, end: Callable[[QuorumWait], None]) -> None:
+        if (waits := self._wrapped._caller.quorum_wait).is_enabled:
+            with ignoring(log, errno.ENOTCONN):  # the loop has closed
+                self._portal._soon(lambda: end(waits))
 
     def _catch_up(self) -> None:
         """Write the buffered data of garbage-collected files.

@@ -22,6 +22,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.running import RunningChanges, scope_of
 from volgraph.graph.runtime.futures import all_settled, running_loop
 from volgraph.graph.runtime.seams import monotonic_here
@@ -70,6 +71,9 @@ class Caller:
     umask: int
     label: str = ""
     """If set, errors name paths as `label:path`."""
+    quorum_wait: QuorumWait = field(init=False)
+    top: Translator = field(init=False)
+    """The target of all fops."""
     client: str = field(init=False)
     call: Call = field(init=False)
     has_remote: bool = field(init=False)
@@ -104,6 +108,8 @@ class Caller:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
         self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
+        self.quorum_wait = QuorumWait(self.graph)
+        self.top = self.quorum_wait.front
         self._stalls = StallGuard(self.top)
         self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
@@ -114,10 +120,6 @@ class Caller:
         """Set the hints that depend on the nodes."""
         self.has_remote = any(node.remote for node in self.graph.nodes)
         self.all_remote = all(node.remote or node.below for node in self.graph.nodes)
-
-    @property
-    def top(self) -> Translator:
-        return self.graph.front
 
     def named(self, path: StrPath) -> str | bytes:
         """Return a path as errors should name it."""
@@ -190,12 +192,13 @@ class Caller:
     async def _run_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         _, gfids = scope_of(args)
         await self.wait_for_unfinished(gfids)
-        reply = started(fop(*args, **kwargs), self.graph.tasks)
-        self.running_changes.track(reply, (self.call,))
-        try:
-            return await reply
-        finally:
-            self.leave_unfinished(reply, gfids)
+        with self.quorum_wait.scope():
+            reply = started(fop(*args, **kwargs), self.graph.tasks)
+            self.running_changes.track(reply, (self.call,))
+            try:
+                return await reply
+            finally:
+                self.leave_unfinished(reply, gfids)
 
     def leave_unfinished(self, work: Awaitable[Any], gfids: set[Gfid]) -> None:
         """Let work continue without its cancelled caller, ahead of all later changes and locks of these objects."""
@@ -256,15 +259,16 @@ class Caller:
         if isinstance(answer, ReadyReply):
             value: R = answer.value
             return value
-        reply = started(answer, self.graph.tasks)
-        try:
-            return await reply
-        except BaseException:
-            if isinstance(reply, ReplyFuture):
-                reply.when_settled(lambda: self.top.release(fd))
-            else:
-                self.top.release(fd)
-            raise
+        with self.quorum_wait.scope():
+            reply = started(answer, self.graph.tasks)
+            try:
+                return await reply
+            except BaseException:
+                if isinstance(reply, ReplyFuture):
+                    reply.when_settled(lambda: self.top.release(fd))
+                else:
+                    self.top.release(fd)
+                raise
 
     def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[Any]) -> None:
         """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""

@@ -260,7 +260,7 @@ class VolumeEntries(VolumeAttributes):
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
             return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
-        await caller.changing(caller.graph.front.rename)(caller.call, source.loc, target.loc)
+        await caller.changing(caller.top.rename)(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
         """An alias of `rename`, as in `os`."""
@@ -280,7 +280,7 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
-        await caller.changing(caller.graph.front.unlink)(caller.call, place.loc)
+        await caller.changing(caller.top.unlink)(caller.call, place.loc)
 
     @reports_refusal
     @retry_stale

@@ -441,7 +441,7 @@ class File(Unpicklable):
 
     @property
     def _top(self) -> Translator:
-        return self._caller.graph.front
+        return self._caller.top
 
     def _check(self, allowed: bool, *amounts: int) -> None:
         if self.closed:

@@ -259,6 +259,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
 
         The graph keeps running. Use `aclose` for a volume from `volgraph.connect`.
         """
+        self._caller.quorum_wait.close()
         for file in self._files:
             file.drop()
         while self._caller.leaked:

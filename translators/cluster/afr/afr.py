@@ -33,6 +33,7 @@ from volgraph.graph import (
     Renamed,
     Sought,
     Space,
+    State,
     Target,
     Translator,
     Written,
@@ -40,6 +41,8 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.graph.features import Features
+from volgraph.graph.quorum_wait import QuorumSource
+from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import FINAL_CTIME_KEY, LAZY_CLOSE_KEY, MISSED_KEY, PRESUME_ABSENT_KEY, SUSPECT_KEY
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
@@ -59,7 +62,7 @@ Q = TypeVar("Q")
 
 
 @attrs.define(eq=False, slots=False)  # see `AfrSettings`
-class Afr(Assembly):
+class Afr(Assembly, QuorumSource):
     """Replicate every file synchronously to all children, and heal the replicas that miss changes.
 
         volume mirror
@@ -121,6 +124,23 @@ class Afr(Assembly):
 
     def features(self, inherited: Features) -> Features:
         return afr_features(self)
+
+    # --- `quorum-wait`: calls wait above the graph -------------------------------------------------------------------
+
+    @property
+    def quorum_wait_seconds(self) -> float:
+        return self.quorum_wait
+
+    @property
+    def has_quorum(self) -> bool:
+        return self.state is State.UP and self.replicas.quorum.met(self.replicas.up)
+
+    @property
+    def tracks_attempts(self) -> bool:
+        return self.strict_writes and type(self) is Afr  # a subclass may take steps of its own
+
+    def cleanup_done(self) -> Awaitable[None]:
+        return all_settled([*self.finishing])
 
     # --- directory entries -------------------------------------------------------------------------------------------
 

@@ -53,6 +53,11 @@ def _laggard_timeout(node: Translator) -> Options:
     return {"laggard-timeout": "2"} if len(mirrors_in(children_first(node))) == 1 else {}
 
 
+def _quorum_wait(node: Translator) -> Options:
+    is_served = all(each.remote or each.below for each in children_first(node))
+    return {"quorum-wait": "30"} if is_served and "quorum-wait" not in options_set(node) else {}
+
+
 def _ping_timeout(node: Translator) -> Options:
     return {} if 0 < options_set(node).get("ping-timeout", 0) <= 2 else {"ping-timeout": "2"}
 
@@ -62,6 +67,7 @@ REMEDIES = (
     Remedy(SAFETY, _majority),
     Remedy([Column.STALE_READS], _switch_on("strict-reads")),
     Remedy([Column.WRITABLE, *SAFETY], _switch_on("strict-writes", children_min=3)),
+    Remedy([Column.WRITABLE], _quorum_wait),
     Remedy([Column.STALL], _laggard_timeout),
     Remedy([Column.STALL], _ping_timeout),
 )

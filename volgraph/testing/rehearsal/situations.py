@@ -153,6 +153,14 @@ def partition(deployment: Deployment) -> Iterator[Case]:
             yield case.then().put().put("two")
 
 
+def restart(deployment: Deployment) -> Iterator[Case]:
+    """The last writes begin while no server runs."""
+    if deployment.mirrors and not deployment.local_disks:
+        case = Case(deployment, "all servers restart together")
+        case.disks("dies", *deployment.units).then(AFTER_PUT).probe().then(AFTER_PUT)
+        yield case.disks("back", *deployment.units).then().get(case.other)
+
+
 def power(deployment: Deployment) -> Iterator[Case]:
     """Local disks lose power only together with their client."""
     for delay in (AFTER_PUT, *DURING_PUT):
@@ -180,5 +188,6 @@ SITUATIONS = {
     "in-turn": Situation("two fail in turn", in_turn),
     "boot-order": Situation("the stale one is first", boot_order),
     "partition": Situation("clients are partitioned", partition),
+    "restart": Situation("all servers restart", restart),
     "power": Situation("power is lost", power),
 }

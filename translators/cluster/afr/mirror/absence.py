@@ -30,6 +30,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import PRESUMED_SECONDS
+from volgraph.graph.quorum_wait import forbid_repeat
 from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import PRESUME_ABSENT_KEY
@@ -148,6 +149,7 @@ class PresumedAbsence:
         if place not in self._presumed or self._lock_on(loc.parent) is None:
             return await self.add(loc, self._fops.create, call, loc, flags, mode, umask, fd, code=code)
         del self._presumed[place]
+        forbid_repeat()  # the second attempt would not be exclusive
         self.unverified_creates.add(fd)
         try:
             return await self.add(loc, self._fops.create, call, loc, flags | os.O_EXCL, mode, umask, fd)

@@ -16,6 +16,7 @@ from volgraph.graph.admin import Remote, find
 from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.options import Converted, unless
 from volgraph.graph.registry import USE_GLUSTERFS
+from volgraph.graph.translator import exporting_server
 from volgraph.translators.common.cluster import fits, pattern_warning
 from volgraph.translators.common.incarnation import IncarnationSource
 from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
@@ -256,7 +257,9 @@ class AfrSettings(Translator, ModeUser):
     quorum_wait: Converted[float] = option(
         kinds.duration(low=0),
         default=0.0,
-        help="how long calls wait for a lost quorum to return; with 0 they fail immediately",
+        help="how long the calls of a mount or program wait for a lost quorum, once per outage; with 0 they fail"
+        " immediately. A change in flight may still fail, and locks may be lost",
+        no_effect=unless("the mirror is in the client's spec", lambda afr: exporting_server(afr) is None),
     )
     wait_for_peer: bool = option(
         kinds.boolean,

@@ -10,6 +10,7 @@ from stat import S_ISVTX
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
+from volgraph.graph.quorum_wait import forbid_repeat
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import FRESH_GFID_KEY, STRICT_KEY
@@ -146,6 +147,7 @@ class Names:
         xattrs = {**self._first_xattrs(holders, Record(term, term, len(holders))), DIRTY_KEY: ONE}
         intent = Intent(new.gfid, parent.gfid, parent.gfid, name, name) if term else None
         if intent is not None:
+            forbid_repeat()
             with abandoning([parent]):
                 await store_intent(transaction, [parent], intent)
         outcomes = await transaction.change([parent], fop, (_with(call, xattrs), *args))
@@ -343,6 +345,7 @@ async def _open_intent(transaction: Transaction, intent: Intent, moved: Iatt) ->
     Those are the old name, and for a file with several links, the absence of another link at the new name.
     """
     old, new = transaction[intent.old_parent], transaction[intent.new_parent]
+    forbid_repeat()
     await store_intent(transaction, [old], intent)
     await transaction.commit([new, old])
     if not moved.is_dir and moved.nlink > 1:

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 from volgraph.graph import Fd, Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer, is_outcome_unknown
+from volgraph.graph.quorum_wait import forbid_repeat
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.translators.common.descriptors import SHORTAGE
 
@@ -186,7 +187,10 @@ class Transaction:
         assert not self.read_only, "rule 2: the dirty flag is set before anything is stored"
         afr, members = self.afr, await self.commit(changed, unchanged)
         afr.application_locks.require_held(args[1])
-        is_repeatable = fop in ("fsync", "fsyncdir") or not rules.takes_receipt(changed[0].record)
+        is_sync = fop in ("fsync", "fsyncdir")
+        is_repeatable = is_sync or not rules.takes_receipt(changed[0].record)
+        if not is_sync:
+            forbid_repeat()
         with finishing(changed):
             with changing(changed):
                 outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
@@ -194,6 +198,8 @@ class Transaction:
                     create = afr.files.create_unopened
                     outcomes |= await ask_each(afr, short, lambda replica: create(afr.children[replica], *args))
                 sent = self.sent = Sent(fop, args, changed[0], is_repeatable, outcomes)
+                if is_sync and sent.failed_disks:  # a second sync could hide the failure
+                    forbid_repeat()
                 agreed = sent.majority(len(afr.children))
                 for replica in sorted(members.difference(agreed or sent.definite)):
                     error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")

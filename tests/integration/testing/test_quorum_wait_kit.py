@@ -1,0 +1,75 @@
+"""`quorum-wait` in the rehearsal, the consistency check and the blocking API."""
+
+import errno
+import math
+import os
+import signal
+import threading
+
+import pytest
+
+import volgraph
+from tests.support.cases import soak
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
+from volgraph import testing
+from volgraph.translators import Afr, Memory
+
+
+def test_rehearsal_shows_that_writes_survive_a_restart():
+    spec = (
+        (ROOT / "examples/three-servers.vol")
+        .read_text()
+        .replace("type cluster/afr", "type cluster/afr\noption quorum-wait 30")
+    )
+
+    assert not testing.rehearse(spec, situations=["restart"], remedies=False).rows["restart"].findings
+
+
+@pytest.mark.soak
+def test_rehearsal_finds_that_quorum_wait_bridges_a_restart():
+    result = testing.rehearse(ROOT / "examples/three-servers.vol", situations=["restart"], seconds=math.inf)
+
+    assert list(result.rows["restart"].findings["writable"].remedy.values()) == [{"quorum-wait": "30"}]
+
+
+@pytest.mark.parametrize("examples", [3, soak(100)])
+def test_strict_mirror_stays_consistent(examples):
+    options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": 2, "quorum_wait": 30}
+
+    assert testing.check_consistency(lambda disks: Afr("mirror", disks, **options), copies=3, examples=examples)
+
+
+@pytest.fixture
+def down():
+    """A blocking volume without a quorum, and a file with buffered data."""
+    bricks = [Memory(name) for name in "abc"]
+    with volgraph.open_sync(Afr("mirror", bricks, quorum_wait=3600)) as volume:
+        file = volume.open("/f", "wb", buffering=4096)
+        file.write(b"buffered")
+        for brick in bricks:
+            volume._portal.call(brick.crash)
+        yield volume, file
+
+
+def test_ctrl_c_ends_the_wait_also_for_the_cleanup(down):
+    volume, file = down
+
+    def interrupt():
+        wait_until(lambda: volume._wrapped._caller.quorum_wait._waiters)
+        os.kill(os.getpid(), signal.SIGINT)
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            volume.mkdir("/d")
+    finally:
+        signal.signal(signal.SIGINT, before)
+    with pytest.raises(OSError, match=f"Errno {errno.ENOTCONN}"):
+        file.close()
+
+
+def test_closing_the_volume_reports_buffered_data_without_waiting(down):
+    with pytest.raises(OSError, match=f"Errno {errno.ENOTCONN}"):
+        down[0].close()

@@ -1,0 +1,298 @@
+"""`quorum-wait` on a simulated network. All durations are in virtual time."""
+
+import errno
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.cases import soak
+from tests.support.partitions.cluster import volume_block
+from tests.support.simulation.silence import briefly, servers
+from volgraph import testing
+from volgraph.graph import link
+from volgraph.translators.common.encryption import new_key_file
+from volgraph.volspec import parse
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+SECONDS, OUTAGE = 30, 5
+WAIT = f"quorum-wait {SECONDS}"
+STRICT = ("strict-writes on", "strict-reads on", "laggard-timeout 2")
+both_protocols = pytest.mark.parametrize("rules", [(), STRICT], ids=["default", "strict"])
+
+
+def mirror(*options, name="mirror", hosts="abc"):
+    clients = (
+        volume_block(each, "protocol/client", [f"remote-host {each}", f"remote-subvolume {each}"]) for each in hosts
+    )
+    return "".join(clients) + volume_block(name, "cluster/afr", options, hosts)
+
+
+class Site:
+    def __init__(self, cluster, stack):
+        self.network, self.bricks, self._stack = cluster.network, cluster.bricks, stack
+
+    def opening(self, spec, host="x", **options):
+        return volgraph.open(spec, seams=testing.simulated(1, host, self.network), **options)
+
+    async def open(self, spec, **options):
+        return await self._stack.enter_async_context(self.opening(spec, **options))
+
+    async def stop(self, hosts=None):
+        for host in hosts or self.bricks:
+            self.network.refuse(host)
+            self.network.cut("x", host)
+        await anyio.sleep(0.1)
+
+    async def mend(self, after=0):
+        await anyio.sleep(after)
+        self.network.mend()
+        await anyio.sleep(5)
+
+    async def during_outage(self, call, hosts=None):
+        await self.stop(hosts)
+        async with anyio.create_task_group() as group:
+            group.start_soon(self.mend, OUTAGE)
+            return await briefly(call, OUTAGE + 5)
+
+    async def interrupted(self, call, packets):
+        """Begin an outage after a call has exchanged some packets. Return its errno, or 0."""
+
+        async def outage():
+            await self.network.wait_for_packets(packets, 0.1)
+            await self.stop()
+            await self.mend(1)
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(outage)
+            return await errno_of(call)
+
+
+@asynccontextmanager
+async def running(hosts="abc"):
+    async with servers(hosts) as cluster, AsyncExitStack() as stack:
+        yield Site(cluster, stack)
+
+
+async def errno_of(call):
+    try:
+        await call
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+async def exercise(site, volume):
+    await site.during_outage(volume.write_bytes("/f", b"1"))
+    file = await site.during_outage(volume.open("/f", "a+"))
+    await site.during_outage(file.write(b"2"))
+    await site.during_outage(file.fsync())
+    assert await site.during_outage(file.pread(9, 0)) == b"12"
+    await site.during_outage(file.close())
+    await site.during_outage(volume.rename("/f", "/g"))
+    assert "g" in await site.during_outage(volume.listdir("/"))
+    await site.during_outage(volume.unlink("/g"))
+
+
+@both_protocols
+async def test_calls_wait_and_open_files_work_afterwards(rules):
+    async with running() as site:
+        await exercise(site, await site.open(mirror(WAIT, *rules)))
+
+
+@pytest.mark.parametrize("kind", ["cipher", *map(soak, ["write-behind", "trash", "shard", "follow", "unify"])])
+async def test_calls_wait_above_other_translators(kind, tmp_path):
+    (tmp_path / "key").write_bytes(new_key_file())
+    other = volume_block("other", "storage/memory", [])
+    before, category, options = {
+        "cipher": ("", "features", [f"key-file {tmp_path}/key"]),
+        "follow": (other, "features", ["target other"]),
+        "write-behind": ("", "performance", []),
+        "unify": (other, "cluster", ["namespace other", "scheduler rr"]),
+    }.get(kind, ("", "features", []))
+    async with running() as site:
+        spec = before + mirror(WAIT) + volume_block("top", f"{category}/{kind}", options, ["mirror"])
+        await exercise(site, await site.open(spec))
+
+
+@pytest.mark.soak
+async def test_pool_waits_for_a_lost_mirror_unless_it_was_opened_without_it():
+    spec = mirror(WAIT) + mirror(WAIT, name="second", hosts="de") + mirror(WAIT, name="names", hosts="fg")
+    spec += volume_block("top", "cluster/unify", ["namespace names", "scheduler rr"], ["mirror", "second"])
+    async with running("abcdefg") as site:
+        volume = await site.open(spec)
+        for name in "12":
+            await volume.write_bytes(name, b"data")
+        for name in "12":
+            assert await site.during_outage(volume.read_bytes(name), "de") == b"data"
+            assert await site.during_outage(volume.read_bytes(name)) == b"data"
+        await site.stop("de")
+        await briefly((await site.open(spec, host="y")).stat("/"))
+
+
+@both_protocols
+async def test_calls_share_one_deadline_and_log_once_per_outage(rules, caplog):
+    async with running() as site:
+        volume = await site.open(mirror(WAIT, *rules))
+        await site.stop("ab")
+        began = anyio.current_time()
+        for _ in range(3):
+            with pytest.raises(OSError, match="not connected") as raised:
+                await volume.makedirs("/a/b/c")
+            assert volgraph.nothing_changed(raised.value)
+        assert anyio.current_time() - began == pytest.approx(SECONDS, abs=0.1)
+        await site.mend()
+        assert len([each for each in caplog.records if each.module == "quorum_wait"]) == 2
+        await site.during_outage(volume.mkdir("/a"))
+
+
+@both_protocols
+@pytest.mark.parametrize("step", [8, soak(1)])
+async def test_interrupted_read_succeeds_and_append_is_never_doubled(rules, step):
+    async with running() as site:
+        volume, failures = await site.open(mirror(WAIT, *rules)), []
+        for packets in range(1, 24, step):
+            file = await volume.open(f"/{packets}", "a")
+            await anyio.sleep(5)
+            if failed := await site.interrupted(file.write(b"x"), packets):
+                failures.append(packets)
+            with suppress(OSError):
+                await file.close()
+            assert await site.interrupted(volume.read_bytes(file.name), packets) == 0
+            assert await volume.read_bytes(file.name) in ((b"", b"x") if failed else (b"x",))
+        assert failures
+        assert not rules or 1 not in failures, "it had only asked for its lock"
+
+
+@pytest.mark.parametrize("step", [20, soak(2)])
+async def test_strict_fsync_is_repeated_and_entry_changes_are_applied_once(step):
+    async with running() as site:
+        volume = await site.open(mirror(WAIT, *STRICT))
+        for packets in range(1, 40, step):
+            async with volume.open("/f", "w") as file:
+                await file.write(b"x")
+                assert await site.interrupted(file.fsync(), packets) == 0
+            assert await site.interrupted(volume.mkdir(f"/{packets}"), packets) in (0, errno.ENOTCONN)
+            await volume.makedirs(f"/{packets}", exist_ok=True)
+            assert await site.interrupted(volume.rename("/f", f"/{packets}/f"), packets) in (0, errno.ENOTCONN)
+
+
+@both_protocols
+async def test_silent_servers_are_waited_for(rules):
+    async with running() as site:
+        volume = await site.open(mirror(WAIT, *rules))
+        await volume.write_bytes("/f", b"data")
+        for host in "ab":
+            site.network.partition("x", host)
+        async with anyio.create_task_group() as group:
+            group.start_soon(site.mend, 25)
+            assert await volume.read_bytes("/f") == b"data"
+
+
+@pytest.mark.both_loops
+async def test_cancelled_calls_are_never_sent(tmp_path):
+    (tmp_path / "large").write_bytes(bytes(1 << 20))
+    async with running() as site:
+        volume = await site.open(mirror(WAIT))
+        await volume.write_bytes("/f", b"old")
+        async with volume.open("/f", "r+") as file:
+            async with file.lock():  # from now on, changes outlive their callers
+                pass
+            await site.stop()
+            for call in (file.write(b"new"), volume.open("/f", "w"), volume.copy_in(tmp_path / "large", "/f")):
+                with anyio.move_on_after(1) as limit:
+                    await call
+                assert limit.cancelled_caught
+            await site.mend()
+        assert await volume.read_bytes("/f") == b"old"
+
+
+@both_protocols
+async def test_unlock_does_not_wait_and_lost_lock_is_reported(rules):
+    async with running() as site:
+        file = await (await site.open(mirror(WAIT, *rules))).open("/f", "w")
+        lock = file.lock()
+        await lock.__aenter__()
+        await site.stop()
+        assert await briefly(errno_of(lock.__aexit__(None, None, None))) == errno.EBADFD
+        assert await site.during_outage(errno_of(file.write(b"x"))) == errno.EBADFD
+
+
+@both_protocols
+async def test_fsync_reports_writes_lost_during_the_wait(rules):
+    async with running() as site:
+        volume = await site.open(mirror(WAIT, *rules))
+        file = await volume.open("/f", "w")
+        await file.fsync()
+        await volume.fsync("/")
+        await file.write(b"unsynced")
+        await site.stop()
+        for brick in site.bricks.values():
+            brick.crash("synced")
+            brick.restart()
+        assert await site.during_outage(errno_of(file.fsync())) in (errno.EIO, errno.ENOTCONN)
+
+
+async def test_commands_and_closing_do_not_wait():
+    async def stat():
+        assert await errno_of(volume.stat("/")) == errno.ENOTCONN
+
+    async with running() as site:
+        async with anyio.create_task_group() as group, site.opening(mirror(WAIT)) as volume:
+            await site.stop()
+            began = anyio.current_time()
+            group.start_soon(stat)
+            await anyio.sleep(0.1)
+            for call in (volume.health(), volume.probe(), volume.pending("/d"), volume.heal(), volume.heal("/d")):
+                await errno_of(call)
+        assert anyio.current_time() - began < 2
+
+
+async def test_inner_mirror_stalls_no_parent_that_has_a_quorum():
+    spec = mirror(WAIT) + mirror(name="second", hosts="de")
+    async with running("abcde") as site:
+        volume = await site.open(spec + volume_block("top", "cluster/afr", [], ["mirror", "second"]))
+        await site.during_outage(volume.mkdir("/d"))
+        await site.stop("abc")
+        await briefly(volume.write_bytes("/f", b"data"))
+
+
+async def test_calls_wait_while_an_outdated_replica_waits_for_its_peer():
+    async with running("ab") as site:
+        volume = await site.open(mirror(WAIT, "wait-for-peer on", hosts="ab"))
+        await volume.write_bytes("/f", b"old")
+        await site.stop("a")
+        await volume.write_bytes("/f", b"new")
+        await site.stop("b")
+        site.network.accept_again("a")
+        assert await site.during_outage(volume.read_bytes("/f"), "b") == b"new"
+
+
+async def test_served_mirror_stalls_no_client():
+    server = volume_block("server", "protocol/server", ["listen-port 24007", "auth.addr.mirror.allow *"], ["mirror"])
+    client = volume_block("far", "protocol/client", ["remote-host x", "remote-subvolume mirror"])
+    async with running() as site:
+        graph = link(parse(mirror(WAIT) + server), seams=testing.simulated(1, "x", site.network))
+        assert any("quorum-wait" in each for each in graph.option_warnings)
+        async with graph, site.opening(client, host="y", wait=10) as volume:
+            await site.stop()
+            assert await briefly(errno_of(volume.stat("/"))) == errno.ENOTCONN
+
+
+async def test_reload_switches_the_option_and_does_not_wait_for_calls():
+    async with running() as site:
+        volume = await site.open(mirror(), reloadable=True)
+        assert volume._caller.top.writev is volume.graph.front.writev
+        await volume.reconfigure(mirror(WAIT))
+        await site.stop()
+        async with anyio.create_task_group() as group:
+            group.start_soon(volume.mkdir, "/d")
+            await anyio.sleep(1)
+            assert await errno_of(volume.reconfigure(mirror(WAIT, "read-hash-mode 0"))) == errno.ENOTCONN  # not EBUSY
+            await site.mend(1)
+        assert await volume.isdir("/d")
+        await volume.reconfigure(mirror())
+        await site.stop()
+        assert await briefly(errno_of(volume.stat("/"))) == errno.ENOTCONN
