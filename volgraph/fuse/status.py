@@ -125,7 +125,7 @@ def _explained(error: OSError, directory: str) -> OSError:
         remount = Remedy("if that finds no fault, the mount has an old spec; before mounting it again", unmount)
         fact, remedies = "its volume is down", (status, remount)
     elif error.errno == errno.ENOTCONN:
-        fact, remedies = "the mount process was killed", (Remedy("before mounting it again", unmount),)
+        fact, remedies = "the mount process was killed", (Remedy("mount it again; or, to remove it", unmount),)
     else:
         return error
     return with_remedies(OSError(error.errno, fact, directory), remedies)
