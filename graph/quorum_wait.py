@@ -21,7 +21,7 @@ from weakref import ref
 import anyio
 
 from .errors import fail
-from .features import Features, features_of
+from .features import Features, Resolver, features_of
 from .fops import FOPS, FopKind
 from .graph import Graph
 from .logs import get_logger
@@ -153,6 +153,9 @@ class _Front(Translator):
 
     def _current_features(self) -> Features:
         return self.children[0]._current_features()
+
+    def _resolver(self) -> Resolver | None:
+        return self.children[0]._resolver()  # not kept here, because a profile replaces it
 
 
 class QuorumWait:

@@ -149,6 +149,18 @@ async def test_cached_resolver_is_counted_and_still_skips_lookups(tmp_path):
     assert [calls_of(node) for node in profile.snapshot().nodes.values()] == [{"resolve": 1}] * 2
 
 
+async def test_resolver_is_counted_with_quorum_wait(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    bricks = [Posix(name, directory=tmp_path / name) for name in "ab"]
+    async with volgraph.open(Afr("mirror", bricks, quorum_wait=5, self_heal_daemon=False)) as vol:
+        await vol.write_bytes("/f", b"")
+        await vol.stat("/f")
+        with vol.profile() as profile:
+            await vol.stat("/f")
+    assert calls_of(profile.snapshot()["mirror"]) == {"resolve": 1}
+
+
 async def test_direct_copies_of_a_heal_are_counted(tmp_path):
     def mirror():
         return Afr("mirror", [Posix(name, directory=tmp_path / name) for name in "ab"], self_heal_daemon=False)
