@@ -3,6 +3,7 @@
 import errno
 import json
 import math
+from unittest import mock
 
 import anyio
 import pytest
@@ -11,11 +12,12 @@ from tests.support.cases import soak_except
 from tests.support.scenarios.serving import MIRROR
 from tests.support.simulation.pairs import SETTLE_SECONDS, put, random_orders, simulate
 from volgraph import testing
-from volgraph.graph import State
+from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.testing.simulation.cluster import to_brick
 from volgraph.testing.simulation.plan import Fault, Go
-from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.mirror import superblock
+from volgraph.translators import Afr, Client, Memory
+from volgraph.translators.cluster.afr.mirror import query, superblock
+from volgraph.translators.cluster.afr.mirror.membership import pair
 from volgraph.translators.protocol.server.session import Session
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volume import Volume
@@ -110,12 +112,13 @@ async def test_unhealed_peer_stops_with_the_survivor_which_can_restart(servers):
 @simulated
 async def test_lookup_that_loses_the_newer_replica_fails(servers):
     await servers.do("-b")
-    await servers.write(b"new", "g")
+    await servers.write(b"longer")
     await servers.do("+b")
     async with servers.opened(self_heal_daemon=False) as volume:
-        await servers.do("!a", 0)
+        assert await volume.read_bytes("f") == b"longer"
+        servers.network.die("a")
         with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
-            await volume.stat("g")
+            await volume.graph.top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))
 
 
 @simulated
@@ -317,14 +320,46 @@ def test_rehearsal_suggests_the_option_for_the_wrong_boot_order():
 @simulated
 async def test_mirror_above_continues_while_the_pair_waits(servers):
     links = [to_brick(name) for name in "ab"]
-    pair = Afr("m", links, wait_for_peer=True, self_heal_daemon=False)
-    async with servers.graph("client", Afr("top", [pair, Memory("c")])) as graph:
+    inner = Afr("m", links, wait_for_peer=True, self_heal_daemon=False)
+    async with servers.graph("client", Afr("top", [inner, Memory("c")])) as graph:
         await graph.heard_from_all(5)
         volume = Volume(graph, umask=0o022)
         await servers.do("-b")
         await put(volume, b"new", "g")
         await servers.do("-a +b")
-        assert (pair.state, await volume.read_bytes("g")) == (State.DOWN, b"new")
+        assert (inner.state, await volume.read_bytes("g")) == (State.DOWN, b"new")
         await volume.admin.accept("b", anyway=True)
         await anyio.sleep(SETTLE_SECONDS)
-        assert (pair.state, await volume.read_bytes("g")) == (State.UP, b"new")
+        assert (inner.state, await volume.read_bytes("g")) == (State.UP, b"new")
+
+
+@simulated
+async def test_unsynced_clearing_is_synced_before_the_peer_gets_a_grant(servers):
+    async with servers.opened():
+        await servers.do("-b")
+    await servers.do("+b")
+    servers.hosts["a"].inject(Fault(0, Go.FAIL_FOP, "a", fop="fsyncdir", code=errno.EIO))
+    async with servers.opened():
+        await anyio.sleep(SETTLE_SECONDS)
+    await servers.do("*a")
+    assert servers.grants()[0] == "LAST"
+    assert await servers.read() is None
+
+
+@pytest.mark.parametrize(
+    ("owner", "step", "check"),
+    [
+        (pair, "synced", test_unsynced_clearing_is_synced_before_the_peer_gets_a_grant),
+        (pair.Pair, "exclude_peer", test_replica_with_a_failing_disk_loses_its_grant),
+        (pair.Pair, "_end_incarnation", test_replica_with_a_failing_disk_loses_its_grant),
+        (pair.Pair, "_erase_obsolete_grants", test_record_does_not_outlast_a_period_without_the_option),
+        (Client, "reconnect", test_client_that_has_not_seen_the_peer_return_revokes_its_grant),
+        (query, "_discard_lone_reply", test_lookup_that_loses_the_newer_replica_fails),
+    ],
+)
+@pytest.mark.soak
+def test_omitted_step_is_detected(owner, step, check):
+    with mock.patch.object(owner, step), pytest.raises(BaseExceptionGroup) as raised:
+        check()
+
+    assert raised.group_contains((AssertionError, pytest.fail.Exception))

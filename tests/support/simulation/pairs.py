@@ -117,8 +117,11 @@ async def random_orders(servers, steps=30):
             made.append(number.decode())
 
     async def work(host):
+        servers.options_of[host] = {"reconnect": hosts[host], "self_heal_daemon": host == "quick"}
         while not seen["done"]:
-            async with servers.opened(host, reconnect=hosts[host], self_heal_daemon=host == "quick") as volume:
+            async with servers.process(host) as graph:
+                await graph.heard_from_all(5)
+                volume = Volume(graph, umask=0o022)
                 while not seen["done"]:
                     with suppress(OSError):
                         await operate(volume, host)

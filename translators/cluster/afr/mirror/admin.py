@@ -172,6 +172,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
+        if (waiting := self.afr.pair.waiting) is not None:
+            reasons[waiting.name] = waiting_for_peer(self.afr, waiting).message
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
