@@ -133,8 +133,8 @@ async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, pa
     _print(args, items, "restored")
     if items and args.format != "json":
         print(printable(location_text(spec.name, path, args.to)))
-    for error in errors:
-        complain(error, spec)
+    for failure in errors:
+        complain(failure, spec)
     for directory in items.inexact:
         report(f"{quoted(directory)}: its former owner or permissions could not be restored, so access may be narrower")
     if items.occupied and not any(isinstance(error, FileExistsError) for error in errors):
