@@ -141,6 +141,7 @@ OLD_FLAG = re.compile(r"--(verify|full|resolve|keep|adopt|accept|forget|versions
 ABOUT_OLD_FLAGS = {
     "volgraph/cli/heal.py": r'(?s)# --- flags of heal.*|\{"forget", "--forget"\}',
     "graph/status/compat.py": r"HEAL_FLAGS = .*",
+    "volgraph/cli/parser.py": r'"heal": \{.*',
     "docs/reference/commands.md": r"(?s)still accepted:.*?\n\n",
     "docs/upgrading.md": r"(?s).*",
 }
