@@ -111,8 +111,7 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
     clients are disconnected, including those that do not use TLS.
 
     The server trusts the user and group that a client claims. It therefore listens only on the loopback address, unless
-    `bind-address` names another one (`0.0.0.0`: all IPv4 addresses of the machine; `::0`: all IPv6 addresses;
-    `::`: both).
+    `bind-address` names another one (`0.0.0.0`: all IPv4 addresses of the machine; `::`: all IPv6 addresses).
 
     A served mirror can be a replica of a client's own mirror, whatever their names are: the server keeps their
     changelogs and locks separate (`trusted.afr.above.*`).
@@ -233,7 +232,7 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
     spec_words: tuple[str, ...] = attrs.field(init=False, default=())
     _rules: Rules = attrs.field(init=False)
     _tls_files: TlsFiles = attrs.field(init=False)
-    _listeners: list[Listener] = attrs.field(init=False, factory=list)
+    _listener: Listener | None = attrs.field(init=False, default=None)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
     _closing: dict[Session, ReplyFuture[None]] = attrs.field(init=False, factory=dict)
     """Sessions that have ended but whose connections are not closed yet."""
@@ -320,7 +319,7 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
     @property
     def port(self) -> int:
         """The port on which the server listens, once it has started."""
-        return self._listeners[0].port if self._listeners else self.listen_port
+        return self.listen_port if self._listener is None else self._listener.port
 
     @property
     def address(self) -> str:
@@ -352,20 +351,13 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
         for warning in await self.resolve_hosts():
             log.warning("volume %s: %s", self.name, warning)
         try:
-            self._listeners.append(await self._listen(self.bind_address))
+            self._listener = await self._listen()
         except OSError as error:
             error.add_note(f"{self.name}: cannot listen on {self.bind_address}:{self.listen_port}")
             raise
-        if self.bind_address == "::":  # a second listener, so that rules and logs see no IPv4-mapped addresses
-            try:
-                self._listeners.append(await self._listen("0.0.0.0"))
-            except OSError as error:
-                log.warning(
-                    "%s accepts only IPv6: cannot listen on 0.0.0.0:%d (%s)", self.name, self.port, error.strerror
-                )
 
-    async def _listen(self, address: str) -> Listener:
-        network, where = self.seams.network, (address, self.port, self._accept)
+    async def _listen(self) -> Listener:
+        network, where = self.seams.network, (self.bind_address, self.listen_port, self._accept)
         if not self.ssl_enabled:
             return await network.listen(*where)
         from volgraph.graph.net import tls  # imported late: few servers use TLS
@@ -413,8 +405,8 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
 
     def stop_serving(self) -> None:
         """Stop accepting connections and calls, and finish the calls in flight."""
-        for listener in self._listeners:
-            listener.close()
+        if self._listener is not None:
+            self._listener.close()
         for session in list(self._sessions):
             session.stop()
 
