@@ -214,6 +214,13 @@ def test_renew_changes_nothing_if_a_file_is_foreign_damaged_or_missing(name):
         assert snapshot() == before
 
 
+def test_renew_refuses_a_later_format():
+    deploy(*THREE)
+    Path("D/format").write_text("2\n")
+    before = snapshot()
+    assert (command("renew", "D").returncode, snapshot()) == (1, before)
+
+
 def test_added_server_matches_its_client_volume_and_is_never_overwritten():
     deploy(*THREE)
     succeeds("renew", "D", "--add", "a.example:/x")

@@ -67,6 +67,9 @@ is_edited() {
 }
 
 check_files() {
+    if [ -s "$state/format" ] && [ "$(cat "$state/format")" != $state_format ]; then
+        fail "$etc was installed by a later release" "use the install script of that release"
+    fi
     if [ -e "$etc/ca.pem" ] && ! cmp -s ca.pem "$etc/ca.pem"; then
         fail "$etc belongs to another deployment" "to replace it, stop and remove its units, and move $etc away"
     fi
@@ -215,7 +218,7 @@ if [ -n "$host" ]; then
 fi
 
 etc=${DESTDIR:-}$home system=${DESTDIR:-}/etc/systemd/system
-state=$etc/.installed
+state=$etc/.installed state_format=1
 [ -w "${DESTDIR:-/etc}" ] || fail "only root can install units" "use sudo, or add root@HOST to install there"
 for tool in systemctl findmnt cmp; do command -v $tool >/dev/null || fail "this host has no $tool"; done
 find_volgraph
@@ -228,6 +231,7 @@ mkdir -p "$system" "${etc%/*}"
 umask 077
 mkdir -p "$state"
 chmod 700 "$etc"
+say $state_format >"$state/format"
 install_files
 each_brick prepare_brick
 [ -z "$mount_point" ] || protect_mount_point

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 AUTHORITY_DIRECTORY, SERVERS, SCRIPT = "authority", "servers", "install.sh"
 CERTIFICATE_DAYS = 730
+FORMAT_FILE, FORMAT = "format", b"1\n"
+"""The version of this layout."""
 
 
 def require_cryptography() -> None:
@@ -174,7 +176,7 @@ def write_deployment(plan: Plan, directory: str) -> None:
     """Write the directory, and print the choices and the next steps."""
     root = Path(directory)
     files = {f"{place}/{name}": data for place, found in _directories(plan) for name, data in found.items()}
-    create_directory(root, files)
+    create_directory(root, files | {FORMAT_FILE: FORMAT})
     choices = [
         f"TLS on both sides, with certificates until {expiry(CERTIFICATE_DAYS)}; `volgraph renew` extends them",
         *plan.choices,

@@ -20,6 +20,8 @@ from ..init_specs import Specs, parse_member, with_names, with_ports
 from .layout import (
     AUTHORITY_DIRECTORY,
     CERTIFICATE_DAYS,
+    FORMAT,
+    FORMAT_FILE,
     SERVERS,
     Bundle,
     create_directory,
@@ -86,6 +88,8 @@ def _authority_of(root: Path) -> Authority:
     key = root / AUTHORITY_DIRECTORY / f"{AUTHORITY}.key"
     if not key.exists():
         raise refusal(errno.ENOENT, f"{key} is missing", Remedy("name the directory that `init --deploy` has written"))
+    if (root / FORMAT_FILE).read_bytes().strip() != FORMAT.strip():
+        raise refusal(errno.EINVAL, f"{root} has an unknown format", Remedy("use the release that has written it"))
     with _parsing(key.parent):
         return Authority(key.with_suffix(".pem").read_bytes(), key.read_bytes())
 
