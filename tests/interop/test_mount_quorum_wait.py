@@ -84,7 +84,6 @@ def test_busy_writer_loses_only_the_call_in_flight(tmp_path, rules, how):
         stored = [int(each) for each in (mount.path / "f").read_text().split()]
 
     errors = [-each for each in results() if each < 0]
-    print("ERRORS", rules, how, errors, len(results()))
     assert errors in ([], [errno.ENOTCONN])
     assert stored == sorted(set(stored))
     assert set(stored) >= {each for each in results() if each >= 0}
@@ -124,4 +123,22 @@ def test_write_of_a_killed_process_is_never_sent(tmp_path):
             shell.terminate()
             shell.wait(HANG_SECONDS)
         servers.start()
+        assert (mount.path / "f").read_text() == "old\n"
+
+
+@pytest.mark.parametrize("rules", [soak("default"), "strict"])
+def test_process_with_written_file_can_exit_during_outage(tmp_path, rules):
+    script = 'exec 3>>"$0" 4>&3; echo old >&3; sync "$0"; echo; read go; exit 0'
+    with deployed(tmp_path, rules) as (servers, mount):
+        with subprocess.Popen(
+            ["sh", "-c", script, mount.path / "f"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as shell:
+            shell.stdout.readline()
+            servers.stop(signal.SIGKILL)
+            try:
+                wait_until(lambda: "mirror is down" in (mount.workdir / "log").read_text())
+                shell.stdin.close()
+                assert shell.wait(HANG_SECONDS) == 0
+            finally:
+                servers.start()  # no signal would end it
         assert (mount.path / "f").read_text() == "old\n"

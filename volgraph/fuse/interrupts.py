@@ -7,6 +7,9 @@ mean that nothing has changed.
 Such an *abandoned* request still runs to its end. The kernel has released its inode locks by then, so the mount keeps
 the order itself: otherwise a dead process's write could land on top of a later one. A request that still waits for
 a quorum ends there.
+
+A process that exits during such a wait could not be killed, and would block a shutdown. It ignores the results of its
+flushes, so they are abandoned too, but keep waiting.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from volgraph.graph.quorum_wait import WaitScope
 from . import abi
 from .abi import Request
 from .inodes import Node
-from .processes import has_fatal_signal
+from .processes import has_fatal_signal, is_exiting
 from .session import Session
 
 POLL_SECONDS = 0.1
@@ -74,9 +77,13 @@ class Interrupts:
 
     def _poll(self) -> None:
         watched, self._watched, self._timer = self._watched, set(), None
+        calls_wait = any(scope.waiters for scope in self.wait_scopes.values())
         for unique in watched & self.running.keys():
-            pid, *_ = self.running[unique]
+            pid, kind, *_ = self.running[unique]
             if has_fatal_signal(pid):
+                self._abandon(unique)
+                self.cancel_wait(unique)
+            elif calls_wait and kind == Request.FLUSH and is_exiting(pid):
                 self._abandon(unique)
             else:
                 self.watch(unique)
@@ -87,7 +94,6 @@ class Interrupts:
         for node in nodes:
             node.lookups += 1
         self.abandoned[unique] = Abandoned(kind, nodes)
-        self.cancel_wait(unique)
         self.reply_eintr(unique)
 
     def cancel_wait(self, unique: int) -> None:

@@ -42,6 +42,11 @@ def has_fatal_signal(pid: int) -> bool:
     return bool(pending & ~survived)
 
 
+def is_exiting(pid: int) -> bool:
+    """Return whether a process is closing its files at exit. It has given up its memory by then, and gets no signal."""
+    return _read(pid, "statm").startswith(b"0 ")
+
+
 def first_open_files(pid: int) -> list[tuple[int, bytes]]:
     """Return the number and path of a process's `FIRST_FDS`, so that the cost is bounded however many it has.
 
