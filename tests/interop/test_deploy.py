@@ -1,0 +1,540 @@
+"""The directories of `init --deploy`, installed by the guide's commands on hosts that run a real systemd.
+
+Most tests share one cluster, and leave it running.
+"""
+
+import json
+import os
+import re
+import shlex
+import ssl
+import stat
+import struct
+import tempfile
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.containers import private_network
+from tests.support.docs import code_blocks
+from tests.support.waiting import HANG_SECONDS, wait_until
+
+HOME, BRICK, POINT = "/etc/volgraph/data", "/srv/data", "/mnt/data"
+SPEC = f"{HOME}/data.vol"
+MOUNT, KEEPER = "volgraph-data-mount", "volgraph-data-keep"
+ANNA, BEN, STAFF = 1001, 1002, 2000
+CONTENTS = "the-contents-of-a-private-file"
+
+
+def guide(words):
+    """Return the guide's shell example that contains `words`."""
+    (block,) = (text for language, text in code_blocks("docs/guide/deploy.md") if language == "sh" and words in text)
+    return block
+
+
+def python(program):
+    return f"python -c {shlex.quote(program)}"
+
+
+def serve_unit(server):
+    return f"volgraph-data-serve-{server.name}"
+
+
+def wait_until_active(host, unit):
+    host.wait_for(f"systemctl --quiet is-active {unit}")
+
+
+def wait_until_healthy(host):
+    host.run(f"volgraph heal --until-healthy {HANG_SECONDS} {SPEC}")
+
+
+def stored(server, name):
+    return server.path(BRICK) / name
+
+
+def wait_until_stored(server, name, text):
+    server.wait_for(f"grep -qsx {text} {BRICK}/{name}")
+
+
+def kill(host, unit):
+    """Kill a unit's main process, and wait until systemd has restarted it."""
+    restarts = int(host.show(unit, "NRestarts"))
+    host.run(f"kill -KILL {main_pid(host, unit)}")
+    host.wait_for(f"[ $(systemctl show --value --property=NRestarts {unit}) -gt {restarts} ]")
+    wait_until_active(host, unit)
+
+
+def main_pid(host, unit):
+    pid = int(host.show(unit, "MainPID"))
+    assert pid, f"{unit} is not running on {host.name}"
+    return pid
+
+
+def assert_refuses_writes(app):
+    assert app.run(f"touch {POINT}/lost", check=False).returncode
+    assert os.listdir(app.path(POINT)) == []
+
+
+def assert_boots_without_mount(app):
+    wait_until_active(app, "multi-user.target")
+    assert app.show(MOUNT, "ActiveState") == "activating"
+    assert_refuses_writes(app)
+
+
+def passwords(spec):
+    found = re.findall(rb"option password (\S+)", spec.read_bytes())
+    assert found
+    return found
+
+
+@contextmanager
+def unrestricted_server(host, spec):
+    """Run a server as root, without the restrictions of the generated unit."""
+    host.run(f"systemd-run --unit=unrestricted --service-type=notify volgraph serve {spec}")
+    try:
+        yield
+    finally:
+        host.run("systemctl stop unrestricted")
+
+
+@contextmanager
+def checked_journals(network):
+    """Print what the hosts log during the block, for the report of a failure. No process may crash."""
+    start = time.time()
+    try:
+        yield
+    finally:
+        logged = "".join(host.journal(start) for host in network.hosts)
+        print(logged)
+    assert not re.findall(r".*(?:Traceback|internal error|timed out\. Killing).*", logged)
+
+
+@contextmanager
+def booted(*names):
+    # Not below tmp_path: if this process is killed, an immutable directory would break the cleanup of later runs.
+    with tempfile.TemporaryDirectory() as directory, private_network(Path(directory), names) as network:
+        for host in network.hosts:
+            host.boot()
+        yield network
+
+
+@pytest.fixture(scope="module")
+def installed():
+    """The guide's cluster, installed in reverse order: the client first, and the first server last."""
+    create, *install_servers, install_client, status = guide("init --deploy").splitlines()
+    with booted("srv1", "srv2", "srv3", "app") as network:
+        app = network.hosts[-1]
+        with checked_journals(network):
+            network.administer(create)
+            network.administer(install_client)
+            for install in reversed(install_servers):
+                assert_refuses_writes(app)
+                network.administer(install)
+            network.administer(status)
+            wait_until_active(app, MOUNT)
+        yield network
+
+
+@pytest.fixture
+def network(installed):
+    with checked_journals(installed):
+        for host in installed.hosts:  # a test that has failed may have left something stopped
+            if not host.running:
+                host.boot()
+            host.run("cd /etc/systemd/system; systemctl start volgraph-*.service")
+        yield installed
+
+
+@pytest.fixture
+def servers(network):
+    return network.hosts[:-1]
+
+
+@pytest.fixture
+def app(network):
+    return network.hosts[-1]
+
+
+@pytest.fixture
+def pair():
+    """Two servers and a client, on which nothing is installed yet."""
+    with booted("srv1", "srv2", "app") as network, checked_journals(network):
+        yield network
+
+
+def install_pair(network):
+    network.administer("for host in srv2 srv1; do sh cluster/servers/$host/install.sh root@$host; done")
+    network.administer("sh cluster/client/install.sh root@app")
+    wait_until_active(network.hosts[-1], MOUNT)
+
+
+# --- installation -----------------------------------------------------------------------------------------------------
+
+
+def test_systemd_analyze_accepts_units_without_warning(network):
+    for host in network.hosts:
+        done = host.run("systemd-analyze verify --man=no /etc/systemd/system/volgraph-*.service")
+        assert done.stdout + done.stderr == ""
+
+
+def test_secrets_are_private_and_no_host_has_authority_key(network):
+    authority = (network.directory / "cluster/authority/ca.key").read_bytes()
+    secrets = [b"PRIVATE KEY", *passwords(network.directory / "cluster/client/data.vol")]
+    for host in network.hosts:
+        files = {path: path.read_bytes() for path in host.path("/etc").rglob("*") if stat.S_ISREG(path.lstat().st_mode)}
+        assert not [path for path, data in files.items() if authority in data]
+        private = [path for path, data in files.items() if any(secret in data for secret in secrets)]
+        assert {stat.S_IMODE(path.stat().st_mode) for path in private} == {0o600}
+        assert not [secret for secret in secrets if secret.decode() in host.journal()]
+        assert host.output("find /tmp -name client.key") == ""
+
+
+# --- owners and permissions -------------------------------------------------------------------------------------------
+
+
+def test_servers_run_as_root_with_reduced_capabilities(servers):
+    chown, dac_override, fowner, fsetid, sys_admin, mknod, setfcap = (1 << bit for bit in (0, 1, 3, 4, 21, 27, 31))
+    for server in servers:
+        lines = server.output(f"cat /proc/{main_pid(server, serve_unit(server))}/status").splitlines()
+        status = {name: values for name, *values in map(str.split, lines)}
+        assert set(status["Uid:"]) == {"0"}
+        assert status["NoNewPrivs:"] == ["1"]
+        assert int(status["CapEff:"][0], 16) == chown | dac_override | fowner | fsetid | sys_admin | mknod | setfcap
+
+
+def test_bricks_keep_owners_set_id_bits_devices_and_file_capabilities(servers, app):
+    top = f"{POINT}/owners"
+    capability = struct.pack("<5I", 0x02000000, 1 << 13, 0, 0, 0)  # cap_net_raw=p
+    app.run(f"install -d -m 2775 -g {STAFF} {top}")
+    app.run(
+        f"cd {top}; mkdir -m 700 d; echo x >d/f; ln d/f link; ln -s d symlink; touch setgid; chmod 2755 setgid",
+        user=ANNA,
+        groups=[STAFF],
+    )
+    app.run(f"cd {top}; mknod device c 1 3; touch given; chown {BEN}:{BEN} given; chmod 4700 given")
+    app.run(python(f"import os; os.setxattr('{top}/given', 'security.capability', {capability})"))
+    expected = [
+        f"d drwx--S--- {ANNA} {STAFF} 0:0",
+        f"link -rw-r--r-- {ANNA} {STAFF} 0:0",
+        f"symlink lrwxrwxrwx {ANNA} {STAFF} 0:0",
+        f"setgid -rwxr-sr-x {ANNA} {STAFF} 0:0",
+        f"device crw-r--r-- 0 {STAFF} 1:3",
+        f"given -rws------ {BEN} {BEN} 0:0",
+    ]
+    listing = "stat -c '%n %A %u %g %t:%T' d link symlink setgid device given"
+    assert app.output(f"cd {top}; {listing}").splitlines() == expected
+    wait_until_healthy(app)
+    for server in servers:
+        assert server.output(f"cd {BRICK}/owners; {listing}").splitlines() == expected
+        assert os.getxattr(stored(server, "owners/given"), "security.capability") == capability
+
+
+def test_mount_and_bricks_deny_access_to_other_users(app):
+    app.run(f"install -d -o {ANNA} {POINT}/anna")
+    app.run(f"cd {POINT}/anna; echo public >public; umask 077; echo private >private", user=ANNA)
+    assert app.output(f"cat {POINT}/anna/private", user=ANNA) == "private"
+    for command in ("cat private", "touch new", "rm -f public", "truncate -s 0 public"):
+        assert "Permission denied" in app.run(f"cd {POINT}/anna; {command}", user=BEN, check=False).stderr
+
+    # Without a mount, no kernel checks the call before the bricks do.
+    app.run(f"cp -a {HOME} /home/ben; chown -hR {BEN} /home/ben")
+    may_read_checkout = "--inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
+    as_ben = f"setpriv --reuid={BEN} --regid={BEN} --clear-groups {may_read_checkout}"
+    done = app.run(f"cd /home/ben; {as_ben} volgraph cat data.vol:/anna/public data.vol:/anna/private", check=False)
+    assert done.stdout == "public\n", done.stderr
+    assert "Permission denied" in done.stderr
+
+
+def test_unit_serves_xattr_brick_that_unrestricted_server_has_written(servers, app):
+    server = servers[2]
+    server.run(f"systemctl stop {serve_unit(server)}")
+    with unrestricted_server(server, f"{HOME}/data.{server.name}.vol"):
+        app.run(f"echo old >{POINT}/existing")
+        wait_until_healthy(app)
+    gfid = os.getxattr(stored(server, "existing"), "trusted.gfid")
+    server.run(f"systemctl start {serve_unit(server)}")
+    app.run(f"cd {POINT}; mv existing moved; echo new >existing")
+    wait_until_healthy(app)
+    assert stored(server, "moved").read_text() == "old\n"
+    assert os.getxattr(stored(server, "moved"), "trusted.gfid") == gfid
+    assert os.getxattr(stored(server, "existing"), "trusted.gfid") != gfid
+
+
+# --- failures ---------------------------------------------------------------------------------------------------------
+
+# Appends numbered lines to an open file, and replaces another file, until /run/stop exists. /run/pause pauses it.
+WRITER = f"""
+import itertools, os, pathlib, sys, time
+os.mkdir(top := "{POINT}/" + sys.argv[1])
+with open(f"{{top}}/log", "ab", buffering=0) as log:
+    for number in itertools.count():
+        if os.path.exists("/run/stop"):
+            break
+        while os.path.exists("/run/pause"):
+            pathlib.Path("/run/paused").touch()
+            time.sleep(0.01)
+        log.write(b"%d\\n" % number)
+        os.fsync(log.fileno())
+        pathlib.Path(top, "new").write_text(str(number))
+        os.rename(f"{{top}}/new", f"{{top}}/last")
+        print(number, flush=True)
+        time.sleep(0.3)
+"""
+
+
+@contextmanager
+def writing(app, name):
+    """Run a writer that must see no error and lose nothing. Yield a function that waits for it to make progress."""
+    output, errors, status = (app.path(f"/root/{name}.{suffix}") for suffix in ("out", "err", "status"))
+    output.touch()
+    writer = f"{python(WRITER)} {name} >{output.name} 2>{errors.name}"
+    app.run(f"cd /root; rm -f /run/stop /run/pause; (set +e; {writer}; echo $? >{status.name}) &")
+
+    def wait_for_progress():
+        before = output.read_text().count("\n")
+        wait_until(lambda: status.exists() or output.read_text().count("\n") > before + 1, "the writer")
+        assert not status.exists(), errors.read_text()
+
+    try:
+        wait_for_progress()
+        yield wait_for_progress
+        wait_for_progress()
+    finally:
+        app.run("touch /run/stop")
+    assert wait_until(lambda: status.exists() and status.read_text()) == "0\n", errors.read_text()
+    wait_until_healthy(app)
+    for server in app.network.hosts[:-1]:
+        assert stored(server, f"{name}/log").read_text() == output.read_text()
+        assert stored(server, f"{name}/last").read_text() == output.read_text().split()[-1]
+
+
+def test_writer_sees_no_error_while_one_server_is_killed_and_then_all_restart(servers, app):
+    with writing(app, "restarted") as wait_for_progress:
+        kill(servers[0], serve_unit(servers[0]))
+        servers[0].run(f"systemctl stop {serve_unit(servers[0])}")
+        wait_for_progress()
+        # A change that is in flight at the moment when the quorum is lost does fail, because its outcome is unknown.
+        app.run("touch /run/pause")
+        app.wait_for("test -e /run/paused")
+        for server in servers[1:]:
+            server.run(f"systemctl stop {serve_unit(server)}")
+        app.wait_for("! ss -Htn state established state close-wait | grep -q :24007")
+        app.run("rm /run/pause")
+        for server in servers[:2]:
+            server.run(f"systemctl start {serve_unit(server)}")
+        wait_for_progress()
+        servers[2].run(f"systemctl start {serve_unit(servers[2])}")
+
+
+def test_keeper_heals_crashed_server_without_any_client(servers, app):
+    app.run(f"cd {POINT}; echo old >changed; touch removed")
+    wait_until(stored(servers[0], "removed").exists)
+    servers[0].switch_off()
+    app.run(f"cd {POINT}; echo new >changed; rm removed; echo new >added")
+    app.shut_down()
+    assert not stored(servers[0], "added").exists()
+    servers[0].boot()
+    for name in ("changed", "added"):
+        wait_until_stored(servers[0], name, "new")
+    servers[0].wait_for(f"test ! -e {BRICK}/removed")
+    app.boot()
+    wait_until_active(app, MOUNT)
+
+
+def test_killed_mount_is_replaced_without_exposing_bare_directory(app):
+    watcher = f"""
+import os, time
+seen, disk = set(), os.stat("/mnt").st_dev
+busy = os.open("{POINT}", os.O_RDONLY)
+while not os.path.exists("/run/watched"):
+    try:
+        state = "bare" if os.stat("{POINT}").st_dev == disk else "mounted"
+    except OSError:
+        state = "dead"
+    if state not in seen:
+        seen.add(state)
+        print(state, flush=True)
+    time.sleep(0.001)
+"""
+    app.run(f"echo before >{POINT}/remounted; {python(watcher)} >/root/seen &")
+    app.wait_for("test -s /root/seen")
+    kill(app, MOUNT)
+    app.run(f"echo after >>{POINT}/remounted; touch /run/watched")
+    assert app.output("cat /root/seen").split() == ["mounted", "dead"]
+    assert app.output(f"cat {POINT}/remounted").split() == ["before", "after"]
+
+    app.run(f"systemctl stop {MOUNT}")
+    assert POINT not in app.output("cat /proc/mounts")
+    assert_refuses_writes(app)
+    app.run(f"systemctl start {MOUNT}")
+
+
+def test_unit_leaves_working_mount_of_another_process_alone(app):
+    app.run(f"systemctl stop {MOUNT}; volgraph mount --background --wait {HANG_SECONDS} {SPEC} {POINT}")
+    mounts = app.output(f"grep {POINT} /proc/self/mountinfo")
+    assert app.run(f"systemctl start {MOUNT}", check=False).returncode
+    app.run(f"systemctl stop {MOUNT}; touch {POINT}/still-mounted")
+    assert app.output(f"grep {POINT} /proc/self/mountinfo") == mounts
+    app.run(f"volgraph unmount {POINT}; systemctl start {MOUNT}")
+
+
+def test_reboot_of_all_hosts_with_client_and_stale_server_first(servers, app):
+    stale, crashed, last = servers
+    app.run(f"echo old >{POINT}/rebooted")
+    service = f"exec >{POINT}/open; while echo unsynced; do sleep 0.5; done"
+    app.run(f"systemd-run --property=After={MOUNT}.service sh -c '{service}'")
+    wait_until_healthy(app)
+    stale.shut_down()
+    app.run(f"echo new >{POINT}/rebooted; sync {POINT}/rebooted")
+    crashed.switch_off()
+    last.shut_down()
+    app.shut_down()  # without a quorum, and with a service that waits for one
+
+    app.boot()
+    assert_boots_without_mount(app)
+    stale.boot()
+    wait_until_active(stale, "multi-user.target")
+    assert app.run(f"volgraph status {SPEC}", check=False).returncode
+    assert_boots_without_mount(app)
+    assert stored(stale, "rebooted").read_text() == "old\n"
+
+    crashed.boot()
+    wait_until_active(app, MOUNT)
+    assert app.output(f"cat {POINT}/rebooted; echo newer >{POINT}/rebooted") == "new"
+    last.boot()
+    for server in servers:
+        wait_until_stored(server, "rebooted", "newer")
+        wait_until_active(server, KEEPER)
+    wait_until_healthy(app)
+
+
+@pytest.mark.soak
+def test_replaced_disk_is_refilled_by_guide_commands(network, servers, app):
+    server = servers[1]
+    app.run(f"echo kept >{POINT}/replaced")
+    wait_until_healthy(app)
+    server.run(f"systemctl stop {serve_unit(server)}; rm -r {BRICK}; mkdir {BRICK}")
+    assert server.run(f"systemctl start {serve_unit(server)}", check=False).returncode
+    assert os.listdir(server.path(BRICK)) == []
+    network.administer(guide("--new-disk"))
+    wait_until_healthy(app)
+    assert stored(server, "replaced").read_text() == "kept\n"
+
+
+@pytest.mark.soak
+def test_stale_one_of_two_servers_waits_for_its_peer(pair):
+    stale, current, app = pair.hosts
+    pair.administer(f"volgraph init --deploy cluster data.vol srv1:{BRICK} srv2:{BRICK}")
+    install_pair(pair)
+    app.run(f"echo old >{POINT}/f")
+    wait_until_healthy(app)
+    stale.shut_down()
+    app.run(f"echo new >{POINT}/f")
+    app.shut_down()
+    current.shut_down()
+
+    app.boot()
+    stale.boot()
+    wait_until_active(stale, "multi-user.target")
+    assert app.run(f"volgraph status --wait 10 {SPEC}", check=False).returncode
+    assert_boots_without_mount(app)
+    stale.shut_down()
+
+    current.boot()  # it was the last one online, so it serves alone
+    wait_until_active(app, MOUNT)
+    assert app.output(f"cat {POINT}/f") == "new"
+    stale.boot()
+    wait_until_stored(stale, "f", "new")
+    wait_until_healthy(app)
+
+
+# --- TLS --------------------------------------------------------------------------------------------------------------
+
+
+def presented_certificate(app, server):
+    program = f"""
+import socket, ssl
+context = ssl.create_default_context(cafile="{HOME}/ca.pem")
+context.load_cert_chain("{HOME}/client.pem", "{HOME}/client.key")
+with context.wrap_socket(socket.create_connection(("{server.name}", 24007)), server_hostname="{server.name}") as tls:
+    print(tls.getpeercert(binary_form=True).hex())
+"""
+    return bytes.fromhex(app.output(python(program)))
+
+
+def test_renewed_certificates_are_presented_without_restart(network, servers, app):
+    units = [(app, MOUNT), *((server, unit) for server in servers for unit in (serve_unit(server), KEEPER))]
+    pids = [main_pid(host, unit) for host, unit in units]
+    old = {presented_certificate(app, server) for server in servers}
+    old_client = app.path(f"{HOME}/client.pem").read_text()
+    with writing(app, "renewed"):
+        network.administer(guide("volgraph renew"))
+    for server in servers:
+        issued = network.directory / f"cluster/servers/{server.name}/server-{server.name}.pem"
+        new = ssl.PEM_cert_to_DER_cert(issued.read_text())
+        assert new not in old
+        assert presented_certificate(app, server) == new
+
+    # The mount and the keepers reconnect to a listener that takes the place of one server.
+    listener = f"""
+import contextlib, json, socket, ssl
+context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile="{HOME}/ca.pem")
+context.load_cert_chain("{HOME}/server-srv1.pem", "{HOME}/server-srv1.key")
+context.verify_mode = ssl.CERT_REQUIRED
+listener, seen = context.wrap_socket(socket.create_server(("", 24007)), server_side=True), {{}}
+while len(seen) < {len(network.hosts)}:
+    with contextlib.suppress(OSError), listener.accept()[0] as tls:
+        seen[tls.getpeername()[0]] = ssl.DER_cert_to_PEM_cert(tls.getpeercert(binary_form=True))
+print(json.dumps(seen))
+"""
+    assert [main_pid(host, unit) for host, unit in units] == pids
+    unit = serve_unit(servers[0])
+    seen = json.loads(servers[0].output(f"systemctl stop {unit}; {python(listener)}; systemctl start {unit}"))
+    assert set(seen.values()) == {(network.directory / "cluster/client/client.pem").read_text()} != {old_client}
+
+
+def captured_secrets(network, spec):
+    """Capture a client that logs in and writes a file. Return how many of its passwords, and whether its data, show."""
+    app, size = network.hosts[-1], 100_000
+    with network.capture() as frames:
+        app.run(f"yes {CONTENTS} | head -c {size} >/root/f; volgraph cp --wait {HANG_SECONDS} /root/f {spec}:/captured")
+    assert len(frames) > size
+    return sum(password in frames for password in passwords(app.path(spec))), CONTENTS.encode() in frames
+
+
+def test_capture_has_no_password_or_file_contents(network):
+    assert captured_secrets(network, SPEC) == (0, False)
+
+
+def test_capture_finds_password_and_file_contents_without_tls(network, servers, app):
+    server = servers[0]
+    plain = f"sed -e /ssl-/d -e s/24007$/24008/ -e s,{BRICK},/srv/plain,"
+    server.run(f"mkdir /srv/plain; {plain} {HOME}/data.srv1.vol >/root/plain.vol")
+    app.run(f"{plain} -e /end-volume/q {SPEC} >/root/plain.vol")
+    with unrestricted_server(server, "/root/plain.vol"):
+        assert captured_secrets(network, "/root/plain.vol") == (1, True)
+
+
+@pytest.mark.soak
+def test_existing_volume_keeps_its_xattr_bricks_and_gets_tls(pair):
+    *servers, app = pair.hosts
+    pair.administer(f"volgraph init data.vol srv1:{BRICK} srv2:{BRICK}; ssh root@app 'cat >/root/data.vol' <data.vol")
+    for server in servers:
+        pair.administer(f"ssh root@{server.name} 'cat >/root/server.vol' <data.{server.name}.vol")
+        server.run(f"mkdir {BRICK}")
+    with unrestricted_server(servers[0], "/root/server.vol"), unrestricted_server(servers[1], "/root/server.vol"):
+        app.run(f"volgraph init --resume --wait {HANG_SECONDS} /root/data.vol")
+        assert captured_secrets(pair, "/root/data.vol") == (2, True)
+    gfid = os.getxattr(stored(servers[0], "captured"), "trusted.gfid")
+
+    pair.administer("volgraph init --deploy cluster data.vol")
+    install_pair(pair)
+    app.run(f"cd {POINT}; cmp /root/f captured; mv captured old; chown {ANNA} old")
+    assert captured_secrets(pair, SPEC) == (0, False)
+    wait_until_healthy(app)
+    for server in servers:
+        assert os.getxattr(stored(server, "old"), "trusted.gfid") == gfid
+        assert stored(server, "old").stat().st_uid == ANNA
+        assert "trusted.gfid" in os.listxattr(stored(server, "captured"))
