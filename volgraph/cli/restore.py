@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import os
 import posixpath
@@ -32,6 +33,7 @@ from .common import (
     moment,
     opened,
     path_or_root,
+    patient,
     run,
     spec_options_of,
     table,
@@ -39,6 +41,7 @@ from .common import (
 
 log = get_logger()
 
+RETRY_SECONDS = 1.0
 TRASH_SECONDS = 5.0
 """The time that a restore may spend on searching the trash, for a hint."""
 ABOUT = (
@@ -185,19 +188,37 @@ async def _restore(args: argparse.Namespace, name: str, path: str, spec: SpecWor
 
 
 async def _extract(args: argparse.Namespace, name: str, path: str, spec: SpecWords) -> int:
-    graph = await linked(args, name)
     try:
         with _progress_shown(f"{name}:{path}: restoring") as progress:
-            report = await extract(
-                graph, path, args.source, progress, args.out, as_of=args.as_of, overwrite=args.overwrite
-            )
+            report = await _extract_with_retry(args, name, path, progress)
     except OSError as error:
-        with_remedies(error, [_with_out(each, args.out) for each in remedies_of(error)])
+        remedies = [_with_out(each, args.out) for each in remedies_of(error)]
+        if isinstance(error, PermissionError) and not remedies and os.geteuid() != 0:
+            remedies = [Remedy("a copy on a brick can be read only by root, and by the user who sends it")]
+        with_remedies(error, remedies)
         raise
     summary = list(_summary(report, args, name, path))
     if any(note.outcome is RestoreOutcome.FAILED for note in report.notes):
         summary.append(Remedy("if the volume has sent changes meanwhile, repeat this restore, which resumes"))
     return _print(args, report, summary, spec)
+
+
+async def _extract_with_retry(
+    args: argparse.Namespace, name: str, path: str, progress: RestoreProgress
+) -> RestoreReport:
+    """With --wait, retry for that time while the target is offline."""
+    deadline = anyio.current_time() + (args.wait if patient(args) else 0)
+    while True:
+        graph = await linked(args, name)
+        try:
+            return await extract(
+                graph, path, args.source, progress, args.out, as_of=args.as_of, overwrite=args.overwrite
+            )
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or anyio.current_time() >= deadline:
+                raise
+            log_ignored(log, error)
+        await anyio.sleep(RETRY_SECONDS)
 
 
 def _with_out(remedy: Remedy, out: str | None) -> Remedy:

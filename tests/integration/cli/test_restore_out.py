@@ -13,6 +13,7 @@ import volgraph
 from tests.support.mirrors import mirror_volfile
 from volgraph.cli.restore import time_text
 from volgraph.translators.features.follow.extraction import OutputDirectory
+from volgraph.translators.features.follow.restore import UNFINISHED
 
 FAR = "volume far\n type storage/posix\n option directory far\nend-volume\n"
 
@@ -170,6 +171,26 @@ def test_bricks_and_invalid_destinations_are_refused_without_a_change(create, ru
         assert run("restore", *words, "v.vol")[0] == 2, words
     assert run("restore", "--out", "x", "v.vol:/never")[0] == 1
     assert tree(".") == before
+
+
+def test_restore_resumes_over_a_symlink_to_a_brick_and_its_own_copy_of_one(create, run):
+    create()
+    with volgraph.open_sync("v.vol") as vol:
+        vol.symlink(os.path.abspath("a"), "/link")
+        vol.mkdir("/docs/.glusterfs")
+        vol.heal()
+    os.makedirs("out/docs/.glusterfs")
+    os.chmod("out/docs", UNFINISHED)
+    os.symlink(os.path.abspath("a"), "out/link")
+    assert (run("restore", "--out", "out", "v.vol")[0], Path("out/docs/one").read_text()) == (0, "one")
+
+
+def test_wait_retries_until_the_target_is_online(create, run, monkeypatch):
+    create(FAR + node("above", "debug/io-stats", "far") + follow(target="above"))
+    os.rename("far", "unplugged")
+    monkeypatch.setattr("volgraph.cli.restore.log_ignored", lambda *args: os.rename("unplugged", "far"))
+    assert run("restore", "--out", "out", "v.vol")[0] == 1
+    assert run("restore", "--wait", "60", "--out", "out", "v.vol")[0] == 0
 
 
 def test_damaged_object_is_not_extracted(create, run):

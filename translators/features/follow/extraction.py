@@ -49,7 +49,7 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.types import Buffer
 
 from .helpers import joined, paced
-from .restore import FREE_SPACE, Restore
+from .restore import FREE_SPACE, Restore, is_unfinished
 from .store import META, XATTR_PREFIXES, Store
 from .target import PIECE_BYTES, RESERVED, Metadata, Sink, Target
 from .volume import METADATA_KEY, parse_metadata
@@ -124,7 +124,7 @@ class OutputDirectory(Translator):
         return (await self.stat(Call(), Loc(ROOT_GFID))).iatt
 
     def _refuse_brick(self, directory: str) -> None:
-        if directory in self.bricks or any(os.path.isdir(os.path.join(directory, each)) for each in BRICK_MARKERS):
+        if directory in self.bricks or _has_brick_marker(directory):
             raise refusal(errno.EINVAL, f"{directory} is a brick", Remedy("name a directory outside all bricks"))
 
     # --- addressing ---------------------------------------------------------------------------------------------------
@@ -258,6 +258,14 @@ class OutputDirectory(Translator):
         with self._object(loc) as path:
             os.removexattr(path, name)
         return Acknowledged()
+
+
+def _has_brick_marker(path: str) -> bool:
+    """A symlink to a brick does not count, nor does the copy of one that an interrupted restore has begun."""
+    if not any(os.path.isdir(os.path.join(path, each)) for each in BRICK_MARKERS):
+        return False
+    mode = os.lstat(path).st_mode
+    return stat.S_ISDIR(mode) and not is_unfinished(mode)
 
 
 def _sync(root: str, path: bytes) -> None:

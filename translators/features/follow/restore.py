@@ -223,9 +223,8 @@ class Restore(Retrieval):
     async def _finish_directory(self, entry: Entry, path: bytes, row: Row | None) -> None:
         """A directory that existed keeps its attributes. A new volume gets those of the root, and all mtimes."""
         gfid, is_new_volume = Gfid(entry.gfid), not self._report.is_owner
-        is_unfinished = stat.S_IMODE(entry.mode) & ~stat.S_ISGID == UNFINISHED
         may_change = self._request.overwrite or (is_new_volume and not path)
-        if row is not None and (is_unfinished or (may_change and self._is_requested(path))):
+        if row is not None and (is_unfinished(entry.mode) or (may_change and self._is_requested(path))):
             await self._set_attributes(path, gfid, row)
         elif row is not None and self._is_requested(path):
             iatt = (await self._volume.stat(self._call, Loc(gfid))).iatt
@@ -449,6 +448,10 @@ class Restore(Retrieval):
                 raise
             log_ignored(log, error)
             return ""
+
+
+def is_unfinished(mode: int) -> bool:
+    return stat.S_IMODE(mode) & ~stat.S_ISGID == UNFINISHED
 
 
 def _acl_names(row: Row) -> tuple[str, ...]:
