@@ -17,7 +17,7 @@ from volgraph.testing.simulation.cluster import to_brick
 from volgraph.testing.simulation.plan import Fault, Go
 from volgraph.translators import Afr, Client, Memory
 from volgraph.translators.cluster.afr.mirror import query, superblock
-from volgraph.translators.cluster.afr.mirror.membership import pair
+from volgraph.translators.cluster.afr.mirror.membership import clients, pair
 from volgraph.translators.protocol.server.session import Session
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volume import Volume
@@ -233,6 +233,37 @@ async def test_accept_resumes_running_clients_and_keeps_both_histories(servers):
         assert servers.grants() == [None, None]
         await running.heal(resolve="newest")
         assert servers.grants() == PAIRED
+
+
+@simulated
+async def test_stale_read_warning_lasts_from_accept_until_the_peer_returns(servers):
+    async with servers.opened() as running:
+        await leave_b_stale(servers)
+        await running.admin.accept("b", anyway=True)
+        await put(running, b"on b", "g")
+        assert "may-be-newer" in await codes(running)
+    await servers.do("-b +b")
+    async with servers.opened() as volume:
+        assert "may-be-newer" in await codes(volume)
+        await servers.do("+a")
+        await volume.heal()
+        await servers.do("-a")
+        assert await volume.read_bytes("f") == b"new"
+        assert "may-be-newer" not in await codes(volume)
+
+
+def test_replicas_in_conflict_are_not_reported_as_unused(monkeypatch):
+    async def scenario(servers):
+        await leave_b_stale(servers)
+        async with servers.opened() as volume:
+            await volume.admin.accept("b", anyway=True)
+            await put(volume, b"on b")
+            await servers.do("+a")
+            assert len((await volume.heal()).split_brain) == 1
+            assert await codes(volume) & {"no-failover", "not-in-use"} == {"no-failover"}
+
+    monkeypatch.setattr(clients, "_servers", lambda afr: sorted(afr.replicas.up))  # as with real sockets
+    simulate(scenario)
 
 
 def test_existing_mirror_gets_grants_once_both_replicas_are_seen():

@@ -287,7 +287,8 @@ class AfrStatus(Diagnosable):
                 upgrade = Remedy(f"serve {name} as a single brick, with a volgraph later than 0.3.0")
                 yield Problem("peer-wait-unsupported", self.afr.name, fact, (upgrade,), Impact.NOTICE)
             elif self._members[child].needs_peer:
-                heal = Remedy.run(f"before you stop {peer}", "scrub" if self._members.suspects else "heal")
+                purpose = f"before you stop {peer}, resolve any conflicts; then"
+                heal = Remedy.run(purpose, "scrub" if self._members.suspects else "heal")
                 yield Problem("no-failover", self.afr.name, f"replica {name} cannot serve without {peer} yet", (heal,))
 
     def _unmet_needs(self, member: Member) -> list[Sequence[str]]:
@@ -360,6 +361,8 @@ class AfrStatus(Diagnosable):
     async def _other_clients(self) -> list[Problem]:
         problems = list[Problem]()
         for name in await not_used_by_all(self.afr):
+            if any(member.name == name and member.needs_peer for member in self._members):
+                continue  # clients use it, though not alone, which `no-failover` reports
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
@@ -462,7 +465,8 @@ class AfrStatus(Diagnosable):
 
         Without overlapping quorums a replica can also be written on its own. Only the operator knows whether it was,
         and is shown since when that matters. There is no warning for a replica that this client saw go offline, nor
-        once the others have been written without it: the operator has then decided to continue.
+        once the others have been written without it: the operator has then decided to continue. A forced grant is
+        the exception: the operator has overridden `wait-for-peer`, so the warning lasts until the peer returns.
         """
         afr, replicas, monitor = self.afr, self.afr.replicas, self.monitor
         missing = [child for child in range(len(replicas.names)) if child not in replicas.up | replicas.forgotten]
@@ -474,6 +478,9 @@ class AfrStatus(Diagnosable):
             if are_empty:
                 here = f"{self._names(replicas.up)} {'is' if len(replicas.up) == 1 else 'are'}"
                 yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
+            elif self._grant_of_peer(child) is GrantKind.FORCED:
+                fact = f"reads may be stale: {self._name(1 - child)} was accepted without {name}, which may be newer"
+                yield Problem(Code.MAY_BE_NEWER, name, fact, first)
             elif self._may_have_run_alone(child):
                 since = None
                 try:
@@ -495,12 +502,15 @@ class AfrStatus(Diagnosable):
             if await journal_support(afr.children[child], afr.replicas.own_call()) is not Support.FULL:
                 yield Problem("no-journal", afr.name, no_journal_warning(self._name(child)), impact=Impact.NOTICE)
 
+    def _grant_of_peer(self, child: int) -> GrantKind | None:
+        grant = self.pair.known(1 - child).grant if self.pair.is_active else None
+        return None if grant is None else grant.kind
+
     def _may_have_run_alone(self, child: int) -> bool:
         replicas = self.afr.replicas
         if replicas.quorum.overlaps or child in replicas.left_out or self._members[child].departures:
             return False
-        grant = self.pair.known(1 - child).grant if self.pair.is_active else None
-        if grant is not None and grant.kind is not GrantKind.FORCED:
+        if self._grant_of_peer(child) is not None:
             return False
         return replicas.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
 
