@@ -309,8 +309,8 @@ class OpenedSync(AbstractContextManager[VolumeSync]):
         self._volume = self._opening()
         return self._volume
 
-    def __exit__(self, *ignored: object) -> None:
-        self._volume.close()
+    def __exit__(self, *details: object) -> None:
+        self._volume.__exit__(*details)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import codecs
+import errno
 import gc
 import io
 import os
+import sys
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +18,7 @@ from weakref import ref
 
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.quorum_wait import QuorumWait
 
 from ..errors import StrPath, Unpicklable
 from ..vfs.file import IO_BYTES_MAX, File, octets
@@ -49,6 +52,18 @@ class OwningVolume(Protocol):
     @property
     def _is_inherited(self) -> bool:
         """Whether this process was forked from the one that opened the volume."""
+
+
+def keep_interrupt(error: Exception, handled: BaseException | None, waits: QuorumWait) -> None:
+    """Log `error` and raise KeyboardInterrupt if the cleanup after Ctrl-C has failed for lack of a quorum.
+
+    `handled` is the exception that was being handled when the cleanup began. It is not raised again, because `io`
+    would chain it to itself.
+    """
+    is_outage = waits.is_enabled and isinstance(error, OSError) and error.errno == errno.ENOTCONN
+    if is_outage and isinstance(handled, KeyboardInterrupt):
+        log.warning("flush failed after an interrupt: %s", error)
+        raise KeyboardInterrupt from error
 
 
 class Ended:
@@ -265,9 +280,12 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         elif self._left_behind is not None:
             self._owner._later(partial(_write_and_close, self._wrapped, self._left_behind))
         else:
+            handled = None
             try:
+                handled = sys.exception()
                 self._wait(self._wrapped.close)
-            except Exception:
+            except Exception as error:
+                keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
                 raise
             except BaseException:  # an interrupt, perhaps before anything was done
                 self._owner._later(self._wrapped.close)

@@ -10,6 +10,7 @@ import asyncio
 import errno
 import io
 import os
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,7 +27,7 @@ from ..vfs.file import File
 from ..vfs.file_ops import warn_of_buffer_size
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
 from ..volume import WATCHED_ENTRIES_MAX, Volume
-from .file import BufferedFile, FileSync, Layers, layers_above
+from .file import BufferedFile, FileSync, Layers, keep_interrupt, layers_above
 
 if TYPE_CHECKING:
     from anyio.from_thread import BlockingPortal
@@ -173,7 +174,12 @@ class VolumeSync(Unpicklable, Blocking):
         return self
 
     def __exit__(self, *ignored: object) -> None:
-        self.close()
+        handled = sys.exception()
+        try:
+            self.close()
+        except OSError as error:
+            keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
+            raise
 
     def close(self) -> None:
         """Close the volume, with its files and locks.

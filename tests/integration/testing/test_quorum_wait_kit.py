@@ -5,6 +5,7 @@ import math
 import os
 import signal
 import threading
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import pytest
 
@@ -52,9 +53,8 @@ def down():
         yield volume, file
 
 
-def test_ctrl_c_ends_the_wait_also_for_the_cleanup(down):
-    volume, file = down
-
+@contextmanager
+def interrupted_while_waiting(volume):
     def interrupt():
         wait_until(lambda: volume._wrapped._caller.quorum_wait._waiters)
         os.kill(os.getpid(), signal.SIGINT)
@@ -63,9 +63,35 @@ def test_ctrl_c_ends_the_wait_also_for_the_cleanup(down):
     try:
         threading.Thread(target=interrupt).start()
         with pytest.raises(KeyboardInterrupt):
-            volume.mkdir("/d")
+            yield
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.parametrize(
+    ("block", "mode", "buffering"), [("file", "wb", 0), ("file", "wb", -1), ("file", "wt", -1), ("volume", "wb", -1)]
+)
+@pytest.mark.parametrize("strict", [False, True])
+def test_failed_cleanup_does_not_replace_ctrl_c(block, mode, buffering, strict, caplog):
+    bricks = [Memory(name) for name in "abc"]
+    stack = ExitStack()
+    volume = stack.enter_context(volgraph.open_sync(Afr("mirror", bricks, quorum_wait=3600, strict_writes=strict)))
+    file = volume.open("/f", mode, buffering=buffering)
+    with interrupted_while_waiting(volume), stack, file if block == "file" else nullcontext():
+        for brick in bricks:
+            volume._portal.call(brick.crash)
+        file.write("lost" if "t" in mode else b"lost")
+        file.flush()
+
+    assert file.closed
+    assert "flush failed" in caplog.text
+
+
+def test_ctrl_c_ends_the_wait_also_for_the_cleanup(down):
+    volume, file = down
+
+    with interrupted_while_waiting(volume):
+        volume.mkdir("/d")
     with pytest.raises(OSError, match=f"Errno {errno.ENOTCONN}"):
         file.close()
 
