@@ -296,6 +296,8 @@ class Graph(RetiredOptions):
     _started: list[Translator] = field(factory=list, init=False)
     _top_reported: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
     _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
+    waiting_calls: int = field(default=0, init=False, repr=False)
+    """The number of calls that `quorum-wait` is holding. They have reached no node, so no profile counts them."""
 
     def __attrs_post_init__(self) -> None:
         self.nodes, self.front = children_first(self.top), self.top

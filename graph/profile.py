@@ -36,7 +36,10 @@ NAME_MAX = 4096
 
 @frozen
 class FopStats:
-    """The totals of one fop at one node. A call's time includes the nodes below, and counts when the call ends."""
+    """The totals of one fop at one node. A call's time includes the nodes below, and counts when the call ends.
+
+    Each step of a compound request is charged the latency of the whole request.
+    """
 
     calls: int = 0
     """The calls that have ended, in any way."""

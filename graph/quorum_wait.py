@@ -275,10 +275,12 @@ class QuorumWait:
             waiter = ReplyFuture[None]()
             self._waiters[waiter] = None
             scope.waiters.append(waiter)
+            self._graph.waiting_calls += 1
             try:
                 with anyio.move_on_after(max(min(current, deadline) - self._now(), 0.001)):
                     await waiter
             finally:
+                self._graph.waiting_calls -= 1
                 del self._waiters[waiter]
                 scope.waiters.remove(waiter)
         return not (scope.is_cancelled or self._is_closed or self._graph.tasks.closing)

@@ -125,6 +125,15 @@ async def test_compound_steps_and_inline_contents_count_as_on_the_server(options
     assert (sent.total.errors, sent.total.pending) == (0, 0)
 
 
+@virtual_time
+async def test_each_compound_step_is_charged_the_whole_latency():
+    async with empty_tree() as tree:
+        vol = await open_mirror(tree, [delayed("a", 1, ["xattrop"]), Memory("b")])
+        with vol.profile() as client, Profile(tree.nodes["a"].graph) as server:
+            await vol.chmod("/", 0o700)
+    assert server.snapshot()["a"]["inodelk"].seconds < 1 <= client.snapshot()["to-a"]["inodelk"].seconds
+
+
 @both_protocols
 def test_bricks_get_the_same_calls_with_and_without_a_profile(options, monkeypatch):
     seen = record_fops(monkeypatch)

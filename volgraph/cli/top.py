@@ -148,6 +148,8 @@ def _lines(frame: Frame, width: int | None) -> Iterator[str]:
     rows = len(lines) - len(slow_replicas(snapshot))
     yield from (line[:width] for line in lines[:rows])
     yield from lines[rows:]
+    if traffic.waiting_calls:
+        yield f"waiting for a quorum: {counted(traffic.waiting_calls, 'call')}"
     for name, addresses in traffic.clients.items():
         shown = ", ".join(addresses[:CLIENTS_SHOWN]) + (", ..." if len(addresses) > CLIENTS_SHOWN else "")
         yield printable(f"{name} has {counted(len(addresses), 'client')}{f': {shown}' if shown else ''}")

@@ -33,6 +33,8 @@ class Traffic:
     """`offline`, or `unused` for a node that its cluster has fenced or quarantined. Its counts would look idle."""
     is_attached: bool
     """Whether another process owns the bricks, so that their nodes are in its profile instead."""
+    waiting_calls: int = 0
+    """The number of calls that wait for a quorum."""
 
     @classmethod
     def of(cls, graph: Graph, snapshot: Snapshot) -> Traffic:
@@ -45,6 +47,7 @@ class Traffic:
             {node.name: tuple(server.client_addresses) for node, server in find_all(nodes, Listening).items()},
             unused | {node.name: "offline" for node in nodes if node.state is not State.UP},
             is_attached,
+            graph.waiting_calls,
         )
 
     def since(self, earlier: Snapshot) -> Traffic:
@@ -64,6 +67,7 @@ class Traffic:
             {name: Fields(clients).all(name, str) for name in clients},
             {name: Fields(inactive).get(name, str, "") for name in inactive},
             fields.get("is_attached", bool, False),
+            fields.get("waiting_calls", int, 0),
         )
 
     def label(self, name: str) -> str:
@@ -90,6 +94,7 @@ class Traffic:
         return {
             "seconds": self.snapshot.seconds,
             "attached": self.is_attached,
+            "waiting_calls": self.waiting_calls,
             "slow": [
                 {**attrs.asdict(each), "text": str(attrs.evolve(each, name=self.label(each.name)))}
                 for each in slow_replicas(self.snapshot)

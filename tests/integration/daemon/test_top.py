@@ -179,3 +179,18 @@ async def test_slow_flag_expires_while_the_counters_stay():
                     0.4 * flag, 0.01
                 )
                 assert found['volgraph_fop_seconds_sum{node="c",fop="writev"}'] == pytest.approx(0.4, abs=0.01)
+
+
+async def test_top_counts_the_calls_that_wait_for_a_quorum(tmp_path, top):
+    mirror = "volume m\n type cluster/afr\n option quorum-wait 3600\n subvolumes a b\nend-volume\n"
+    (spec := tmp_path / "m.vol").write_text("".join(MEMORY.replace("brick", name) for name in "ab") + mirror)
+    async with volgraph.open(spec, reloadable=True) as vol, reloads.accepting_reloads(vol.graph, "mount"):
+        for brick in vol.graph.top.children:
+            brick.crash()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(vol.mkdir, "/d")
+            await until(lambda: vol.graph.waiting_calls)
+            assert "quorum: 1 call" in (await top(spec))[1]
+            assert json.loads((await top(spec, "--json"))[1])["waiting_calls"] == 1
+            tasks.cancel_scope.cancel()
+        assert "quorum" not in (await top(spec))[1]
