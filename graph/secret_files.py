@@ -92,6 +92,10 @@ class SecretFile(Generic[T]):
         """Like `expiry`, for the files as they are now. This blocks."""
         return ()
 
+    def mismatches(self) -> Sequence[str]:
+        """Return a warning if the secret's files do not belong together. This blocks."""
+        return ()
+
 
 class HoldsSecrets(ABC):
     """A node with secrets in files. A reload reads them in advance, and `check` warns if they are world-readable."""

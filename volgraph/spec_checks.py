@@ -34,9 +34,14 @@ from .vfs.bricks import same_exports
 async def spec_warnings(graph: Graph) -> list[str]:
     """Return what `check` and `reload` warn of."""
     secrets = await anyio.to_thread.run_sync(
-        lambda: [*_exposed_secrets(graph.top), *_expiring_files(graph)], abandon_on_cancel=True
+        lambda: [*_exposed_secrets(graph.top), *_mismatched_files(graph), *_expiring_files(graph)],
+        abandon_on_cancel=True,
     )
     return [*graph.warnings, *_name_clashes(graph), *secrets, *same_exports(graph), *await _unknown_hosts(graph)]
+
+
+def _mismatched_files(graph: Graph) -> list[str]:
+    return list(dict.fromkeys(warning for secret in all_secrets(graph.top) for warning in secret.mismatches()))
 
 
 def _expiring_files(graph: Graph) -> list[str]:

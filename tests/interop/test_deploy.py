@@ -191,6 +191,12 @@ def test_secrets_are_private_and_no_host_has_authority_key(network):
         assert host.output("find /tmp -name client.key") == ""
 
 
+@pytest.mark.soak
+def test_script_warns_only_on_another_server(network):
+    assert "another server" not in network.administer("sh cluster/servers/srv1/install.sh root@srv1").stderr
+    assert "another server" in network.administer("! sh cluster/servers/srv1/install.sh root@srv3").stderr
+
+
 # --- owners and permissions -------------------------------------------------------------------------------------------
 
 
@@ -411,12 +417,18 @@ def test_reboot_of_all_hosts_with_client_and_stale_server_first(servers, app):
 
 
 @pytest.mark.soak
-def test_replaced_disk_is_refilled_by_guide_commands(network, servers, app):
+@pytest.mark.parametrize("is_running", [False, True])
+def test_replaced_disk_is_refilled_by_guide_commands(network, servers, app, is_running):
     server = servers[1]
     app.run(f"echo kept >{POINT}/replaced")
     wait_until_healthy(app)
-    server.run(f"systemctl stop {serve_unit(server)}; rm -r {BRICK}; mkdir {BRICK}")
-    assert server.run(f"systemctl start {serve_unit(server)}", check=False).returncode
+    if is_running:
+        server.run(f"find {BRICK} -mindepth 1 -delete")
+    else:
+        server.run(f"systemctl stop {serve_unit(server)}; rm -r {BRICK}; mkdir {BRICK}")
+        for command in ("status", "serve"):
+            assert server.run(f"volgraph {command} {HOME}/data.{server.name}.vol", check=False).returncode == 1
+        assert server.run(f"systemctl start {serve_unit(server)}", check=False).returncode
     assert os.listdir(server.path(BRICK)) == []
     network.administer(guide("--new-disk"))
     wait_until_healthy(app)
@@ -510,7 +522,7 @@ def test_capture_has_no_password_or_file_contents(network):
 
 def test_capture_finds_password_and_file_contents_without_tls(network, servers, app):
     server = servers[0]
-    plain = f"sed -e /ssl-/d -e s/24007$/24008/ -e s,{BRICK},/srv/plain,"
+    plain = f"sed -e /ssl-/d -e /auto-format/d -e s/24007$/24008/ -e s,{BRICK},/srv/plain,"
     server.run(f"mkdir /srv/plain; {plain} {HOME}/data.srv1.vol >/root/plain.vol")
     app.run(f"{plain} -e /end-volume/q {SPEC} >/root/plain.vol")
     with unrestricted_server(server, "/root/plain.vol"):

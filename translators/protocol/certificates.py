@@ -7,6 +7,7 @@ only for warnings: OpenSSL decides what is accepted.
 from __future__ import annotations
 
 import binascii
+import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -33,6 +34,7 @@ RENEW = (
 )
 
 _PEM = rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]+)-----END"
+_KEY_MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 _VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 _COMMON_NAME_OID = b"\x55\x04\x03"
 
@@ -141,6 +143,19 @@ class TlsFiles(SecretFile[LoadedTls]):
 
     def expiry_on_disk(self, now: float) -> Sequence[Problem]:
         return self._expiry(now, _read_certificates(self._own_cert), _read_certificates(self._ca_list))
+
+    def mismatches(self) -> Sequence[str]:
+        import ssl  # imported late: it is slow to load, and few volumes use TLS
+
+        if not (os.path.isfile(self._own_cert) and os.path.isfile(self.path)):  # a pipe can be read only once
+            return ()
+        try:  # the empty password prevents a prompt
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(self._own_cert, self.path, password="")
+        except OSError as error:
+            if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCHES:
+                return [f"the certificate {self._own_cert} does not match the key {self.path}"]
+            log_ignored(log, error)  # the user who checks the spec may not be the one who opens it
+        return ()
 
     def _expiry(self, now: float, chain: Sequence[Certificate], authorities: Sequence[Certificate]) -> list[Problem]:
         """An expired authority may be a leftover. It is needed only if it is the own issuer, or the last one."""

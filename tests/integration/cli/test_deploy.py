@@ -127,7 +127,7 @@ def test_existing_volume_keeps_its_names_and_options(shape):
         new = next(Path("D").rglob(old.name))
         for name, volume in volgraph.load(old).volumes.items():
             changed = dict(options(name, new).items() ^ volume.option_map.items())
-            assert all("ssl-" in key or key == "quorum-wait" or name == "namespace" for key in changed)
+            assert all("ssl-" in key or key in ("quorum-wait", "auto-format") or name == "namespace" for key in changed)
             assert ("transport.socket.ssl-enabled" in changed) == volume.type.text.startswith("protocol/")
     os.unlink("data.b.vol")
     assert "data.b.vol" in refused("--deploy", "E", "data.vol")
@@ -148,7 +148,7 @@ def test_units_escape_specifiers_variables_and_quotes():
     lines = units.serve_unit("data", "data.a.vol", ['/a b%n$c"\\'], 24007).splitlines()
 
     assert r'RequiresMountsFor="/a b%%n$c\"\\"' in lines
-    assert any(line.startswith("ExecStartPre=") and line.endswith(r' "/a b%%n$$c\"\\"') for line in lines)
+    assert r' "/a b%%n$$c\"\\"' in units.mount_unit("data", "data.vol", [], '/a b%n$c"\\')
 
 
 def test_example_unit_has_the_same_confinement():
@@ -214,6 +214,15 @@ def test_renew_changes_nothing_if_a_file_is_foreign_damaged_or_missing(name):
         assert snapshot() == before
 
 
+def test_check_warns_of_a_mismatched_key():
+    deploy(*THREE)
+    assert "does not match" not in command("check", "D/servers/a/data.a.vol").stderr
+    shutil.copy("D/servers/b/server-b.key", "D/servers/a/server-a.key")
+
+    done = command("check", "D/servers/a/data.a.vol")
+    assert (done.returncode, done.stderr.count("does not match")) == (0, 1)
+
+
 def test_renew_refuses_a_later_format():
     deploy(*THREE)
     Path("D/format").write_text("2\n")
@@ -235,11 +244,14 @@ def test_added_server_matches_its_client_volume_and_is_never_overwritten():
 # --- install scripts --------------------------------------------------------------------------------------------------
 
 STUBS = {
-    "systemctl": 'cd "$DESTDIR"; case "$1 $2" in *is-active) test -e "$3";; re*) : >"$2"; echo "$1 $2" >>calls;; esac',
+    "systemctl": 'cd "$DESTDIR"; case "$1 $2" in *is-active) test -e "$3";; stop*) rm -f "$2";;'
+    ' re*) : >"$2"; echo "$1 $2" >>calls;; esac',
     "systemd-escape": "echo disk.mount",
     "chattr": 'pwd >"$DESTDIR/immutable"; chmod 700 "$(pwd)"',
     "volgraph": '[ "$1" != stat ] || mkdir "$BRICK/.glusterfs"',
     "ssh": 'cd /; echo "$1" >"$DESTDIR/host"; sh -c "$2"',
+    "getent": 'case $2 in a) echo "192.0.2.1 STREAM a";; *[.:]*) echo "$2 STREAM";; *) exit 2;; esac',
+    "ip": 'case $3 in *1) echo "local $3 dev lo";; *) echo "$3 dev eth0";; esac',
     "sudo": '"$@"',
     "sync": "",
 }
@@ -249,12 +261,15 @@ SERVE, KEEP = "volgraph-data-serve-a.service", "volgraph-data-keep.service"
 @pytest.fixture
 def install(tmp_path):
     """A function that runs a script below `root`. It returns the exit status, and the units restarted or reloaded."""
+    if shutil.which("openssl") is None:
+        pytest.skip("NOT RUN: openssl")
     fill("bin", {name: f"#!/bin/sh\n{text}\n" for name, text in STUBS.items()})
     for stub in Path("bin").iterdir():
         stub.chmod(0o700)
     os.makedirs("root/tmp")
     environment = shell_environment() | {"DESTDIR": f"{tmp_path}/root", "TMPDIR": f"{tmp_path}/root/tmp"}
     environment |= {"PATH": f"{tmp_path}/bin:{environment['PATH']}", "BRICK": str(tmp_path / ODD), "VOLGRAPH": ""}
+    environment["SSL_CERT_FILE"] = os.devnull  # loading the system's authorities is most of openssl's time
 
     def run(*words, directory="D/servers/a"):
         Path("root/calls").write_text("")
@@ -312,9 +327,67 @@ def test_blank_disk_is_formatted_again_only_on_request(install, members):
     Path(ODD, ".glusterfs").rmdir()
 
     assert (install()[0], os.listdir(ODD)) == (1, [])
-    assert subprocess.run(["sh", "-c", units.REQUIRE_BRICK, ODD]).returncode == 1
-    assert install("--new-disk")[0] == 0
-    assert subprocess.run(["sh", "-c", units.REQUIRE_BRICK, ODD]).returncode == 0
+    assert install("--new-disk") == (0, [f"restart {SERVE}", f"reload {KEEP}"])
+    assert os.listdir(ODD) == [".glusterfs"]
+    assert not list(ETC.glob(".formatting*"))
+    assert install("--new-disk") == (0, [f"reload {SERVE}", f"reload {KEEP}"])
+
+
+def test_server_spec_refuses_the_mount_point_of_a_missing_disk(tmp_path):
+    deploy(f"a:{tmp_path}/disk", *THREE[1:])
+    os.mkdir("disk")
+    spec = "D/servers/a/data.a.vol"
+
+    for words in (("status", spec), ("ls", spec)):
+        done = command(*words)
+        assert (done.returncode, os.listdir("disk")) == (1, [])
+        assert "--new-disk" in done.stdout + done.stderr
+    Path("on.vol").write_text(Path(spec).read_text().replace("auto-format off", "auto-format on"))
+    succeeds("ls", "on.vol")
+    succeeds("ls", spec)
+
+
+def test_mirror_formats_a_guarded_brick_only_when_it_is_accepted():
+    fill("one", {"file": "kept"})
+    succeeds("init", "m.vol", "one", "two")
+    spec = Path("m.vol")
+    spec.write_text(spec.read_text().replace("storage/posix", "storage/posix\n option auto-format off"))
+    shutil.rmtree("two")
+    os.mkdir("two")
+
+    assert (succeeds("cat", "m.vol:/file"), os.listdir("two")) == ("kept", [])
+    succeeds("accept", "m.vol", "two")
+    assert Path("two/file").read_text() == "kept"
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "suffixes"),
+    [
+        ("D/servers/b/server-b", "servers/a/server-a", [".key"]),
+        ("D/servers/b/server-b", "servers/a/server-a", [".pem", ".key"]),
+        ("other/servers/a/server-a", "servers/a/server-a", [".pem", ".key"]),
+        ("D/servers/b/server-b", "client/client", [".pem", ".key"]),
+    ],
+    ids=["key", "name", "authority", "role"],
+)
+def test_misplaced_certificate_is_neither_installed_nor_renewed(install, members, tmp_path, source, target, suffixes):
+    deploy(*members, "--mount", f"{tmp_path}/mnt")
+    deploy(*members, directory="other")
+    for suffix in suffixes:
+        shutil.copy(source + suffix, f"D/{target}{suffix}")
+
+    assert install(directory=Path("D", target).parent) == (1, [])
+    assert not ETC.exists()
+    before = snapshot()
+    assert (command("renew", "D").returncode, snapshot()) == (1, before)
+
+
+@pytest.mark.parametrize(("host", "warns"), [("a", False), ("b", True), ("192.0.2.2", True), ("[2001:db8::1]", False)])
+def test_install_only_warns_on_another_host(install, tmp_path, capfd, host, warns):
+    deploy(f"{host}:{tmp_path / ODD}", "near")
+
+    assert install(directory=next(Path("D/servers").iterdir()))[0] == 0
+    assert ("another server" in capfd.readouterr().err) == warns
 
 
 def test_missing_brick_of_an_existing_volume_is_not_created(install, members):

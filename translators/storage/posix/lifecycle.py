@@ -155,6 +155,12 @@ class PosixSettings(Leaf):
         help="on: update and return the client timestamps (trusted.glusterfs.mdata) if GlusterFS has stored any;"
         " off: return the file system's timestamps",
     )
+    auto_format: bool = option(
+        boolean,
+        default=True,
+        help="on: a directory becomes a brick when it is first opened; off: it must be one already, or be accepted as"
+        " a new disk, so that the mount point of a missing disk is not formatted",
+    )
 
     ignored_options: ClassVar[frozenset[str]] = IGNORED_OPTIONS
 
@@ -569,6 +575,15 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         else:
             call()
 
+    def _require_brick(self) -> None:
+        try:
+            brick_at(self._real_disk, self.directory)
+        except OSError as error:
+            if cause_of(error) == Code.BLANK and not self._in_cluster():  # a cluster suggests `accept`
+                new = "for a new disk, run its deployment's install.sh --new-disk, or open it once with auto-format on"
+                with_remedies(error, (Remedy("check that its disk is mounted"), Remedy(new)))
+            raise
+
     def _open(self) -> None:
         """Open the brick.
 
@@ -578,6 +593,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         disk, shares, dry_run = self._real_disk, self.graph.options.control_socket, self.graph.options.dry_run
         claimed, self._claimed = self._claimed, None
         try:
+            if not self.auto_format and not self._is_accepted and claimed is None:  # only a brick has a lock to claim
+                self._require_brick()
             alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
             brick = open_brick(
                 disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares, dry_run

@@ -161,6 +161,7 @@ class Posix(PosixLifecycle, DirectCopying):
             health_check_interval: float | str = 30.0,
             health_check_timeout: float | str = 20.0,
             ctime: bool = True,
+            auto_format: bool = True,
         ) -> None: ...
 
     def __attrs_post_init__(self) -> None:

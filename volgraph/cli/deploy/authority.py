@@ -45,22 +45,26 @@ class Authority:
         return _sign(request, self._certificate.subject, self._key)
 
     def for_server(self, host: str, key: bytes, days: int) -> bytes:
-        try:
-            address: x509.GeneralName = x509.IPAddress(ipaddress.ip_address(host.strip("[]")))
-        except ValueError:
-            address = x509.DNSName(host)
         request = _request(_name(host), _load_key(key), days)
         request = request.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        request = request.add_extension(x509.SubjectAlternativeName([address]), critical=False)
+        request = request.add_extension(_alternative_name(host), critical=False)
         return _sign(request, self._certificate.subject, self._key)
 
-    def renewed(self, certificate: bytes, days: int) -> bytes:
-        """Return a certificate that differs only in its dates. The key stays, so a host replaces a single file."""
+    def renewed(self, certificate: bytes, key: bytes, host: str | None, days: int) -> bytes:
+        """Return a certificate that differs only in its dates. The key stays, so a host replaces a single file.
+
+        The old one must match `key`, and belong to the server `host`, or to the clients if that is None.
+        """
         old = x509.load_pem_x509_certificate(certificate)
         try:
             old.verify_directly_issued_by(self._certificate)
         except (ValueError, InvalidSignature):
             raise ValueError("another authority has issued it") from None
+        names = [each.value for each in old.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
+        if names != ([_alternative_name(host)] if host else []):
+            raise ValueError(f"it was not issued for {host or 'the clients'}")
+        if old.public_key() != _load_key(key).public_key():
+            raise ValueError("the key does not match the certificate")
         request = _valid_for(days).subject_name(old.subject).public_key(old.public_key())
         for extension in old.extensions:
             if not isinstance(extension.value, x509.AuthorityKeyIdentifier):
@@ -80,6 +84,13 @@ def _load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
 
 def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:COMMON_NAME_CHARS_MAX])])
+
+
+def _alternative_name(host: str) -> x509.SubjectAlternativeName:
+    try:
+        return x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(host.strip("[]")))])
+    except ValueError:
+        return x509.SubjectAlternativeName([x509.DNSName(host)])
 
 
 def _valid_for(days: int) -> x509.CertificateBuilder:

@@ -55,6 +55,14 @@ find_volgraph() {
     fail "volgraph is not installed on this host" "install it, or set VOLGRAPH to the path of its executable"
 }
 
+check_host() { # only a warning, because of NAT
+    command -v getent >/dev/null && command -v ip >/dev/null || return 0
+    for address in $(getent ahosts "$server" | cut -d ' ' -f 1); do
+        case $(ip route get "$address" 2>/dev/null) in local*) return ;; esac
+    done
+    warn "$server does not resolve to this host: unless it is behind NAT, this is the script of another server"
+}
+
 # --- files: $state has each one as it was last installed, which shows on which side it has changed since
 
 target_of() {
@@ -64,6 +72,18 @@ target_of() {
 is_edited() {
     target=$(target_of "$1")
     [ -e "$target" ] && ! cmp -s "$target" "$1" && ! cmp -s "$target" "$state/$1"
+}
+
+in_effect() { if is_edited "$1"; then say "$target"; else say "$1"; fi; }
+
+check_certificate() { # STEM VERIFY_OPTION...
+    certificate=$(in_effect "$1.pem") key=$(in_effect "$1.key") restore="restore $1.pem and $1.key from a backup"
+    shift
+    openssl verify -trusted ca.pem "$@" "$certificate" >/dev/null ||
+        fail "$certificate is not valid here, so nothing was installed" \
+            "if it has expired, run: volgraph renew DIR" "otherwise check this host's clock, or $restore"
+    [ "$(openssl x509 -in "$certificate" -noout -pubkey)" = "$(openssl pkey -in "$key" -passin pass: -pubout)" ] ||
+        fail "$certificate does not match $key, so nothing was installed" "$restore"
 }
 
 check_files() {
@@ -77,6 +97,13 @@ check_files() {
         if is_edited "$file" && ! cmp -s "$file" "$state/$file"; then
             fail "$target has changes that $file would overwrite" "make the two equal, or move $target away"
         fi
+    done
+    case $server in *:*) kind=ip ;; *[!0-9.]*) kind=hostname ;; *.*.*.*) kind=ip ;; *) kind=hostname ;; esac
+    for file in $files; do
+        case $file in
+        client.pem) check_certificate client -purpose sslclient ;;
+        server-*.pem) check_certificate "${file%.pem}" -purpose sslserver -verify_$kind "$server" ;;
+        esac
     done
     "$volgraph" check $specs >/dev/null || fail "nothing was installed"
 }
@@ -131,6 +158,16 @@ check_brick() {
     fi
 }
 
+format_brick() ( # fails if a disk in /etc/fstab is not mounted
+    if [ "$option" = --new-disk ] && [ -n "$4" ]; then # a running server would keep waiting for the old disk
+        systemctl stop "$4" || exit
+    fi
+    unguarded=$etc/.formatting.$3
+    trap 'rm -f "$unguarded"' EXIT
+    sed '/^[[:space:]]*option[[:space:]]*auto-format[[:space:]]/d' "$3" >"$unguarded" &&
+        "$volgraph" stat --top "$2" "$unguarded:/" >/dev/null
+)
+
 prepare_brick() {
     if [ ! -d "$1/.glusterfs" ]; then
         if was_formatted "$@" && [ "$option" != --new-disk ]; then
@@ -139,7 +176,11 @@ prepare_brick() {
             return
         fi
         [ -d "$1" ] || mkdir -m 755 "$1"
-        "$volgraph" stat --top "$2" "$3:/" >/dev/null # formats it, unless a disk in /etc/fstab is not mounted
+        if ! format_brick "$@"; then
+            warn "$1 was not formatted, so it stays offline"
+            status=1
+            return
+        fi
         say "formatted $1, on the file system at $(stat -L -c %m "$1")"
         [ "$option" != --new-disk ] || say "hint: to fill it, follow: volgraph status $home/$spec"
     fi
@@ -220,8 +261,9 @@ fi
 etc=${DESTDIR:-}$home system=${DESTDIR:-}/etc/systemd/system
 state=$etc/.installed state_format=1
 [ -w "${DESTDIR:-/etc}" ] || fail "only root can install units" "use sudo, or add root@HOST to install there"
-for tool in systemctl findmnt cmp; do command -v $tool >/dev/null || fail "this host has no $tool"; done
+for tool in systemctl findmnt cmp openssl; do command -v $tool >/dev/null || fail "this host has no $tool"; done
 find_volgraph
+[ -z "$server" ] || check_host
 check_files
 each_brick check_brick
 [ -z "$mount_point" ] || check_mount_point

@@ -49,6 +49,7 @@ class Bundle:
     files: dict[str, bytes] = field(factory=dict)
     mount: str = ""
     is_tree: bool = False
+    _host: str = ""
     _specs: list[str] = field(factory=list)
     _bricks: list[tuple[str, str, str, str]] = field(factory=list)
     """The arguments that the script's `each_brick` passes."""
@@ -66,10 +67,13 @@ class Bundle:
         from .authority import new_key
 
         host, key = served_by(files[0]).host, new_key()
+        self._host = host.strip("[]")
         self.files[f"{AUTHORITY}.pem"] = authority.certificate
         self.files[f"{server_stem(host)}.key"] = key
         self.files[f"{server_stem(host)}.pem"] = authority.for_server(host, key, days)
         for file in files:
+            for brick in file.of_type("storage/posix"):
+                brick.options["auto-format"] = "off"  # or the empty mount points of all servers would be a new volume
             unit, bricks = _serve_unit_name(self.volume, file), [*bricks_in(file).values()]
             text = units.serve_unit(self.volume, os.path.basename(file.path), bricks, served_by(file).port)
             self.files[unit] = text.encode()
@@ -86,6 +90,7 @@ class Bundle:
         variables = {
             "home": units.home(self.volume),
             "spec": self.spec,
+            "server": self._host,
             "files": " ".join(self.files),
             "specs": " ".join(self._specs),
             "servers": " ".join(self._servers),

@@ -30,7 +30,7 @@ from .layout import (
     replace_file,
     require_cryptography,
 )
-from .plan import AUTHORITY, CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, server_stem, volume_name
+from .plan import AUTHORITY, CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, host_of, server_stem, volume_name
 
 if TYPE_CHECKING:
     from .authority import Authority
@@ -98,9 +98,11 @@ def _renew_all(root: Path, authority: Authority, days: int) -> None:
     """Replace every certificate, or none if one is unusable."""
     servers = sorted(each for each in (root / SERVERS).iterdir() if each.is_dir())
     client, renewed = root / CLIENT / f"{CLIENT}.pem", dict[Path, bytes]()
-    for path in (client, *(each / f"{server_stem(each.name)}.pem" for each in servers)):
+    hosts = {each / f"{server_stem(each.name)}.pem": host_of(each.name) for each in servers}
+    for path in (client, *hosts):
+        key = path.with_suffix(".key").read_bytes()
         with _parsing(path):
-            renewed[path] = authority.renewed(path.read_bytes(), days)
+            renewed[path] = authority.renewed(path.read_bytes(), key, hosts.get(path), days)
     renewed |= dict.fromkeys(root.glob(f"{SERVERS}/*/{client.name}"), renewed[client])
     for path, certificate in renewed.items():
         replace_file(path, certificate)

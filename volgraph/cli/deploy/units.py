@@ -10,8 +10,6 @@ import posixpath
 import re
 from collections.abc import Sequence
 
-from volgraph.graph.admin import STATE_DIRECTORY
-
 CAPABILITIES = "CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_FSETID CAP_MKNOD CAP_SETFCAP CAP_SYS_ADMIN"
 CONFINEMENT = (
     "# A brick keeps owners and checks permissions only as uid 0. CAP_SYS_ADMIN is for its trusted.* xattrs.",
@@ -23,10 +21,6 @@ CONFINEMENT = (
 )
 PRIVILEGED_PORTS = range(1024)
 SCRUB_INTERVAL = "30d"
-REQUIRE_BRICK = (
-    f'test -d "$0/{STATE_DIRECTORY}" && exit;'
-    ' echo "$0 is not a brick: mount its disk, or run install.sh --new-disk if it was replaced"; exit 1'
-)
 
 
 def home(volume: str) -> str:
@@ -37,8 +31,6 @@ def home(volume: str) -> str:
 def serve_unit(volume: str, spec: str, bricks: Sequence[str], port: int) -> str:
     path = posixpath.join(home(volume), spec)
     service = [
-        "# Clients would take the empty mount points of all servers for a new volume.",
-        *(f"ExecStartPre={_command('/bin/sh', '-c', REQUIRE_BRICK, brick)}" for brick in bricks),
         *_commands(volume, ["serve", path], path),
         "Restart=always",
         *CONFINEMENT,
