@@ -353,7 +353,7 @@ class PathResolver:
         try:
             place = await self._lookup(Loc(parent=last.parent, name=last.name), directories)
         except OSError as error:
-            if error.errno != errno.ESTALE:
+            if error.errno not in (errno.ESTALE, errno.ENAMETOOLONG):  # a name is checked before its ancestors
                 raise
             return [], None
         self._remember(above, place)

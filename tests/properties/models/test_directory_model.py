@@ -76,6 +76,13 @@ def test_stack_matches_plain_directory_under_random_steps(
     assert tally.total >= steps
 
 
+@pytest.mark.parametrize("name", ["posix behind client and server", "afr of two behind clients and servers"])
+def test_missing_directory_is_reported_before_a_name_that_is_too_long(name: str, tmp_path: Path) -> None:
+    path = b"d/" + b"n" * 256
+    steps = [("mkdir", b"d", 0o755), ("stat", path), ("rmdir", b"d"), ("stat", path), ("makedirs", path + b"/e")]
+    assert compare_stack(STACKS[name], tmp_path, "asyncio", 0, 0, replay=steps).total >= len(steps)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("fops", [20, 40, 80, 160])
 @pytest.mark.parametrize("copy", range(3))
