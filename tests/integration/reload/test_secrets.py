@@ -142,7 +142,7 @@ async def test_attached_client_makes_owner_reread_secrets(stack, tmp_path):
     (spec := tmp_path / "vault.vol").write_text(text)
     with service("keep", spec, cwd=tmp_path):
         async with volgraph.open(spec, reloadable=True) as vol:
-            assert f"reread {secret}" in (await Reloader(vol.graph).reload())["lines"]
+            assert f"reread {secret}" in (await Reloader(vol.graph, "keep").reload())["lines"]
             secret.write_bytes(new_key_file())
             await assert_refused(vol, spec, errno.EINVAL)
             await assert_works(vol, "/file")
