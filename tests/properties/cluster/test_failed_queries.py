@@ -15,6 +15,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import soak_except
 from tests.support.cluster.failed_queries import (
     Bricks,
     Ejectable,
@@ -386,19 +387,19 @@ async def sweep_until_healthy(bricks, monkeypatch, only=None):
     assert_only("healthy", {fault: None if answer == "fails" else answer for fault, answer in answers.items()})
 
 
-@cases((stale, mirror_of_two, mirror_of_three, strict_mirror), (lost_file, pool), (unsent, follower))
+@cases((stale, mirror_of_two, strict_mirror), (lost_file, pool), (unsent, follower))
 async def test_until_healthy_succeeds_only_on_healthy_volume(state, stack, monkeypatch):
     await sweep_until_healthy(await prepared(state, stack), monkeypatch)
 
 
-@pytest.mark.parametrize("brick", "abc")
+@pytest.mark.parametrize("brick", soak_except("abc", ci="a"))
 async def test_until_healthy_succeeds_only_on_healthy_nested_mirror(brick, monkeypatch):
     await sweep_until_healthy(await prepared(stale, nested_mirror), monkeypatch, brick)
 
 
 @pytest.mark.soak
-@cases((stale, *OVER_POOLS))
-async def test_until_healthy_succeeds_only_on_healthy_mirror_over_pool(state, stack, monkeypatch):
+@cases((stale, mirror_of_three, *OVER_POOLS))
+async def test_until_healthy_succeeds_only_on_healthy_larger_mirror(state, stack, monkeypatch):
     await sweep_until_healthy(await prepared(state, stack), monkeypatch)
 
 

@@ -1,6 +1,6 @@
 """Every order of the built-in translators behaves like a plain directory, or is reported as misplaced.
 
-CI runs all pairs and the triples that have failed before. `make soak` runs all triples.
+CI runs the triples that have failed before, and each pair alone or within one of them. `make soak` runs all.
 """
 
 import itertools
@@ -26,6 +26,8 @@ CI_TRIPLES = [
     "afr/server/shard",
     "shard/distribute/afr",
 ]
+WITHIN_CI_TRIPLES = {"afr/unify", "afr/server", "afr/cipher", "distribute/afr"}
+CI_PAIRS = [pair for pair in PAIRS if pair not in WITHIN_CI_TRIPLES]
 
 MISPLACED_BELOW = {
     "afr": {"distribute", "shard", "trash", "follow"},
@@ -37,7 +39,7 @@ MISPLACED_BELOW = {
 """The expected reports, so that a declaration cannot exempt further stacks unnoticed."""
 
 
-@pytest.mark.parametrize("order", [*PAIRS, *soak_except(TRIPLES, ci=CI_TRIPLES)])
+@pytest.mark.parametrize("order", soak_except(PAIRS + TRIPLES, ci=CI_PAIRS + CI_TRIPLES))
 async def test_translator_stack_works_or_is_reported_as_misplaced(order, tmp_path):
     stack = Stack(order, tmp_path)
     pairs = itertools.combinations(stack.kinds, 2)

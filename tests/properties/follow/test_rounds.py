@@ -311,7 +311,7 @@ async def play_history(site, processes):
         await assert_converges(site, volume)
 
 
-@pytest.mark.parametrize(("kind", "encrypted"), TARGETS)
+@pytest.mark.parametrize(("kind", "encrypted"), soak_except(TARGETS, ci=[("bucket", False), ("volume", True)]))
 @settings(max_examples=settings().max_examples // 10)
 @given(st.lists(rounds_of_a_process, min_size=2, max_size=4))
 def test_every_listed_state_restores_exactly(key_file, kind, encrypted, processes):
