@@ -150,6 +150,7 @@ class TlsConnection:
     def finish(self) -> None:
         if self._below is None or self._closed:
             return
+        self._closed = True  # later sends are dropped, as on a plain connection
         with suppress(ssl.SSLError):  # the peer's close_notify has not arrived, and may never
             self._tls.unwrap()
         self._flush()

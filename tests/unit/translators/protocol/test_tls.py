@@ -1,5 +1,6 @@
 """TLS: which peers are admitted or refused, and the diagnosis of failures."""
 
+import errno
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -13,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.waiting import until
-from volgraph.graph import Graph, State
+from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State
 from volgraph.graph.status import Code
 from volgraph.opening import fetched
 from volgraph.translators import Client, Memory, Server
@@ -178,3 +179,21 @@ def test_password_without_tls_causes_warning() -> None:
     assert not Client("far", remote_host="nas", remote_subvolume="b").warnings()
     assert not attrs.evolve(far, remote_host="127.0.0.1").warnings()
     assert not any("password" in warning for warning in attrs.evolve(far, ssl_enabled=True).warnings())
+
+
+async def test_server_stops_cleanly_while_a_client_waits_for_a_lock(authority: Authority) -> None:
+    """The request fails after its session has shut TLS down, so the reply must be dropped."""
+
+    def lock(node, owner):
+        return node.inodelk(Call(lk_owner=owner), "domain", ROOT_LOC, LockCommand.WAIT, Flock(LockType.WRITE))
+
+    async with serving(authority.options("server")) as server:
+        await lock(server.child, b"holder")
+        async with Graph(far := client(server, authority.options("client"))) as graph:
+            assert await graph.up(10)
+            waiting = graph.tasks.start(lock(far, b"waiter"))
+            await anyio.wait_all_tasks_blocked()
+            await far.lookup(Call(), ROOT_LOC)
+            server.stop_serving()
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
+                await waiting
