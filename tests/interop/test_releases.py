@@ -323,10 +323,16 @@ POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")
 def each_layout(layouts, *, both_formats):
     """Parametrize by release, layout and metadata format.
 
-    CI runs each layout with xattrs, and those in `both_formats` with a sidecar too.
+    CI runs each layout with xattrs, and those in `both_formats` with a sidecar too. Between a layout's first and last
+    release, it runs only the latter layouts, with xattrs.
     """
+
+    def is_in_ci(name, version, metadata):
+        first, last = layouts[name].versions[0], layouts[name].versions[-1]
+        return (any if version in (first, last) else all)((metadata == "xattr", name in both_formats))
+
     cases = [
-        (pytest.param if metadata == "xattr" or name in both_formats else soak)(
+        (pytest.param if is_in_ci(name, version, metadata) else soak)(
             version, layout, metadata, id=f"{version}-{name}-{metadata}"
         )
         for name, layout in layouts.items()
@@ -830,7 +836,15 @@ def served_mirror(directory, *servers, mirror=None):
     ("version", "old"),
     soak_except(
         product(COMMITS, ["a", "b", "a b", "client", "a client"]),
-        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), *product([SECOND, THIRD, FOURTH], ["a b", "client"])],
+        ci=[
+            (FIRST, "a"),
+            (FIRST, "b"),
+            (FIRST, "client"),
+            (SECOND, "a b"),
+            (THIRD, "client"),
+            (FOURTH, "a b"),
+            (FOURTH, "client"),
+        ],
     ),
 )
 def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, run):

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from tests.proofs import plugin_bugs
-from tests.support.cases import soak
+from tests.support.cases import soak, soak_except
 from tests.support.kit.plugins import CORRECT, Cache, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Translator, fail, testing
@@ -30,7 +30,7 @@ def failure(*args, **kwargs):
 
 
 @pytest.mark.parametrize(("examples", "seed"), [(1, 0), *(soak(4, seed) for seed in range(4))])
-@pytest.mark.parametrize("cls", CORRECT)
+@pytest.mark.parametrize("cls", soak_except(CORRECT, ci=[Compressor, Store, NoCase, Stripe]))
 def test_correct_plugin_passes_translator_check(cls, examples, seed, tmp_path):
     stats = check_translator(**arguments(cls, tmp_path), examples=examples, seed=seed)
 
