@@ -184,8 +184,8 @@ def test_password_without_tls_causes_warning() -> None:
 async def test_server_stops_cleanly_while_a_client_waits_for_a_lock(authority: Authority) -> None:
     """The request fails after its session has shut TLS down, so the reply must be dropped."""
 
-    def lock(node, owner):
-        return node.inodelk(Call(lk_owner=owner), "domain", ROOT_LOC, LockCommand.WAIT, Flock(LockType.WRITE))
+    async def lock(node, owner):
+        await node.inodelk(Call(lk_owner=owner), "domain", ROOT_LOC, LockCommand.WAIT, Flock(LockType.WRITE))
 
     async with serving(authority.options("server")) as server:
         await lock(server.child, b"holder")
