@@ -109,10 +109,13 @@ def test_incremental_tar_archives_exactly_the_changed_files(mounts, client, tmp_
 
 
 @pytest.mark.parametrize("client", [0, 1])
-def test_ctime_after_write_survives_close(mounts, client):
+@pytest.mark.parametrize("revalidated", [False, True])
+def test_ctime_after_write_survives_close(mounts, client, revalidated):
     """git stores it in its index."""
-    path = mounts[client].path / f"checked-out{client}"
+    path = mounts[client].path / f"checked-out{client}{revalidated}"
     with open(path, "wb", buffering=0) as file:
+        if revalidated:
+            uncached_ctime(path)
         file.write(b"data")
         recorded = os.fstat(file.fileno()).st_ctime_ns
         advance_file_clock()

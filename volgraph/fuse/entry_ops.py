@@ -369,7 +369,7 @@ class Attributes:
     async def _with_final_ctime(self, caller: Caller, node: Node, file: OpenFile | None) -> bytes:
         """Ask by gfid unless the request names a file. Any other fd may be released during the post-op."""
         top, call = self.session.top, caller.full.with_xdata({FINAL_CTIME_KEY: 1})
-        node.newly_opened = False
+        node.newly_opened &= not node.written  # the kernel may ask by itself before the first write
         try:
             iatt = (await (top.stat(call, node.loc) if file is None else top.fstat(call, file.fd))).iatt
         except OSError as error:

@@ -90,7 +90,7 @@ class Node:
     ctime_is_provisional: bool = False
     """True if the kernel may have a ctime from before a mirror's delayed post-op, which will advance it."""
     newly_opened: bool = False
-    """True from an open until a stat has asked for the final ctime."""
+    """True from an open until a stat has asked for the final ctime of a write."""
 
     _volume_ctime_ns: int | None = None
     _reported_ctime_ns: int = 0
