@@ -46,7 +46,7 @@ class Site:
             self.network.cut("x", host)
         await anyio.sleep(0.1)
 
-    async def mend(self, after=0):
+    async def reconnect(self, after=0):
         await anyio.sleep(after)
         self.network.mend()
         await anyio.sleep(5)
@@ -54,7 +54,7 @@ class Site:
     async def during_outage(self, call, hosts=None):
         await self.stop(hosts)
         async with anyio.create_task_group() as group:
-            group.start_soon(self.mend, OUTAGE)
+            group.start_soon(self.reconnect, OUTAGE)
             return await briefly(call, OUTAGE + 5)
 
     async def interrupted(self, call, packets):
@@ -63,7 +63,7 @@ class Site:
         async def outage():
             await self.network.wait_for_packets(packets, 0.1)
             await self.stop()
-            await self.mend(1)
+            await self.reconnect(1)
 
         async with anyio.create_task_group() as group:
             group.start_soon(outage)
@@ -143,7 +143,7 @@ async def test_calls_share_one_deadline_and_log_once_per_outage(rules, caplog):
                 await volume.makedirs("/a/b/c")
             assert volgraph.nothing_changed(raised.value)
         assert anyio.current_time() - began == pytest.approx(SECONDS, abs=0.1)
-        await site.mend()
+        await site.reconnect()
         assert len([each for each in caplog.records if each.module == "quorum_wait"]) == 2
         await site.during_outage(volume.mkdir("/a"))
 
@@ -187,7 +187,7 @@ async def test_silent_servers_are_waited_for(rules):
         for host in "ab":
             site.network.partition("x", host)
         async with anyio.create_task_group() as group:
-            group.start_soon(site.mend, 25)
+            group.start_soon(site.reconnect, 25)
             assert await volume.read_bytes("/f") == b"data"
 
 
@@ -205,7 +205,7 @@ async def test_cancelled_calls_are_never_sent(tmp_path):
                 with anyio.move_on_after(1) as limit:
                     await call
                 assert limit.cancelled_caught
-            await site.mend()
+            await site.reconnect()
         assert await volume.read_bytes("/f") == b"old"
 
 
@@ -291,7 +291,7 @@ async def test_reload_switches_the_option_and_does_not_wait_for_calls():
             group.start_soon(volume.mkdir, "/d")
             await anyio.sleep(1)
             assert await errno_of(volume.reconfigure(mirror(WAIT, "read-hash-mode 0"))) == errno.ENOTCONN  # not EBUSY
-            await site.mend(1)
+            await site.reconnect(1)
         assert await volume.isdir("/d")
         await volume.reconfigure(mirror())
         await site.stop()
