@@ -17,22 +17,17 @@ In reading order:
     class_checks, reply_checks  diagnostics for plugin authors
     profile, meter              calls and latency of each node; the wrappers that count them
     render, redaction           diagrams; hiding secrets
+    host                        errnos, flags and other names that differ between operating systems
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     compat, in_full             released names and import paths
     _attrs                      attrs classes that are cheap to import
 """
 
 # ruff: noqa: E402
-import errno
 import os
-import sys
 
 # In a checkout this package is reached through a link. A debugger must see the real paths, or no breakpoint stops.
 __path__[:] = map(os.path.realpath, __path__)
-
-# Everything that opens a volume imports this package first. Its modules need Linux's errnos and system calls.
-if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):
-    raise OSError(errno.ENOSYS, "volgraph requires Linux")
 
 from .compat import Coming, Done, in_doubt, is_in_doubt
 from .errors import ProtocolError, fail, is_outcome_unknown, outcome_unknown

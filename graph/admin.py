@@ -28,7 +28,6 @@ The other protocols are for special nodes:
 from __future__ import annotations
 
 import errno
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
@@ -37,6 +36,7 @@ from typing import ClassVar, TypeAlias, TypeVar
 from ._attrs import define, field, frozen
 from .following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
+from .host import strerror
 from .runtime.futures import ReadyReply
 from .status import Problem, Remedy
 from .translator import State, Translator, implementation_of
@@ -692,7 +692,7 @@ class LocalDisk(ABC):
 
     def open_read_only(self) -> AbstractAsyncContextManager[Translator]:
         """Open a separate node that reads the disk, to rescue its files. This node stays down meanwhile."""
-        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), self.directory)
+        raise OSError(errno.EOPNOTSUPP, strerror(errno.EOPNOTSUPP), self.directory)
 
 
 class DiskBusy(OSError):

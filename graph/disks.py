@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
 from collections.abc import Iterable
 
 from .admin import LocalDisk
 from .graph import children_first
 from .helpers import INTERNAL_PID
+from .host import fsencode
 from .logs import best_effort, get_logger, ignoring
 from .replies import Xattrs
 from .translator import State, Translator, implementation_of
@@ -51,6 +51,6 @@ async def locations_below(node: Translator) -> Xattrs:
 
 async def directories_on(host: str, node: Translator) -> list[bytes]:
     """Return the directories of the bricks below a node that are on this host."""
-    pattern = re.compile(rb"<POSIX\((/.*?)\):%b:" % re.escape(os.fsencode(host)), re.DOTALL)
+    pattern = re.compile(rb"<POSIX\((/.*?)\):%b:" % re.escape(fsencode(host)), re.DOTALL)
     locations = (await locations_below(node)).values[LOCATIONS_KEY].split(b"\0")
     return [match[1] for each in locations if (match := pattern.match(each[:PATHINFO_BYTES_MAX]))]

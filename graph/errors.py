@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Mapping
 from io import UnsupportedOperation
+
+from . import host
 
 
 class ProtocolError(Exception):
@@ -15,8 +16,8 @@ class ProtocolError(Exception):
 def fail(code: int, subject: object = None) -> OSError:
     """Return the OSError for an errno: `raise fail(errno.ENOENT, name)`."""
     if subject is None:
-        return OSError(code, os.strerror(code))
-    return OSError(code, os.strerror(code), subject)
+        return OSError(code, host.strerror(code))
+    return OSError(code, host.strerror(code), subject)
 
 
 ERRNO_OF_CLASS: Mapping[type[BaseException], int] = {
@@ -41,7 +42,7 @@ ERRNO_OF_CLASS: Mapping[type[BaseException], int] = {
 ABSENT = (errno.ENOENT, errno.ESTALE)
 """The errors by which a query reports that an object is not there. After any other error, that is unknown."""
 
-DAMAGED = frozenset((errno.EUCLEAN, errno.EBADMSG))
+DAMAGED = frozenset((host.EUCLEAN, errno.EBADMSG))
 """The errors by which a file system reports a corrupt object.
 
 The object cannot be read, replaced or removed until the file system is repaired. It is neither missing nor good.
@@ -69,7 +70,7 @@ def with_errno(error: OSError) -> OSError:
     if error.errno is None:
         text = str(error)
         error.errno = errno_of(error)
-        error.strerror = text or os.strerror(error.errno)
+        error.strerror = text or host.strerror(error.errno)
     return error
 
 
@@ -80,7 +81,7 @@ class ReplicasDiffer(OSError):
     """
 
     def __init__(self, subject: str, why: str = "the copies differ") -> None:
-        super().__init__(errno.EIO, os.strerror(errno.EIO), subject)
+        super().__init__(errno.EIO, host.strerror(errno.EIO), subject)
         self.subject, self.why = subject, why
 
     def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 import stat
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
 from typing import Self, TypeAlias
 
+from . import host
 from ._attrs import define, field, frozen
 from .types import Gfid, Iatt
 
@@ -27,13 +27,13 @@ class NamedPath(bytes):
     __hash__ = bytes.__hash__
 
     def __eq__(self, other: object) -> bool:
-        return bytes.__eq__(self, os.fsencode(other) if isinstance(other, str) else other)
+        return bytes.__eq__(self, host.fsencode(other) if isinstance(other, str) else other)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
 
     def __str__(self) -> str:
-        return os.fsdecode(self)
+        return host.fsdecode(self)
 
 
 @define

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 import posixpath
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
@@ -116,7 +115,7 @@ class Directory:
 
     def path_of(self, name: bytes) -> bytes:
         """Return the path of an entry."""
-        return os.path.join(self.path, name)
+        return posixpath.join(self.path, name)
 
 
 class TreeWalker:
@@ -253,7 +252,7 @@ async def visit_tree(
             entries = await entries_below(replica, directory, tolerated, left)
             left -= len(entries) + ENTRIES_PER_REQUEST
             for name, iatt in entries.items():
-                path = os.path.join(above, name)
+                path = posixpath.join(above, name)
                 if not visit(path, iatt):
                     return
                 if iatt.is_dir:

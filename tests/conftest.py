@@ -94,8 +94,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _skip_disk_syncs() -> Iterator[None]:
     """Replace each sync with a check of the descriptor. Tests of durability replace the whole `Disk`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Disk, "fsync", staticmethod(os.fstat))
-        patch.setattr(Disk, "fdatasync", staticmethod(os.fstat))
+        patch.setattr(Disk, "fsync", staticmethod(os.fstat), raising=False)
+        patch.setattr(Disk, "fdatasync", staticmethod(os.fstat), raising=False)
         patch.setattr(Disk, "syncfs", lambda _, fd: os.fstat(fd))
         yield
 
@@ -105,7 +105,7 @@ def _restore_ignored_signals() -> None:
     """Under `nohup` or in a background job these signals are ignored, and child processes would inherit that."""
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler is reset by exec
 
 

@@ -73,10 +73,6 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser)
     name = COMMAND_ALIASES.get(argv[0], argv[0]) if argv else ""
     if name in COMMANDS:
-        try:
-            import_module("volgraph.graph")
-        except OSError as error:  # not on Linux
-            parser.exit(1, f"{error.strerror}\n")
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
         parser.error(f"unknown command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES, '--version'))}")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import errno
-import os
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -21,7 +20,7 @@ from weakref import WeakSet
 
 import anyio
 
-from volgraph.graph import Graph, ReplyFuture, Translator
+from volgraph.graph import Graph, ReplyFuture, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.logs import get_logger
@@ -225,7 +224,7 @@ def _in_forked_child() -> None:
 
 
 _inherited: list[Keeper] = []
-os.register_at_fork(after_in_child=_in_forked_child)
+host.register_at_fork(after_in_child=_in_forked_child)
 
 
 # --- entry points -----------------------------------------------------------------------------------------------------

@@ -9,6 +9,8 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any, NoReturn, ParamSpec, TypeAlias, TypeVar
 
+from volgraph.graph import host
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -95,6 +97,6 @@ def with_detail(error: OSError, detail: str) -> OSError:
 
 def detail_of(error: OSError) -> str | None:
     """Return what `with_detail` has added to the system's text, or None if the error has a text of its own."""
-    if error.errno is not None and error.strerror == os.strerror(error.errno):
+    if error.errno is not None and error.strerror == host.strerror(error.errno):
         return ""
     return getattr(error, "detail", None)

@@ -36,6 +36,7 @@ from volgraph.graph import (
     State,
     Translator,
     fail,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
@@ -614,7 +615,7 @@ async def _refuse_missing(samples: Sequence[_Sample]) -> None:
     reachable = await _reachable(samples, lambda each: each.new_volume)
     for sample in samples:
         if sample not in reachable:
-            fact = f"the new spec does not reach the files of '{sample.part}', such as {os.fsdecode(sample.path)}"
+            fact = f"the new spec does not reach the files of '{sample.part}', such as {host.fsdecode(sample.path)}"
             drain = Remedy("to remove or replace a working disk of a pool, drain it first, with the old spec")
             raise refusal(errno.EINVAL, fact, CHECK_SPEC, drain, ANYWAY)
 

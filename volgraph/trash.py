@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import heapq
 import os
-import pwd
+import posixpath
 import shlex
 import stat as mode_bits
 from collections import defaultdict
@@ -20,7 +20,7 @@ from typing import TypeAlias
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail, host
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
@@ -140,7 +140,7 @@ async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) ->
 
 
 def _normal(path: StrPath) -> str:
-    return os.path.normpath("/" + os.fsdecode(path).lstrip("/"))
+    return posixpath.normpath("/" + host.fsdecode(path).lstrip("/"))
 
 
 def _seconds(time: Time) -> float:
@@ -216,7 +216,7 @@ class _Scan:
 
     async def add_batch(self, batch: _Batch, iatt: Iatt) -> None:
         """Descend to `top` and walk the tree there."""
-        descent = os.fsencode(self.top.rstrip("/")).split(b"/")[1:]
+        descent = host.fsencode(self.top.rstrip("/")).split(b"/")[1:]
         todo = [("", Loc(iatt.gfid, batch.home, batch.name.encode()), iatt)]
         while todo:
             path, loc, iatt = todo.pop()
@@ -238,7 +238,7 @@ class _Scan:
                 at_path(caller.explained(error), caller.named(batch.location + path))
                 raise
             for name, each in reversed(below):
-                todo.append((f"{path}/{os.fsdecode(name)}", Loc(each.gfid, iatt.gfid, name), each))
+                todo.append((f"{path}/{host.fsdecode(name)}", Loc(each.gfid, iatt.gfid, name), each))
 
     async def _read(self, batch: _Batch, path: str, loc: Loc, iatt: Iatt) -> _Entry | None:
         """Return the entry at a path in a batch, or None for a directory that is no item."""
@@ -261,7 +261,7 @@ class _Scan:
         is_trusted = is_trusted or is_sealed(record, batch.user, path, xattrs)
         if record.kind is RecordKind.COPY:
             if is_trusted:
-                self.copies[os.path.basename(path)] = record.gfid
+                self.copies[posixpath.basename(path)] = record.gfid
             return None
         time, is_link = max(record.time_ns / 1e9 or time, batch.start), record.kind is RecordKind.LINK
         mtime = record.mtime_ns / 1e9 if is_link else time
@@ -346,9 +346,8 @@ async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
 
 def _credentials(own: Call, uid: int, gid: int) -> Call:
     """Return a call as a user with their present groups, or with only `gid` if this machine does not know the user."""
-    try:
-        account = pwd.getpwuid(uid)
-    except KeyError:
+    account = host.account(uid)
+    if account is None:
         return attrs.evolve(own, uid=uid, gid=gid, groups=())
     groups = tuple(os.getgrouplist(account.pw_name, account.pw_gid))
     return attrs.evolve(own, uid=uid, gid=account.pw_gid, groups=groups)
@@ -356,7 +355,7 @@ def _credentials(own: Call, uid: int, gid: int) -> Call:
 
 async def _directory_name(volume: VolumeFiles) -> str:
     try:
-        return os.fsdecode(await volume.getxattr("/", DIRECTORY_KEY))
+        return host.fsdecode(await volume.getxattr("/", DIRECTORY_KEY))
     except OSError as error:
         if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
             raise
@@ -577,7 +576,10 @@ class _Restorer:
             if not await self.volume.isdir(self.to):
                 await self.volume.makedirs(self.to, 0o700)
                 self._is_base_new = True
-            self._base, self._base_gfid = os.path.dirname(self.scan.top), (await self.volume._find(self.to, True)).gfid
+            self._base, self._base_gfid = (
+                posixpath.dirname(self.scan.top),
+                (await self.volume._find(self.to, True)).gfid,
+            )
 
     def _explained(self, error: OSError, entry: _Entry) -> OSError:
         if isinstance(error, PermissionError) and (uid := entry.batch.call.uid) != self._own.uid:
@@ -595,7 +597,7 @@ class _Restorer:
         self._losses.append(OSError(errno.ENOENT, message, self.volume._caller.named(path)))
 
     def _destination(self, path: str) -> str:
-        return os.path.normpath(os.path.join(self.to or "/", os.path.relpath(path, self._base)))
+        return posixpath.normpath(posixpath.join(self.to or "/", posixpath.relpath(path, self._base)))
 
     def _actor(self, entry: _Entry, path: str) -> Call:
         """Return who creates `path` for an entry: its user, unless the caller chose the name or alone can reach it."""
@@ -627,8 +629,8 @@ class _Restorer:
         if gfid is None:
             self._add_loss("The file that this hard link named no longer exists", item.path)
             return False
-        parent, name = os.path.split(item.path)
-        place = Loc(parent=await self._directory(entry, parent), name=os.fsencode(name))
+        parent, name = posixpath.split(item.path)
+        place = Loc(parent=await self._directory(entry, parent), name=host.fsencode(name))
         if (present := await self._lookup(call, place)) is not None:
             if present.gfid == gfid or self._yields_to(entry, present):
                 return False
@@ -679,7 +681,7 @@ class _Restorer:
         for each in prefixes(path)[len(prefixes(self._base)) :]:
             call = self._actor(entry, each)
             if (call.uid, each) not in self._reached:
-                loc = Loc(parent=gfid, name=os.fsencode(os.path.basename(each)))
+                loc = Loc(parent=gfid, name=host.fsencode(posixpath.basename(each)))
                 found = await self._lookup(call, loc) or await self._make_directory(call, loc, each)
                 if not found.is_dir:
                     raise fail(errno.ENOTDIR)

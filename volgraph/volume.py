@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, AnyStr
 
 import attrs
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, host
 from volgraph.graph.runtime.futures import running_loop
 
 from . import copy as copying
@@ -105,7 +105,7 @@ class Volume(VolumeFiles):
         Raise EINVAL for a copy onto or into itself, or into a brick of the volume.
         """
         copy = copying.Copy(copying.LocalTree(), copying.VolumeTree(self), choose, progress, on_error)
-        return await copy.run(os.fsdecode(source), os.fsdecode(path))
+        return await copy.run(host.fsdecode(source), host.fsdecode(path))
 
     async def copy_out(
         self,
@@ -121,7 +121,7 @@ class Volume(VolumeFiles):
         The options and errors are those of `copy_in`. No local symlink below `target` is followed.
         """
         copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(), choose, progress, on_error)
-        return await copy.run(os.fsdecode(path), os.fsdecode(target))
+        return await copy.run(host.fsdecode(path), host.fsdecode(target))
 
     @asynccontextmanager
     async def mounted(
@@ -144,7 +144,7 @@ class Volume(VolumeFiles):
             raise OSError(errno.EOPNOTSUPP, "a volume can be mounted on asyncio only, and not on trio")
         from .fuse.mount import mounted
 
-        place, spec = os.fsdecode(directory), self._caller.label or self.graph.top.name
+        place, spec = host.fsdecode(directory), self._caller.label or self.graph.top.name
         flags = ["nocto"] if nocto else []
         async with mounted(
             self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other, flags=flags
@@ -225,7 +225,7 @@ class Volume(VolumeFiles):
         `source` names the `features/follow` node, if there are several. Raise EINVAL if there is none, and ENOENT if
         the copy has nothing for `path`.
         """
-        return await self.admin.restore_points(os.fsdecode(path), source)
+        return await self.admin.restore_points(host.fsdecode(path), source)
 
     async def restore_offsite(
         self,
@@ -250,13 +250,13 @@ class Volume(VolumeFiles):
           restored, that also needs `anyway`.
         """
         return await self.admin.restore(
-            os.fsdecode(path),
+            host.fsdecode(path),
             source=source,
             overwrite=overwrite,
             take_over=take_over,
             anyway=anyway,
             as_of=as_of if isinstance(as_of, int | float | None) else as_of.timestamp(),
-            to=None if to is None else os.fsdecode(to),
+            to=None if to is None else host.fsdecode(to),
             progress=progress,
         )
 
@@ -264,7 +264,7 @@ class Volume(VolumeFiles):
         self, path: StrPath = "/", *, source: str = "", progress: RestoreProgress | None = None
     ) -> RestoreReport:
         """Download and verify every version at or below `path`, and write nothing. Test the report's `is_whole`."""
-        return await self.admin.restore(os.fsdecode(path), source=source, check=True, progress=progress)
+        return await self.admin.restore(host.fsdecode(path), source=source, check=True, progress=progress)
 
     # --- reloads ---------------------------------------------------------------------------------------------------
 
@@ -342,7 +342,7 @@ class Volume(VolumeFiles):
             raise OSError(errno.EINVAL, f"rate={rate}: use a number of bytes above 0")
         async with self.graph.stable():
             return await self.admin.heal(
-                os.fsdecode(path),
+                host.fsdecode(path),
                 verify=verify or full,
                 resolve=resolve,
                 accept=accept,
@@ -358,7 +358,7 @@ class Volume(VolumeFiles):
         Nothing is changed. Raise ENOENT if no replica has the path.
         """
         async with self.graph.stable():
-            return await self.admin.pending(os.fsdecode(path))
+            return await self.admin.pending(host.fsdecode(path))
 
     async def probe(self) -> NodeStatus:
         """Measure the latency and space of every online brick, then return `status()`.

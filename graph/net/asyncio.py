@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
-import os
 import re
 import socket
 import sys
@@ -17,6 +16,7 @@ from typing import Any, cast
 import anyio
 
 from ..errors import fail
+from ..host import strerror
 from ..runtime.futures import running_loop
 from ..types import Buffer
 from .base import (
@@ -130,7 +130,7 @@ class Sockets:
         except OSError as error:
             if (code := _errno_of(error)) is None:
                 raise
-            raise OSError(code, os.strerror(code)) from error
+            raise OSError(code, strerror(code)) from error
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
         if is_path(host):

@@ -7,14 +7,13 @@ frame be answered within the call that delivered it.
 from __future__ import annotations
 
 import errno
-import pwd
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from struct import Struct
 from typing import Protocol, runtime_checkable
 
 from .._attrs import frozen
+from ..host import account
 from ..logs import get_logger, ignoring
 from ..types import Buffer
 
@@ -52,7 +51,7 @@ def peer_of(connection: HasOptions) -> Peer | None:
 
     A user with more than 256 groups gets only the primary group, which errs towards fewer permissions.
     """
-    if connection.family != socket.AF_UNIX:
+    if connection.family != getattr(socket, "AF_UNIX", None):
         return None
     pid, uid, gid = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
     groups = b""
@@ -64,9 +63,8 @@ def peer_of(connection: HasOptions) -> Peer | None:
 
 def name_of_user(uid: int) -> str:
     """Return a user's name, or the uid as text if there is none."""
-    with suppress(KeyError):
-        return pwd.getpwuid(uid).pw_name
-    return str(uid)
+    found = account(uid)
+    return found.pw_name if found else str(uid)
 
 
 # --- interfaces -------------------------------------------------------------------------------------------------------

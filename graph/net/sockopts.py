@@ -11,6 +11,7 @@ import socket
 import struct
 from typing import Any, Protocol
 
+from ..host import register_at_fork
 from ..logs import best_effort, get_logger
 
 log = get_logger("network")
@@ -73,7 +74,8 @@ def drop_on_fork(fd: int) -> None:
     A child that kept it would hold the connection open after its parent exits. The server would keep a dead client's
     locks, and clients would wait for a dead server.
     """
-    _ours[fd] = os.fstat(fd).st_ino
+    if hasattr(os, "fork"):  # on Windows, a socket is not a descriptor
+        _ours[fd] = os.fstat(fd).st_ino
 
 
 def unregister_socket(fd: int) -> None:
@@ -99,7 +101,7 @@ def _in_forked_child() -> None:
     _ours.clear()
 
 
-os.register_at_fork(after_in_child=_in_forked_child)
+register_at_fork(after_in_child=_in_forked_child)
 
 
 # --- unix sockets -----------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 import anyio
 
+from .. import host
 from .._attrs import define, field
 from ..net.asyncio import Sockets
 from ..net.base import Network
@@ -32,7 +33,7 @@ from .syscalls import Disk
 R = TypeVar("R")
 
 THREADS = 4
-FAULT_SIGNALS = frozenset((signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT, signal.SIGTRAP))
+FAULT_SIGNALS = frozenset(host.signals("SEGV", "BUS", "FPE", "ILL", "ABRT", "TRAP"))
 """Signals that report a fault in the thread itself. They are never blocked."""
 
 Work = tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]
@@ -93,7 +94,8 @@ class Pool:
 
     def _work(self) -> None:
         assert self._wake is not None
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
+        if hasattr(signal, "pthread_sigmask"):
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
         for future, call, args in iter(self._todo.get, None):
             try:
                 self._finished.append((future, call(*args), None))

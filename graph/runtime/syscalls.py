@@ -6,7 +6,6 @@ Tests replace `Disk` with an object that records calls or injects failures.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 import struct
@@ -14,6 +13,11 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar
+
+from ..host import IS_LINUX
+
+if IS_LINUX:
+    import fcntl
 
 if TYPE_CHECKING:
     import ctypes
@@ -111,39 +115,42 @@ def _rewound(fd: int) -> int:
 class Disk:
     """The system calls of a brick. Most are plain attributes, so they cost only one lookup more than `os`."""
 
-    open = staticmethod(os.open)
-    close = staticmethod(os.close)
-    dup = staticmethod(os.dup)
-    pread = staticmethod(os.pread)
-    preadv = staticmethod(os.preadv)
-    pwrite = staticmethod(os.pwrite)
-    fsync = staticmethod(os.fsync)
-    fdatasync = staticmethod(os.fdatasync)
-    ftruncate = staticmethod(os.ftruncate)
-    truncate = staticmethod(os.truncate)
-    copy_file_range: ClassVar[staticmethod[..., int]] = staticmethod(getattr(os, "copy_file_range", copy_file_range))
-    lseek = staticmethod(os.lseek)
-    stat = staticmethod(os.stat)
-    fstat = staticmethod(os.fstat)
-    fstatvfs = staticmethod(os.fstatvfs)
-    mkdir = staticmethod(os.mkdir)
-    mknod = staticmethod(os.mknod)
-    rmdir = staticmethod(os.rmdir)
-    unlink = staticmethod(os.unlink)
-    rename = staticmethod(os.rename)
-    link = staticmethod(os.link)
-    symlink = staticmethod(os.symlink)
-    readlink = staticmethod(os.readlink)
-    chmod = staticmethod(os.chmod)
-    fchmod = staticmethod(os.fchmod)
-    chown = staticmethod(os.chown)
-    fchown = staticmethod(os.fchown)
-    utime = staticmethod(os.utime)
-    getxattr = staticmethod(os.getxattr)
-    setxattr = staticmethod(os.setxattr)
-    listxattr = staticmethod(os.listxattr)
-    removexattr = staticmethod(os.removexattr)
-    flock = staticmethod(fcntl.flock)
+    if IS_LINUX:
+        open = staticmethod(os.open)
+        close = staticmethod(os.close)
+        dup = staticmethod(os.dup)
+        pread = staticmethod(os.pread)
+        preadv = staticmethod(os.preadv)
+        pwrite = staticmethod(os.pwrite)
+        fsync = staticmethod(os.fsync)
+        fdatasync = staticmethod(os.fdatasync)
+        ftruncate = staticmethod(os.ftruncate)
+        truncate = staticmethod(os.truncate)
+        copy_file_range: ClassVar[staticmethod[..., int]] = staticmethod(
+            getattr(os, "copy_file_range", copy_file_range)
+        )
+        lseek = staticmethod(os.lseek)
+        stat = staticmethod(os.stat)
+        fstat = staticmethod(os.fstat)
+        fstatvfs = staticmethod(os.fstatvfs)
+        mkdir = staticmethod(os.mkdir)
+        mknod = staticmethod(os.mknod)
+        rmdir = staticmethod(os.rmdir)
+        unlink = staticmethod(os.unlink)
+        rename = staticmethod(os.rename)
+        link = staticmethod(os.link)
+        symlink = staticmethod(os.symlink)
+        readlink = staticmethod(os.readlink)
+        chmod = staticmethod(os.chmod)
+        fchmod = staticmethod(os.fchmod)
+        chown = staticmethod(os.chown)
+        fchown = staticmethod(os.fchown)
+        utime = staticmethod(os.utime)
+        getxattr = staticmethod(os.getxattr)
+        setxattr = staticmethod(os.setxattr)
+        listxattr = staticmethod(os.listxattr)
+        removexattr = staticmethod(os.removexattr)
+        flock = staticmethod(fcntl.flock)
 
     def listdir(self, fd: int) -> list[str]:
         """Return the names in an open directory."""

@@ -7,7 +7,6 @@ code reads the result. The input may come from a peer, so commands are quoted an
 from __future__ import annotations
 
 import math
-import os
 import shlex
 import string
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,6 +15,7 @@ from time import localtime, strftime, time
 
 from volgraph.volspec.errors import printable
 
+from .. import host
 from .._attrs import frozen
 from ..following import Lag
 from ..redaction import redacted
@@ -147,7 +147,7 @@ def quoted(name: str) -> str:
 
 def _encoded(text: str) -> bytes:
     try:
-        return os.fsencode(text)
+        return host.fsencode(text)
     except UnicodeEncodeError:  # JSON from a peer may contain any surrogate
         return text.encode(errors="surrogatepass")
 

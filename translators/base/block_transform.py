@@ -46,6 +46,7 @@ from volgraph.graph import (
     Xattrs,
     fail,
     features_of,
+    host,
     read_in_full,
     write_in_full,
 )
@@ -229,7 +230,7 @@ class BlockTransform(Translator):
         O_TRUNC is left to the caller, because it needs the lock.
         """
         asked = flags & ~(os.O_APPEND | os.O_TRUNC)
-        needed = asked & ~os.O_ACCMODE | os.O_RDWR if flags & os.O_ACCMODE == os.O_WRONLY else asked
+        needed = asked & ~host.O_ACCMODE | os.O_RDWR if flags & host.O_ACCMODE == os.O_WRONLY else asked
         below = fd.slots[self].fd if self in fd.slots else Fd(fd.gfid, needed)
         try:
             reply = await open_below(needed, below)
@@ -247,7 +248,7 @@ class BlockTransform(Translator):
         return reply
 
     async def _truncate_opened(self, call: Call, fd: Fd) -> Changed:
-        is_writable = fd.slots[self].flags & os.O_ACCMODE != os.O_RDONLY
+        is_writable = fd.slots[self].flags & host.O_ACCMODE != os.O_RDONLY
         try:
             return await self.ftruncate(call.with_xdata(None), fd if is_writable else Fd(fd.gfid), 0)
         except BaseException:
@@ -267,7 +268,7 @@ class BlockTransform(Translator):
         handle: _Handle | None = fd.slots.get(self)
         if handle is None:
             return _Handle(Fd(fd.gfid, fd.flags & ~os.O_APPEND), fd.flags)
-        if handle.flags & os.O_ACCMODE == forbidden:
+        if handle.flags & host.O_ACCMODE == forbidden:
             raise fail(errno.EBADF, fd.gfid)
         return handle
 
@@ -354,7 +355,7 @@ class BlockTransform(Translator):
             start = file.size if flags & os.O_APPEND else offset
             xdata = {APPEND_KEY: 1} if start == file.size and call.asked(APPEND_KEY) is not None else {}
             if len(data):
-                await file.write(data, start, flags & (os.O_SYNC | os.O_DSYNC))
+                await file.write(data, start, flags & (host.O_SYNC | host.O_DSYNC))
             xdata |= {key: value for key, value in file.xdata.items() if key != APPEND_KEY}
             return Written(len(data), file.pre, await file.post(), xdata or None)
 

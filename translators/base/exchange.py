@@ -40,6 +40,7 @@ from volgraph.graph import (
     Translator,
     children_first,
     fail,
+    host,
 )
 from volgraph.graph.errors import errno_of
 from volgraph.graph.features import (
@@ -335,19 +336,19 @@ class Exchange(Translator):
         failed, has_servers = None, any(node.remote for node in children_first(self.child))
         for fd, (flags, _) in list(self._fds.items()):
             is_locked = bool(self._locks.through(fd))
-            if fd in self._lost or (flags & os.O_ACCMODE == os.O_RDONLY and not is_locked):
+            if fd in self._lost or (flags & host.O_ACCMODE == os.O_RDONLY and not is_locked):
                 continue
             try:
                 await self.child.flush(_own_call(), fd)
             except OSError as error:
-                if error.errno == errno.EBADFD or (is_locked and error.errno == errno.ENOTCONN):
-                    self._lost[fd] = errno.EBADFD  # another client may have had its lock
+                if error.errno == host.EBADFD or (is_locked and error.errno == errno.ENOTCONN):
+                    self._lost[fd] = host.EBADFD  # another client may have had its lock
                     continue
                 self._write_errors.setdefault(fd, error)
                 if self.child.state is State.UP and error.errno != errno.ESTALE:
                     failed = failed or error
             else:
-                if has_servers and flags & os.O_ACCMODE != os.O_RDONLY:
+                if has_servers and flags & host.O_ACCMODE != os.O_RDONLY:
                     await self._sync(fd)
         return failed
 
@@ -458,10 +459,10 @@ class Exchange(Translator):
                     break
                 except OSError as error:
                     if error.errno != errno.EAGAIN or self.seams.clock.monotonic() > deadline:
-                        self._lost[lock.fd] = errno.EBADFD
+                        self._lost[lock.fd] = host.EBADFD
                 await self.seams.clock.sleep(0.1)
             if self._lost.get(lock.fd) == errno.ENOTCONN:
-                self._lost[lock.fd] = errno.EBADFD
+                self._lost[lock.fd] = host.EBADFD
 
     def resume(self) -> None:
         """Let the calls continue."""

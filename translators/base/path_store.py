@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import errno
 import json
-import os
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -46,6 +45,7 @@ from volgraph.graph import (
     State,
     Translator,
     fail,
+    host,
     option,
 )
 from volgraph.graph.admin import Diagnosable
@@ -401,7 +401,7 @@ class Tree(MemoryStore):
             while parent is not self.root:
                 ((parent, name),) = self.places[parent]
                 names.append(name)
-            yield os.fsdecode(b"/".join(reversed(names)))
+            yield host.fsdecode(b"/".join(reversed(names)))
 
     # --- the cache ----------------------------------------------------------------------------------------------------
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -24,6 +23,7 @@ from volgraph.graph import (
     ReadyReply,
     Renamed,
     Translator,
+    host,
 )
 from volgraph.graph.features import NO_OBJECT, HintedLoc, PathQuery, Resolved, Resolver
 from volgraph.graph.translator import FopTable
@@ -84,7 +84,7 @@ class PathTracker(Translator):
                 return None
             gfid = entry.parent
             names.append(entry.name)
-        return os.fsdecode(b"/" + b"/".join(reversed(names)))
+        return host.fsdecode(b"/" + b"/".join(reversed(names)))
 
     async def _path_from_brick(self, gfid: Gfid, names: list[bytes]) -> str | None:
         """Return the path of `names`, last one first, below an object. Bricks know the paths of directories only."""
@@ -92,7 +92,7 @@ class PathTracker(Translator):
             path = bytes((await self.child.getxattr(Call(), Loc(gfid), PATH_KEY)).values.get(PATH_KEY, b""))
         except OSError:
             return None
-        return os.fsdecode(b"/".join([path.rstrip(b"/\0"), *reversed(names)])) if path.startswith(b"/") else None
+        return host.fsdecode(b"/".join([path.rstrip(b"/\0"), *reversed(names)])) if path.startswith(b"/") else None
 
     # --- recording names ----------------------------------------------------------------------------------------------
 

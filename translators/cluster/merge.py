@@ -7,14 +7,14 @@ a more open directory of the same name, so such directories are restricted befor
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 import stat
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from itertools import permutations
 from typing import NamedTuple
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator, host
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import DIRECTORY
@@ -103,7 +103,7 @@ async def _common_directories(
         for name, locs in places.items():
             if len(locs) > 1:
                 await checkpoint()
-                todo.append((os.path.join(path, os.fsdecode(name)), await _gfids_at(locs, call)))
+                todo.append((posixpath.join(path, host.fsdecode(name)), await _gfids_at(locs, call)))
 
 
 async def _gfids_at(locs: Mapping[Translator, Loc], call: Call) -> dict[Translator, Gfid]:

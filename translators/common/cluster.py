@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import logging
-import os
+import posixpath
 import re
 import stat
 import struct
@@ -30,6 +30,7 @@ from volgraph.graph import (
     children_first,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find_all
@@ -95,7 +96,7 @@ def final_name(name: bytes) -> bytes:
 
 def fits(name: bytes, pattern: str) -> bool:
     """Match a glob case-insensitively: a camera writes `IMG_1.JPG`, and `*.jpg` is meant to include it."""
-    return fnmatchcase(os.fsdecode(name).lower(), pattern.lower())
+    return fnmatchcase(host.fsdecode(name).lower(), pattern.lower())
 
 
 def pattern_warning(pattern: str) -> str:
@@ -395,4 +396,4 @@ async def _path(child: Translator, loc: Loc) -> str:
         with best_effort(log):
             reply = await child.getxattr(Call(pid=-1), Loc(gfid), PATH_KEY)
             path = bytes(reply.values.get(PATH_KEY, b"")).rstrip(b"\0") or path
-    return os.fsdecode(os.path.join(path, loc.name) if loc.named else path)
+    return host.fsdecode(posixpath.join(path, loc.name) if loc.named else path)

@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 from enum import IntEnum
+
+from volgraph.graph.host import IS_LINUX
+
+if IS_LINUX:
+    import resource
 
 SHORTAGE = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 """The errors that describe the process or its machine. They are no evidence about a disk or a file."""
@@ -45,6 +49,8 @@ def may_hold(descriptor: int, use: Use) -> bool:
 
 def is_available(use: Use) -> bool:
     """Return whether the next descriptor may be held for `use`."""
+    if not IS_LINUX:  # no brick needs a reserve
+        return True
     try:
         lowest = os.open(b"/", os.O_PATH)
     except OSError as error:

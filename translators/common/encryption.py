@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import attrs
 
-from volgraph.graph import Buffer, SecretFile
+from volgraph.graph import Buffer, SecretFile, host
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import Cipher
@@ -205,7 +205,7 @@ def unwrap(wrapped: bytes, passphrase: bytes) -> bytes:
     try:
         return _wrapping_key(preamble, passphrase).decrypt(_ZERO_NONCE, wrapped[_PREAMBLE_BYTES:], preamble)
     except InvalidTag:
-        raise OSError(errno.EKEYREJECTED, "wrong passphrase") from None
+        raise OSError(host.EKEYREJECTED, "wrong passphrase") from None
 
 
 def _wrapping_key(preamble: bytes, passphrase: bytes) -> AESGCM:
@@ -262,10 +262,10 @@ class Secret:
         key_id, wrapped = record[len(RECORD_MAGIC) : id_end], record[id_end:]
         if self.is_passphrase != bool(wrapped):
             needed, given = ("passphrase", "key file") if wrapped else ("key file", "passphrase")
-            raise OSError(errno.EKEYREJECTED, f"the data was encrypted with a {needed}, not with a {given}")
+            raise OSError(host.EKEYREJECTED, f"the data was encrypted with a {needed}, not with a {given}")
         key = Key(unwrap(wrapped, self.value) if wrapped else self.value)
         if key.id != key_id:
-            raise OSError(errno.EKEYREJECTED, f"wrong key: the data needs key {key_id.hex()}, not {key.id.hex()}")
+            raise OSError(host.EKEYREJECTED, f"wrong key: the data needs key {key_id.hex()}, not {key.id.hex()}")
         return key
 
 

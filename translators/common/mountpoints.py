@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-import pwd
 import re
-from contextlib import suppress
 
+from volgraph.graph import host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
@@ -34,7 +33,7 @@ def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
     point = ""
     with ignoring(log, *NO_TABLE, errno.ENAMETOOLONG):
         here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # with symlinks resolved, as in the mount table
-        point = missing_by_fstab(disk, os.fsdecode(here))
+        point = missing_by_fstab(disk, host.fsdecode(here))
     if point:
         brick = "" if point == directory else f"brick {directory}: "
         raise refusal(errno.ENODEV, f"{brick}{point} is not mounted", _mount(point), cause=Code.UNMOUNTED)
@@ -53,10 +52,10 @@ def may_create(disk: Disk, directory: str) -> bool:
     """
     above = os.path.dirname(os.path.abspath(directory))
     try:
-        fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
+        fd = disk.open(above, os.O_RDONLY | host.O_DIRECTORY)
         try:
             check_mounted(disk, directory, fd)
-            return bool(disk.listdir(fd)) or os.fsencode(above) in types_by_mount_point(disk.mounts())
+            return bool(disk.listdir(fd)) or host.fsencode(above) in types_by_mount_point(disk.mounts())
         finally:
             disk.close(fd)
     except OSError as error:
@@ -80,7 +79,7 @@ def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
 def missing_by_fstab(disk: Disk, directory: str) -> str:
     """Like `missing_mount`, using this system's tables. Also returns "" if the system has none."""
     with ignoring(log, *NO_TABLE):
-        return os.fsdecode(missing_mount(os.fsencode(directory), _fstab(disk), disk.mounts()))
+        return host.fsdecode(missing_mount(host.fsencode(directory), _fstab(disk), disk.mounts()))
     return ""
 
 
@@ -92,7 +91,7 @@ def _points(fstab: bytes) -> set[bytes]:
 
 
 def _fstab(disk: Disk) -> bytes:
-    file = disk.open(FSTAB, os.O_RDONLY | os.O_NONBLOCK)
+    file = disk.open(FSTAB, os.O_RDONLY | host.O_NONBLOCK)
     try:
         return disk.pread(file, FSTAB_BYTES_MAX, 0)
     finally:
@@ -131,15 +130,15 @@ class MissingPath:
         path = above = os.path.realpath(directory)
         while True:
             try:
-                fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
+                fd = disk.open(above, os.O_RDONLY | host.O_DIRECTORY)
                 break
             except FileNotFoundError:
                 above = os.path.dirname(above)
             except OSError:
                 return None
         try:
-            is_empty = NO_FILES.issuperset(map(os.fsencode, disk.listdir(fd)))
-            is_disk = above != "/" and os.fsencode(above) in types_by_mount_point(disk.mounts())
+            is_empty = NO_FILES.issuperset(map(host.fsencode, disk.listdir(fd)))
+            is_disk = above != "/" and host.fsencode(above) in types_by_mount_point(disk.mounts())
         except OSError:
             return None
         finally:
@@ -187,10 +186,7 @@ def _mount_at(point: str, path: str) -> Remedy:
 def _desktop_mount(path: str) -> str:
     """Return the mount point of `path` if a desktop environment manages it, or ""."""
     found = _DESKTOP_MOUNT.match(path)
-    if found is not None:
-        with suppress(KeyError):
-            return found[1] if path.startswith("/run/") or pwd.getpwnam(found[2]) else ""
-    return ""
+    return found[1] if found and (path.startswith("/run/") or host.account(found[2])) else ""
 
 
 def create_on_empty_disk(disk: Disk, directory: str) -> None:
@@ -208,5 +204,5 @@ def create_on_empty_disk(disk: Disk, directory: str) -> None:
             here = os.path.join(here, name)
             disk.mkdir(here)
     except PermissionError:
-        create = Remedy("as root", ("install", "-d", "-o", name_of_user(os.geteuid()), directory))
+        create = Remedy("as root", ("install", "-d", "-o", name_of_user(host.geteuid()), directory))
         raise refusal(errno.EACCES, f"only root can create {directory}", create) from None

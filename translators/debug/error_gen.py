@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import Translator, fail, option
+from volgraph.graph import Translator, fail, host, option
 from volgraph.graph.options import Converted, OptionType, boolean, nearest, path, percent
 
 from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates, unknown
@@ -33,9 +33,9 @@ def _error_name(value: str) -> str:
 
 def _checked(value: Any) -> str:
     """Return the name of an errno that a Python caller gave as a number, such as `errno.EIO`."""
-    if value not in errno.errorcode:
+    if value not in host.errorcode:
         raise ValueError(f"{value!r} is not an errno")
-    return errno.errorcode[value]
+    return host.errorcode[value]
 
 
 error_name = OptionType(f"errno name | {SHORT_WRITE}", _error_name, _checked)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -11,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import FOPS, ReadyReply, ReplyFuture, Translator, option
+from volgraph.graph import FOPS, ReadyReply, ReplyFuture, Translator, host, option
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import integer, one_of
 from volgraph.graph.types import Call, Fd, Gfid, Loc
@@ -157,7 +156,7 @@ def _cut(text: str) -> str:
 
 
 def _errno(error: OSError) -> str:
-    return errno.errorcode.get(error.errno or 0, str(error.errno))
+    return host.errorcode.get(error.errno or 0, str(error.errno))
 
 
 def _settled(answer: ReplyFuture[Any]) -> str:

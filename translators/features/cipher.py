@@ -41,6 +41,7 @@ from volgraph.graph import (
     Xattrs,
     children_first,
     fail,
+    host,
     option,
 )
 from volgraph.graph.admin import Diagnosable, Healable
@@ -69,7 +70,7 @@ NEEDS_KEY = frozenset(("create", "mknod", "mkdir", "symlink", "open", "readv", "
     name for name, kind in FOPS.items() if kind is FopKind.DATA and name != "fsync"
 )
 """The first of these fops stores the key record. Until then an empty child stays empty: it may be a mount point."""
-REFUSALS = frozenset((errno.EKEYREJECTED, errno.ENOKEY))
+REFUSALS = frozenset((host.EKEYREJECTED, host.ENOKEY))
 """The errors of a key check that retrying does not help."""
 RETRY_SECONDS = 5.0
 LOCAL_START_SECONDS, REMOTE_START_SECONDS = 30.0, 3.0
@@ -245,7 +246,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
         ]
 
     def _remedy(self, error: OSError) -> Remedy:
-        if error.errno == errno.ENOKEY:
+        if error.errno == host.ENOKEY:
             return Remedy(f"encrypt into an empty directory, or restore {RECORD_PATH} if it was lost")
         given = self.key_file or self.passphrase_file
         return Remedy(f"{given} does not open {self.child.name}: name the right file in the spec, and restart")
@@ -355,13 +356,13 @@ class _KeyStore:
                 self.is_saved = all(copies)
                 return copies
         self.key = None
-        if rejections := [each for each in errors if each.errno == errno.EKEYREJECTED]:
+        if rejections := [each for each in errors if each.errno == host.EKEYREJECTED]:
             raise rejections[0]
         if {*await self._files().listdir("/")} - {"lost+found", RECORD_NAME.decode()}:
             if await self._read_copies() != copies:  # another client has just stored the record and its first file
                 return await self.load()
             why = "its key record is damaged" if errors else "no key record"
-            raise OSError(errno.ENOKEY, f"{self.node.child.name} has files but {why}")
+            raise OSError(host.ENOKEY, f"{self.node.child.name} has files but {why}")
         return b"", b""
 
     async def save(self) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import FOPS, Acknowledged, Call, Fd, FopKind, Loc, Translator, fail, option
+from volgraph.graph import FOPS, Acknowledged, Call, Fd, FopKind, Loc, Translator, fail, host, option
 from volgraph.graph.features import Features
 from volgraph.graph.options import boolean
 
@@ -24,7 +24,7 @@ CHANGING_FOPS = frozenset(
 fsync is not one of them: it only makes earlier changes durable.
 """
 
-CHANGING_FLAGS = os.O_ACCMODE | os.O_TRUNC | os.O_CREAT
+CHANGING_FLAGS = host.O_ACCMODE | os.O_TRUNC | os.O_CREAT
 
 
 @attrs.define(eq=False)

@@ -33,6 +33,7 @@ from volgraph.graph import (
     ReplyFuture,
     Translator,
     fail,
+    host,
 )
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import ATTRIBUTES_KEY, STRICT_KEY, SUSPECT_KEY
@@ -63,7 +64,7 @@ class Forgotten:
         self.was = was
 
     def __getattr__(self, name: str) -> Any:
-        raise fail(errno.EBADFD, "the locks held through this fd were lost")
+        raise fail(host.EBADFD, "the locks held through this fd were lost")
 
 
 class FcntlHolder(NamedTuple):

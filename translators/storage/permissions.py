@@ -24,7 +24,7 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
-from volgraph.graph import NOW_NS, Call, NewAttributes, fail
+from volgraph.graph import NOW_NS, Call, NewAttributes, fail, host
 from volgraph.graph.types import StatLike
 
 from .base import takes_user_xattrs
@@ -148,7 +148,7 @@ NOW_SLACK_NS = 300 * 10**9
 "Now" reaches a brick as an explicit time from another clock, so that all replicas get the same value.
 """
 
-_RIGHTS_TO_OPEN = {os.O_RDONLY: READ, os.O_WRONLY: WRITE, os.O_RDWR: READ | WRITE, os.O_ACCMODE: READ | WRITE}
+_RIGHTS_TO_OPEN = {os.O_RDONLY: READ, os.O_WRONLY: WRITE, os.O_RDWR: READ | WRITE, host.O_ACCMODE: READ | WRITE}
 
 
 class Subject(Protocol):
@@ -200,15 +200,15 @@ def check_open(call: Call, subject: Subject, flags: int) -> None:
     """Check an open with the open(2) `flags`. Raises EACCES, or EPERM for O_NOATIME by anyone but the owner."""
     if exempt(call):
         return
-    check_access(call, subject, _RIGHTS_TO_OPEN[flags & os.O_ACCMODE] | (WRITE if flags & os.O_TRUNC else 0))
-    if flags & os.O_NOATIME and call.uid != subject.st.st_uid:
+    check_access(call, subject, _RIGHTS_TO_OPEN[flags & host.O_ACCMODE] | (WRITE if flags & os.O_TRUNC else 0))
+    if flags & host.O_NOATIME and call.uid != subject.st.st_uid:
         raise _not_owner_error(call)
 
 
 def check_anonymous(call: Call, subject: Subject, flags: int) -> None:
     """Check a read or write through an anonymous fd. Raises EACCES."""
     if call.uid != subject.st.st_uid:
-        check_access(call, subject, _RIGHTS_TO_OPEN[flags & os.O_ACCMODE])
+        check_access(call, subject, _RIGHTS_TO_OPEN[flags & host.O_ACCMODE])
 
 
 def mode_after_write(call: Call, st: StatLike) -> int:

@@ -9,12 +9,11 @@ A client that follows the default rules would change copies without changing the
 
 from __future__ import annotations
 
-import os
 from abc import ABC, abstractmethod
 from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
-from volgraph.graph import Translator, Xdata
+from volgraph.graph import Translator, Xdata, host
 from volgraph.graph.placement import Placement, placement_of
 
 # --- the marker -------------------------------------------------------------------------------------------------------
@@ -39,7 +38,7 @@ class ModeMarker(NamedTuple):
 
     @property
     def xattrs(self) -> dict[str, bytes]:
-        return {MODE_KEY: bytes((VERSION, self.mode)) + os.fsencode(self.mirror)}
+        return {MODE_KEY: bytes((VERSION, self.mode)) + host.fsencode(self.mirror)}
 
     @classmethod
     def read(cls, xattrs: Xdata | None) -> ModeMarker | None:
@@ -47,7 +46,7 @@ class ModeMarker(NamedTuple):
             return None
         for mode in (Mode.CONVERTING, Mode.STRICT):
             if isinstance(value, bytes) and value.startswith(bytes((VERSION, mode))):
-                return cls(mode, os.fsdecode(value[2:]))
+                return cls(mode, host.fsdecode(value[2:]))
         return cls(Mode.UNKNOWN)
 
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from volgraph.graph import Graph, Translator
+from volgraph.graph import Graph, Translator, host
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords
@@ -54,7 +54,7 @@ def owner_problems(bricks: Iterable[Brick], *, shared: bool = False) -> Iterator
 
     An ordinary user's own brick gives that user's files the right owner, so it counts only if the volume is `shared`.
     """
-    user = os.geteuid() if hasattr(os, "geteuid") else None
+    user = host.geteuid() if hasattr(os, "geteuid") else None
     for brick in bricks:
         uid = brick.status.uid
         is_own = uid != 0 and (uid == user or not brick.clients)

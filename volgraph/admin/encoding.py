@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import errno
 import operator
-import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import attrs
 
-from volgraph.graph import Gfid
+from volgraph.graph import Gfid, host
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath, Version
 
 T = TypeVar("T")
@@ -31,14 +30,14 @@ def report_as_json(report: HealReport, with_codes: bool = True) -> Any:
 
 
 def _item_as_json(item: HealItem, with_codes: bool) -> Any:
-    path = None if item.path is None else os.fsdecode(item.path)
+    path = None if item.path is None else host.fsdecode(item.path)
     conflicts = [
-        [each.reason, os.fsdecode(each.name), [attrs.astuple(version) for version in each.versions]]
+        [each.reason, host.fsdecode(each.name), [attrs.astuple(version) for version in each.versions]]
         for each in item.conflicts
     ]
-    names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
+    names = [[[each.copy, host.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
     metadata = [number for number, each in enumerate(item.conflicts) if each.metadata]
-    files = [{replica: [*map(os.fsdecode, part)] for replica, part in each.files.items()} for each in item.conflicts]
+    files = [{replica: [*map(host.fsdecode, part)] for replica, part in each.files.items()} for each in item.conflicts]
     codes = {"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata, "files": files}
     fields: list[Any] = [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names]
     return [*fields, codes] if with_codes else fields
@@ -57,7 +56,7 @@ def _report_from_json(value: Any) -> HealReport:
 def _item_from_json(value: Any) -> HealItem:
     gfid, blamed, sources, reason, path, conflicts, *rest = value
     removed, came_back = (
-        tuple(NameChange(str(replica), os.fsencode(name)) for replica, name in part) for part in rest[:2] or ((), ())
+        tuple(NameChange(str(replica), host.fsencode(name)) for replica, name in part) for part in rest[:2] or ((), ())
     )
     codes = rest[2] if rest[2:] else {}
     metadata, files = codes.get("metadata", ()), codes.get("files", [{}] * len(conflicts))
@@ -66,14 +65,14 @@ def _item_from_json(value: Any) -> HealItem:
         tuple(map(str, blamed)),
         tuple(map(str, sources)),
         str(reason),
-        None if path is None else NamedPath(os.fsencode(path)),
+        None if path is None else NamedPath(host.fsencode(path)),
         tuple(
             Conflict(
                 str(why),
                 tuple(_version_from_json(*each) for each in versions),
-                os.fsencode(name),
+                host.fsencode(name),
                 number in metadata,
-                {str(replica): tuple(map(os.fsencode, names)) for replica, names in files[number].items()},
+                {str(replica): tuple(map(host.fsencode, names)) for replica, names in files[number].items()},
             )
             for number, (why, name, versions) in enumerate(conflicts)
         ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import math
-import os
+import posixpath
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -25,6 +25,7 @@ from volgraph.graph import (
     Translator,
     children_first,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
@@ -133,7 +134,7 @@ async def _heal(
     """Heal behind the servers, then the local mirrors in rounds, then the clusters above them."""
     graph = volume.graph
     await volume._caller.check_for_disks()
-    subtrees = Subtrees(graph, os.fsdecode(path), rate, progress, passes)
+    subtrees = Subtrees(graph, host.fsdecode(path), rate, progress, passes)
     healed_below = await subtrees.heal(verify)
     scope, unlisted = await _scope_of(volume, path, resolution is not None)
     rounds = HealRounds(graph, scope, resolution, progress, rate, subtrees)
@@ -329,7 +330,7 @@ async def _scope_of(volume: VolumeAttributes, path: StrPath, resolving: bool) ->
     try:
         iatt = await volume._find(path, follow=False)
     except OSError as error:
-        above, name = os.path.split(os.fsencode(path).rstrip(b"/"))
+        above, name = posixpath.split(host.fsencode(path).rstrip(b"/"))
         if error.errno not in (errno.EIO, errno.ENOENT) or not name:
             raise
         if resolving and error.errno == errno.ENOENT and (scope := await _hidden_scope(volume.graph, above, name)):
@@ -345,7 +346,7 @@ async def _scope_of(volume: VolumeAttributes, path: StrPath, resolving: bool) ->
 async def _hidden_scope(graph: Graph, above: bytes, name: bytes) -> Scope:
     """Return the scope for a path that one replica has moved into a conflicting directory, or None."""
     with suppress(FileNotFoundError):
-        parent, gfid = [await gfid_on_any_replica(graph, path) for path in (above, os.path.join(above, name))]
+        parent, gfid = [await gfid_on_any_replica(graph, path) for path in (above, posixpath.join(above, name))]
         if NULL_GFID not in (parent, gfid):
             return {parent: name} if await _is_in_conflict(graph, Loc(parent=parent, name=name)) else {gfid: b""}
     return None

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TypeVar
 
-from volgraph.graph import Graph, Translator, children_first
+from volgraph.graph import Graph, Translator, children_first, host
 from volgraph.graph.admin import (
     Checkable,
     Following,
@@ -213,6 +213,6 @@ def _mount_point(disk: LocalDisk) -> str:
     """Return a disk's mount point from the mount table, without accessing a disk that may hang."""
     points = types_by_mount_point(Disk().mounts())
     path = os.path.abspath(disk.directory) if disk.may_hang else os.path.realpath(disk.directory)
-    while path != "/" and os.fsencode(path) not in points:
+    while path != "/" and host.fsencode(path) not in points:
         path = os.path.dirname(path)
     return path

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 from collections.abc import Mapping
 from typing import Any
 
 import attrs
 
-from volgraph.graph import Graph, Translator
+from volgraph.graph import Graph, Translator, host
 from volgraph.graph.admin import Extractable, Following, LocalDisk, find_all
 from volgraph.graph.following import (
     RestoreNote,
@@ -61,7 +61,7 @@ async def restore_points(graph: Graph, path: str, source: str) -> list[RestorePo
 
 def _relative(path: str) -> bytes:
     """The path need not exist in the volume, so it is normalized as text."""
-    return os.path.normpath(b"/" + os.fsencode(path)).strip(b"/")
+    return posixpath.normpath(b"/" + host.fsencode(path)).strip(b"/")
 
 
 def _follower(graph: Graph, source: str) -> Following:
@@ -103,14 +103,14 @@ def restore_as_json(report: RestoreReport, with_notes: bool = True) -> dict[str,
         "last_complete": report.last_complete,
         "lacks_pending": report.lacks_pending,
         "saved": report.saved,
-        "notes": [{"outcome": each.outcome, "path": os.fsdecode(each.path), "reason": each.reason} for each in notes],
+        "notes": [{"outcome": each.outcome, "path": host.fsdecode(each.path), "reason": each.reason} for each in notes],
     }
 
 
 def restore_from_json(value: Any) -> RestoreReport:
     restored, size, unchanged, missed = (int(value[key]) for key in ("restored", "bytes", "unchanged", "missed"))
     notes = [
-        RestoreNote(RestoreOutcome(each["outcome"]), os.fsencode(each["path"]), str(each["reason"]))
+        RestoreNote(RestoreOutcome(each["outcome"]), host.fsencode(each["path"]), str(each["reason"]))
         for each in value["notes"]
     ]
     report = RestoreReport(restored, size, unchanged, missed, bool(value["is_owner"]), bool(value["took_over"]), notes)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 
-from volgraph.graph import Graph, State, Translator, children_first
+from volgraph.graph import Graph, State, Translator, children_first, host
 from volgraph.graph.admin import (
     Checkable,
     Finding,
@@ -111,7 +110,7 @@ def _with_remedies(found: Iterable[Finding], remedies: tuple[Remedy, ...]) -> li
 
 
 def _spec_at(path: bytes) -> str:
-    return SPEC if path == b"/" else f"{SPEC}:{os.fsdecode(path)}"
+    return SPEC if path == b"/" else f"{SPEC}:{host.fsdecode(path)}"
 
 
 async def prepare_heal(clusters: Mapping[Translator, Healable], verify: bool) -> list[Translator]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
@@ -188,7 +188,7 @@ async def annotated(graph: Graph, report: HealReport) -> HealReport:
 def _without_blocked_items(report: HealReport) -> HealReport:
     """Drop the `pending` items at or below an entry conflict. They wait on that conflict, which is already listed."""
     undecided = {
-        tuple(components(os.path.join(item.path, conflict.name)))
+        tuple(components(posixpath.join(item.path, conflict.name)))
         for item in report.split_brain
         for conflict in item.conflicts
         if conflict.name and item.path is not None

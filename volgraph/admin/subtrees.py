@@ -15,14 +15,14 @@ from __future__ import annotations
 import errno
 import json
 import math
-import os
+import posixpath
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, children_first, fail
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, children_first, fail, host
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
@@ -65,7 +65,7 @@ class Request:
         try:
             fields = Fields.of(json.loads(raw))
             job, verify = fields.get("job", str, ""), fields.get("verify", bool, False)
-            path = os.fsdecode(os.fsencode(fields.get("path", str, "/")))
+            path = host.fsdecode(host.fsencode(fields.get("path", str, "/")))
             rate, offset = fields.number("rate") or None, fields.count("offset") or 0
             return cls(job, path, verify, rate, offset, fields.get("with_codes", bool, False))
         except (OSError, ValueError, TypeError, RecursionError):
@@ -211,7 +211,7 @@ def _attributed(report: HealReport, where: str) -> HealReport:
         if not item.conflicts:
             yield attrs.evolve(item, reason=f"{where}: {item.reason}" if item.reason else where)
         for conflict in item.conflicts:
-            path = NamedPath(os.path.join(item.path, conflict.name)) if item.path and conflict.name else item.path
+            path = NamedPath(posixpath.join(item.path, conflict.name)) if item.path and conflict.name else item.path
             yield attrs.evolve(item, path=path, reason=f"{where}: {conflict.reason}", conflicts=())
 
     parts = (report.healed, report.pending, report.split_brain, report.failed)

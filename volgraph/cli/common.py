@@ -25,7 +25,7 @@ from unicodedata import combining, normalize
 
 import anyio
 
-from volgraph.graph import Graph, Translator, all_that_is_wrong, load_class
+from volgraph.graph import Graph, Translator, all_that_is_wrong, host, load_class
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.base import name_of_user
@@ -484,7 +484,7 @@ def describe(error: OSError) -> str:
     text = error.strerror or str(error) or type(error).__name__
     if error.errno in CLEARER_TEXTS and (detail := detail_of(error)) is not None:
         text = CLEARER_TEXTS[error.errno] + (f" ({detail})" if detail else "")
-    names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
+    names = [host.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
     if names:
         text = f"{' -> '.join(names)}: {text}"
     notes = other_notes(error)
@@ -694,7 +694,7 @@ async def suggest_mkdir(volume: Volume, new: VolumePath, error: OSError) -> None
 
 async def _meant(volume: Volume, path: str) -> str:
     """Return an existing path that differs in one component, or ""."""
-    here, names = "/", [os.fsdecode(name) for name in components(os.fsencode(path))]
+    here, names = "/", [host.fsdecode(name) for name in components(host.fsencode(path))]
     for depth, name in enumerate(names, 1):
         below = os.path.join(here, name)
         if not await _is_there(volume, below):
@@ -747,18 +747,18 @@ REFUSED = (errno.EPERM, errno.EACCES)
 def foreign_owner_hints(graph: Graph, report: HealReport) -> Iterator[str]:
     """For each local brick with such failures, yield the files' owner and the `chown` command that fixes them."""
     paths = [item.path for item in report.failed if item.path and any(code in REFUSED for _, code in item.errors)]
-    if not paths or not os.geteuid():
+    if not paths or not host.geteuid():
         return
     for brick, directory in bricks_of(graph).items():
         found = dict[str, int]()
         for path in paths:
-            place = directory + os.fsdecode(path)
+            place = directory + host.fsdecode(path)
             with best_effort(log):
                 found[place] = os.lstat(place).st_uid
-        strange = [place for place, uid in found.items() if uid != os.geteuid()]
+        strange = [place for place, uid in found.items() if uid != host.geteuid()]
         if strange:
             what = strange[0] if len(strange) == 1 else f"{strange[0]} and {len(strange) - 1:,} more"
             where = strange[0] if len(strange) == 1 else directory
-            command = f"sudo chown -hR {os.geteuid()}:{os.getegid()} {quoted(where)}"
+            command = f"sudo chown -hR {host.geteuid()}:{host.getegid()} {quoted(where)}"
             owner = name_of_user(found[strange[0]])
             yield f"{printable(f'{brick}: {what} belongs to {owner}')}: {command}; then heal again"

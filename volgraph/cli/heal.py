@@ -6,7 +6,6 @@ import argparse
 import errno
 import json
 import math
-import os
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -15,7 +14,7 @@ from typing import Any
 
 import anyio
 
-from volgraph.graph import Graph, State
+from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.disks import mark_taken_in
@@ -615,7 +614,7 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
 
 def _list_incomplete(left: Remaining) -> None:
     for path in sorted({path for paths in left.incomplete.values() for path in paths}):
-        print(printable(f"{'incomplete':11}  {os.fsdecode(path)}"))
+        print(printable(f"{'incomplete':11}  {host.fsdecode(path)}"))
 
 
 def _refused(name: str, left: Remaining) -> OSError:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from volgraph.graph import host
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, HealReport, NameChange, Version
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
@@ -135,7 +136,9 @@ def _failed_with(report: HealReport, *codes: int) -> str:
 def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
     """Yield lines for entries that a heal removed from a replica or restored from it: `removed  /x.jpg  on b`."""
     more = DirectoryCounts(title)
-    found = sorted((os.path.join(_path(item), os.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names)
+    found = sorted(
+        (os.path.join(_path(item), host.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names
+    )
     for number, (path, about) in enumerate(found):
         if number < limit:
             yield printable(f"{title:11}  {path}{about}")
@@ -187,7 +190,7 @@ def _about_item(item: HealItem) -> str:
 
 
 def _path(item: HealItem) -> str:
-    return item.gfid.text if item.path is None else os.fsdecode(item.path)
+    return item.gfid.text if item.path is None else host.fsdecode(item.path)
 
 
 @frozen
@@ -212,7 +215,7 @@ def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
     seen = set[str]()
     for item in items:
         for each in item.conflicts or (Conflict(item.reason),):
-            path = os.path.join(_path(item), os.fsdecode(each.name)) if each.name else _path(item)
+            path = os.path.join(_path(item), host.fsdecode(each.name)) if each.name else _path(item)
             if path not in seen:
                 seen.add(path)
                 yield ConflictAt(path, each)
@@ -270,7 +273,7 @@ def _read_command(at: ConflictAt, replica: str) -> tuple[str, ...]:
 def _file_set_hints(at: ConflictAt, spec: SpecWords) -> Iterator[str]:
     """Yield the command that copies all files of each version. In one directory, two versions would mix."""
     for replica, names in at.conflict.files.items():
-        paths = [f"{SPEC}:{os.path.join(os.path.dirname(at.path), os.fsdecode(name))}" for name in names]
+        paths = [f"{SPEC}:{os.path.join(os.path.dirname(at.path), host.fsdecode(name))}" for name in names]
         command = ("volgraph", "cp", "--copy", replica, *paths, "EMPTY_DIRECTORY/")
         yield f"    {hint(Remedy(f'to read the version of {replica} first', command), spec)}"
 
@@ -319,14 +322,14 @@ def report_as_json(
 
 def _item(item: HealItem) -> dict[str, Any]:
     return {
-        "path": None if item.path is None else os.fsdecode(item.path),
+        "path": None if item.path is None else host.fsdecode(item.path),
         "gfid": item.gfid.text,
         "blamed": list(item.blamed),
         "sources": list(item.sources),
         "reason": item.reason,
         "conflicts": list(map(_conflict, item.conflicts)),
-        "removed": [{"copy": each.copy, "name": os.fsdecode(each.path)} for each in item.removed],
-        "came_back": [{"copy": each.copy, "name": os.fsdecode(each.path)} for each in item.came_back],
+        "removed": [{"copy": each.copy, "name": host.fsdecode(each.path)} for each in item.removed],
+        "came_back": [{"copy": each.copy, "name": host.fsdecode(each.path)} for each in item.came_back],
     }
 
 
@@ -334,8 +337,8 @@ def _conflict(conflict: Conflict) -> dict[str, Any]:
     versions = [attrs.asdict(version) for version in conflict.versions]
     for version in versions:
         if names := conflict.files.get(version["copy"]):
-            version["files"] = list(map(os.fsdecode, names))
-    return {"reason": conflict.reason, "name": os.fsdecode(conflict.name), "versions": versions}
+            version["files"] = list(map(host.fsdecode, names))
+    return {"reason": conflict.reason, "name": host.fsdecode(conflict.name), "versions": versions}
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------
@@ -416,7 +419,7 @@ def found_lines(
         shown[each.kind] += 1
         if shown[each.kind] > limit:
             continue
-        at = os.fsdecode(each.path)
+        at = host.fsdecode(each.path)
         where = f"  on {', '.join(each.children)}" if each.children else ""
         yield printable(f"{each.kind:11}  {at}{where}{f'  ({each.note})' if each.note else ''}")
         if each.kind != "lost" and each.remedies not in hinted:
@@ -474,7 +477,7 @@ def found_as_json(found: Sequence[Finding], spec: SpecWords) -> list[dict[str, A
     return [
         {
             "kind": each.kind,
-            "path": os.fsdecode(each.path),
+            "path": host.fsdecode(each.path),
             "children": list(each.children),
             "note": one_line(each.note, each.remedies, spec),
         }

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 
 import anyio
 
+from volgraph.graph import host
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import Code, Impact, Problem, SpecWords, remedies_of
 from volgraph.graph.status.text import lines
@@ -151,7 +152,7 @@ class HealthWait:
             return HealReport()
         self._healed += len(result.healed)
         self._heal_failures = [
-            self._problem(f"cannot heal {os.fsdecode(item.path or item.gfid.text)}: {item.reason}")
+            self._problem(f"cannot heal {host.fsdecode(item.path or item.gfid.text)}: {item.reason}")
             for item in result.failed[:FAILURES_SHOWN]
         ]
         return result

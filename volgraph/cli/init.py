@@ -30,7 +30,18 @@ from typing import Any, NamedTuple
 import anyio
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Graph, Iatt, NewAttributes, Translator, children_first
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Graph,
+    Iatt,
+    NewAttributes,
+    Translator,
+    children_first,
+    host,
+)
 from volgraph.graph.admin import (
     STATE_DIRECTORY,
     Checkable,
@@ -447,7 +458,7 @@ def _check_directory(member: Member, beside: str) -> None:
         raise refusal(errno.ENODEV, f"{point} is not mounted", Remedy("", ("mount", point)))
     exists = os.path.lexists(directory)
     if exists and not os.path.isdir(directory):
-        raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
+        raise OSError(errno.ENOTDIR, host.strerror(errno.ENOTDIR), directory)
     if not exists and parent != beside and not may_create(Disk(), directory):
         create = Remedy("if its disk is mounted", ("mkdir", "-p", directory))
         raise refusal(errno.ENOENT, f"{directory} does not exist, and its disk may not be mounted", create)
@@ -543,7 +554,7 @@ def _check_permissions(filled: Sequence[str]) -> None:
             holders = defaultdict[str, list[str]](list)
             for top in tops:
                 for entry in list(os.scandir(top + path)):
-                    is_skipped = path == "/" and os.fsencode(entry.name) in NO_FILES
+                    is_skipped = path == "/" and host.fsencode(entry.name) in NO_FILES
                     if entry.is_dir(follow_symlinks=False) and not is_skipped and not os.path.ismount(entry):
                         holders[os.path.join(path, entry.name)].append(top)
             todo += [(below, each) for below, each in holders.items() if len(each) > 1]
@@ -570,10 +581,13 @@ def _check_file_systems(replicas: Sequence[str]) -> None:
         needed = sum(size * len(set(sharing) - holders) for holders, size in sizes.items())
         names, place = ", ".join(sharing), existing[sharing[0]]
         space = os.statvfs(place)
-        free = (space.f_bavail if os.geteuid() else space.f_bfree) * space.f_frsize
+        free = (space.f_bavail if host.geteuid() else space.f_bfree) * space.f_frsize
         if space.f_blocks and needed > free:
             error = _no_space(names, needed, free)
-            if types_by_mount_point(Disk().mounts()).get(os.fsencode(mount_point_of(Disk(), place))) not in COMPRESSING:
+            if (
+                types_by_mount_point(Disk().mounts()).get(host.fsencode(mount_point_of(Disk(), place)))
+                not in COMPRESSING
+            ):
                 raise error
             report(f"warning: unless the files compress, there is {error.strerror}")
         if len(sharing) > 1:
@@ -586,7 +600,7 @@ def _no_space(name: str, needed: int, free: int) -> OSError:
 
 
 def _has_files(directory: str) -> bool:
-    return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(os.fsencode(directory)))
+    return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(host.fsencode(directory)))
 
 
 def _refuse_merge(filled: Sequence[str], *remedies: Remedy) -> None:

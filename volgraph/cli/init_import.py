@@ -14,7 +14,7 @@ from itertools import count
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
@@ -95,7 +95,7 @@ async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
         with ignoring(log, *NO_LABELS):  # a pool knows its disk by the xattrs alone
             xattrs = {key: os.getxattr(member.directory, key) for key in os.listxattr(member.directory)}
             if pool_labels(xattrs):
-                bricks.append(Brick(member, xattrs, labels_in(xattrs), os.listdir(os.fsencode(member.directory))))
+                bricks.append(Brick(member, xattrs, labels_in(xattrs), os.listdir(host.fsencode(member.directory))))
     return bricks
 
 
@@ -169,7 +169,7 @@ class Import:
         self._specs, self._bricks, self._merge = specs, bricks, merge
         if not any(brick.labels for brick in bricks):  # the first release did not label the disks of a pool
             for brick in bricks:
-                brick.labels = {"pool": Label(os.fsencode(brick.member.directory), is_pool=True)}
+                brick.labels = {"pool": Label(host.fsencode(brick.member.directory), is_pool=True)}
             self.gaps["the bricks record no layout"] = [Remedy("list only the pool's disks, not its former namespace")]
         self._clusters = set[str]()
         self._names = {name for brick in bricks for name in brick.labels}

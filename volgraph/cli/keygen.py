@@ -7,6 +7,7 @@ import errno
 import os
 from typing import Any
 
+from volgraph.graph import host
 from volgraph.translators.common.encryption import new_key_file
 
 from .common import add_command, run
@@ -43,7 +44,7 @@ def create_key_file(path: str) -> None:
     except BaseException:
         os.unlink(path)
         raise
-    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY)
+    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | host.O_DIRECTORY)
     try:
         os.fsync(directory)
     finally:

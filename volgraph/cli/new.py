@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 import errno
-import os
 import re
 import sys
 from pathlib import Path
 from typing import Any
 
+from volgraph.graph import host
 from volgraph.graph.registry import BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
 
 from . import new_program
@@ -171,7 +171,7 @@ def new(args: argparse.Namespace) -> None:
     try:
         directory.mkdir()
     except FileExistsError as error:
-        raise OSError(errno.EEXIST, os.strerror(errno.EEXIST), str(directory)) from error
+        raise OSError(errno.EEXIST, host.strerror(errno.EEXIST), str(directory)) from error
     for path, text in (new_program.files_of(name) if args.program else files_of(name)).items():
         (directory / path).write_text(text)
     what = "a program that saves a file" if args.program else f"a translator of the type {type_of(name)}"

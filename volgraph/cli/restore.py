@@ -16,6 +16,7 @@ from typing import Any
 import anyio
 import attrs
 
+from volgraph.graph import host
 from volgraph.graph.following import RestoreOutcome, RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, SpecWords, remedies_of, with_remedies
@@ -193,7 +194,7 @@ async def _extract(args: argparse.Namespace, name: str, path: str, spec: SpecWor
             report = await _extract_with_retry(args, name, path, progress)
     except OSError as error:
         remedies = [_with_out(each, args.out) for each in remedies_of(error)]
-        if isinstance(error, PermissionError) and not remedies and os.geteuid() != 0:
+        if isinstance(error, PermissionError) and not remedies and host.geteuid() != 0:
             remedies = [Remedy("a copy on a brick can be read only by root, and by the user who sends it")]
         with_remedies(error, remedies)
         raise
@@ -253,7 +254,7 @@ def _print(args: argparse.Namespace, report: RestoreReport, summary: Iterable[st
         print(json.dumps(restore_as_json(report), indent=2))
     else:
         for note in report.notes:
-            print(printable(f"{note.outcome:11}  {os.fsdecode(note.path)}  ({note.reason})"))
+            print(printable(f"{note.outcome:11}  {host.fsdecode(note.path)}  ({note.reason})"))
         for line in summary:
             print(*hints([line], spec) if isinstance(line, Remedy) else [printable(line)])
     return int(not report.is_whole)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import argparse
 import errno
 import json
-import os
-import pwd
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import anyio
 import attrs
 
+from volgraph.graph import host
 from volgraph.graph.admin import Extractable, find_all
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, remedies_of, with_remedies
@@ -85,10 +85,12 @@ def register(commands: Any) -> None:
 
 
 def _uid(text: str) -> int:
-    try:
-        return int(text) if text.isdecimal() else pwd.getpwnam(text).pw_uid
-    except (KeyError, ValueError):
-        raise argparse.ArgumentTypeError(f"'{text}' is not a user") from None
+    with suppress(ValueError):
+        if text.isdecimal():
+            return int(text)
+        if account := host.account(text):
+            return account.pw_uid
+    raise argparse.ArgumentTypeError(f"'{text}' is not a user")
 
 
 async def trash(args: argparse.Namespace) -> int:
@@ -184,7 +186,7 @@ def _print(args: argparse.Namespace, items: Sequence[TrashItem], state: str) -> 
         return
     if items and args.action != "empty":
         headers, rows = ["TIME", "SIZE", "PATH"], [_row(item) for item in items]
-        if any(item.removed_by != os.geteuid() for item in items):
+        if any(item.removed_by != host.geteuid() for item in items):
             headers = ["UID", *headers]
             rows = [[str(item.removed_by), *row] for item, row in zip(items, rows, strict=True)]
         table(headers, rows)

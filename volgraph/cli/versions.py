@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from volgraph.graph import host
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealItem
@@ -129,8 +130,8 @@ async def _has_database_log(volume: Volume, paths: Sequence[str]) -> bool:
     """Return whether one of these files, which share a directory, is the log of a database or has one."""
     from volgraph.translators.common.cluster import DATABASE_LOGS, database_of
 
-    logs = {database_of(os.fsencode(os.path.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
-    return not logs.isdisjoint(map(os.fsencode, await volume.listdir(os.path.dirname(paths[0]))))
+    logs = {database_of(host.fsencode(os.path.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
+    return not logs.isdisjoint(map(host.fsencode, await volume.listdir(os.path.dirname(paths[0]))))
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:
@@ -141,7 +142,7 @@ async def _free_name_for(volume: Volume, directory: str) -> str:
     from volgraph.translators.common.cluster import without_tag
 
     above, kept = os.path.split(directory)
-    name, number = os.path.join(above, os.fsdecode(without_tag(os.fsencode(kept)))), 2
+    name, number = os.path.join(above, host.fsdecode(without_tag(host.fsencode(kept)))), 2
     while await volume.exists(f"{name}-{number}"):
         number += 1
     return f"{name}-{number}"
@@ -156,7 +157,7 @@ async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | N
     except FileNotFoundError:
         return Risk(f"there is no file {name_of(_file_of(version))}, so this may be the only copy", WITHOUT_FILE)
     except OSError as error:
-        why = os.strerror(error.errno or errno.EIO)
+        why = host.strerror(error.errno or errno.EIO)
         return Risk(f"its file cannot be read ({why})", "beside a file that cannot be read")
     return Risk("newer than its file", "newer than the file") if st.st_mtime_ns > file.st_mtime_ns else None
 
@@ -165,7 +166,7 @@ def _file_of(version: str) -> str:
     from volgraph.translators.common.cluster import file_of
 
     above, name = os.path.split(version)
-    return os.path.join(above, os.fsdecode(file_of(os.fsencode(name))))
+    return os.path.join(above, host.fsdecode(file_of(host.fsencode(name))))
 
 
 async def _real_file_of(volume: Volume, version: str) -> str:
@@ -173,9 +174,9 @@ async def _real_file_of(volume: Volume, version: str) -> str:
     from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
 
     above, name = os.path.split(version)
-    if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
+    if may_be_shortened(host.fsencode(name)) and not await volume.exists(_file_of(version)):
         names = await volume.listdir(above)
-        files = [each for each in names if may_be_conflict_copy_of(os.fsencode(name), os.fsencode(each))]
+        files = [each for each in names if may_be_conflict_copy_of(host.fsencode(name), host.fsencode(each))]
         if len(files) == 1:
             return os.path.join(above, files[0])
     return _file_of(version)
@@ -196,14 +197,14 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     from volgraph.translators.common.cluster import is_conflict_copy
 
     st = await volume.lstat(path)
-    if is_conflict_copy(os.fsencode(os.path.basename(path))):
+    if is_conflict_copy(host.fsencode(os.path.basename(path))):
         return [(path, st)]
     is_directory = stat.S_ISDIR(st.st_mode)
     found, todo = [], [path if is_directory else os.path.dirname(path)]
     while todo:
         with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
             async for entry in volume.scandir(todo.pop()):
-                if is_conflict_copy(os.fsencode(entry.name)):
+                if is_conflict_copy(host.fsencode(entry.name)):
                     if is_directory or _file_of(entry.path) == path:
                         found.append((entry.path, stat_result(entry.iatt)))
                 elif is_directory and entry.is_dir():

@@ -11,6 +11,8 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
+from volgraph.graph import host
+
 from ..opening import volume_on
 from ..text import quoted
 from ..volume import WATCHED_ENTRIES_MAX
@@ -80,7 +82,7 @@ async def _write(text: str) -> None:
     written.set_running_or_notify_cancel()
 
     def write() -> None:
-        data = os.fsencode(text)
+        data = host.fsencode(text)
         try:
             while data:
                 data = data[os.write(fd, data) :]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import anyio
 
-from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
+from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State, host
 from volgraph.graph._attrs import define
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
@@ -57,12 +57,12 @@ def growth(old: os.stat_result, needs: int) -> int:
 
 def free_in_volume(space: Space) -> float:
     """Like `free_in`, for a volume."""
-    return (space.bfree if os.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
+    return (space.bfree if host.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
 
 
 def free_in(space: os.statvfs_result) -> float:
     """Return the bytes available to this process. A file system that reports no size is unlimited."""
-    blocks = space.f_bfree if os.geteuid() == 0 else space.f_bavail
+    blocks = space.f_bfree if host.geteuid() == 0 else space.f_bavail
     return blocks * space.f_frsize if space.f_blocks else math.inf
 
 
@@ -87,7 +87,7 @@ def max_file_space(node: NodeStatus, holder: str = "") -> float:
 def no_space_error(name: str, lacking: float) -> OSError:
     """Return the error for a copy that is refused for lack of space."""
     advice = f"the existing file is unchanged: free {human(math.ceil(lacking))} and copy again"
-    return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)
+    return OSError(errno.ENOSPC, f"{host.strerror(errno.ENOSPC)} ({advice})", name)
 
 
 # --- the interface ----------------------------------------------------------------------------------------------------
@@ -218,7 +218,9 @@ NEVER_COPIED = (
 def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
     """Return the xattrs to copy. Only root may set any other than `user.` xattrs and ACLs."""
     wanted = (
-        ("user.", "system.posix_acl_", "trusted.", "security.") if os.geteuid() == 0 else ("user.", "system.posix_acl_")
+        ("user.", "system.posix_acl_", "trusted.", "security.")
+        if host.geteuid() == 0
+        else ("user.", "system.posix_acl_")
     )
     return {
         name: value for name, value in xattrs.items() if name.startswith(wanted) and not name.startswith(NEVER_COPIED)
@@ -227,7 +229,7 @@ def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
 
 def owner_of(st: os.stat_result) -> tuple[int, int] | None:
     """Return the uid and gid for a copy, or None if this process is not root and so cannot change owners."""
-    return (st.st_uid, st.st_gid) if os.geteuid() == 0 else None
+    return (st.st_uid, st.st_gid) if host.geteuid() == 0 else None
 
 
 def mode_of(st: os.stat_result, owned: bool) -> int:
@@ -237,7 +239,7 @@ def mode_of(st: os.stat_result, owned: bool) -> int:
     user.
     """
     mode = mode_bits.S_IMODE(st.st_mode)
-    if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == (os.geteuid(), os.getegid()):
+    if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == (host.geteuid(), host.getegid()):
         return mode
     return mode & ~(mode_bits.S_ISUID | mode_bits.S_ISGID)
 
@@ -267,8 +269,8 @@ class LocalReader:
 
     async def data_after(self, offset: int) -> tuple[int, int] | None:
         try:
-            start = os.lseek(self.fd, offset, os.SEEK_DATA)
-            return start, os.lseek(self.fd, start, os.SEEK_HOLE)
+            start = os.lseek(self.fd, offset, host.SEEK_DATA)
+            return start, os.lseek(self.fd, start, host.SEEK_HOLE)
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return None
@@ -414,7 +416,7 @@ class LocalTree:
 @contextmanager
 def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
     """Open a file and yield its descriptor. Opening never blocks: a fifo without a reader raises ENXIO."""
-    fd = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY | (0 if follow else os.O_NOFOLLOW), PRIVATE)
+    fd = os.open(path, flags | host.O_NONBLOCK | host.O_NOCTTY | (0 if follow else host.O_NOFOLLOW), PRIVATE)
     try:
         os.set_blocking(fd, True)
         yield fd
@@ -492,8 +494,8 @@ class VolumeReader:
 
     async def data_after(self, offset: int) -> tuple[int, int] | None:
         try:
-            start = await self.file.seek(offset, os.SEEK_DATA)
-            return start, await self.file.seek(start, os.SEEK_HOLE)
+            start = await self.file.seek(offset, host.SEEK_DATA)
+            return start, await self.file.seek(start, host.SEEK_HOLE)
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return None
@@ -527,7 +529,7 @@ class VolumeTree:
     volume: VolumeFiles
 
     def named(self, path: str) -> str:
-        return os.fsdecode(self.volume._caller.named(path))
+        return host.fsdecode(self.volume._caller.named(path))
 
     def bricks(self) -> frozenset[Identity]:
         found = set()

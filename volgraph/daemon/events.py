@@ -37,6 +37,7 @@ from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
+from volgraph.graph.host import fsdecode
 from volgraph.graph.logs import best_effort, get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.walk import WalkBudget, fill_heal_paths
@@ -109,7 +110,7 @@ class _TimestampFormatter(logging.Formatter):
 
 STALL_SECONDS = 2.0
 """How long a service waits for the reader of its log before it starts to drop lines."""
-_CHUNK_CHARS = select.PIPE_BUF // 4
+_CHUNK_CHARS = getattr(select, "PIPE_BUF", 512) // 4
 """A writable pipe takes this much UTF-8 without blocking."""
 
 
@@ -279,7 +280,7 @@ class OpenConflict:
     @property
     def path(self) -> str:
         above = path_of(self.item)
-        return os.path.join(above, os.fsdecode(self.conflict.name)) if self.conflict.name else above
+        return os.path.join(above, fsdecode(self.conflict.name)) if self.conflict.name else above
 
 
 @define
@@ -467,4 +468,4 @@ class HealReporter:
 
 
 def path_of(item: HealItem) -> str:
-    return item.gfid.text if item.path is None else os.fsdecode(item.path)
+    return item.gfid.text if item.path is None else fsdecode(item.path)

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import io
 import os
+import posixpath
 import re
 import shutil
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -14,6 +15,7 @@ from functools import cache
 from types import TracebackType
 from typing import Any, BinaryIO, Protocol
 
+from volgraph.graph import host
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..copy.trees import require_free_space
@@ -88,10 +90,10 @@ HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
 
 
 def hidden_sibling(path: str, ending: str = "") -> str:
-    directory, name = os.path.split(path)
+    directory, name = posixpath.split(path)
     # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
     short = name if len(name) <= 50 else name[:38] + name[-12:]
-    return os.path.join(directory, f".{short}.{os.urandom(6).hex()}{ending}")
+    return posixpath.join(directory, f".{short}.{os.urandom(6).hex()}{ending}")
 
 
 class PendingWrite:
@@ -123,9 +125,9 @@ class PendingWrite:
         if self.seems_free and "a" not in self.mode and not await volume.exists(self.path):
             raise FileExistsError(errno.EEXIST, WRITTEN_UNSEEN, self.path)
         if "x" in self.mode and await volume.exists(self.path):
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.path)
+            raise FileExistsError(errno.EEXIST, host.strerror(errno.EEXIST), self.path)
         if await volume.isdir(self.path):
-            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self.path)
+            raise IsADirectoryError(errno.EISDIR, host.strerror(errno.EISDIR), self.path)
 
     def commit(self) -> None:
         if not self.is_whole:
@@ -151,12 +153,12 @@ class PendingWrite:
         path = self.path
         for _ in range(SYMLINKS_MAX):
             try:
-                path = os.path.join(os.path.dirname(path), self.volume.readlink(path))
+                path = posixpath.join(posixpath.dirname(path), self.volume.readlink(path))
             except OSError as error:
                 if error.errno == errno.ENOTCONN:
                     raise
                 return path  # not a symlink; the rename reports any other problem
-        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), self.path)
+        raise OSError(errno.ELOOP, host.strerror(errno.ELOOP), self.path)
 
     def discard(self) -> None:
         was_made, self.is_whole = self.is_whole, False

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import posixpath
 import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -26,6 +27,7 @@ from fsspec.config import apply_config, conf
 from fsspec.core import get_compression
 from fsspec.utils import isfilelike, stringify_path
 
+from volgraph.graph import host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 
 from ..copy import LocalTree, VolumeTree
@@ -369,7 +371,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         dirs, files = dict[str, Info](), dict[str, Info]()
         for each in listing:
             is_entered = each["type"] == "directory" and each["ino"] not in above
-            name = "" if each["name"] == path else os.path.basename(each["name"])
+            name = "" if each["name"] == path else posixpath.basename(each["name"])
             (dirs if is_entered else files)[name] = each
         found = (dirs, files) if detail else (list(dirs), list(files))
         if topdown:
@@ -377,7 +379,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         if maxdepth != 1:
             for name in found[0]:  # the caller may have pruned this list
                 below = self._walk(
-                    os.path.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
+                    posixpath.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
                 )
                 async for step in below:
                     yield step
@@ -426,14 +428,14 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     def _overlap(self, one: str, other: str) -> bool:
         """Return whether one path equals or contains the other, after resolving symlinks."""
         paths = [self._resolved(self._strip_protocol(path)) for path in (one, other)]
-        return os.path.commonpath(paths) in paths
+        return posixpath.commonpath(paths) in paths
 
     def _resolved(self, path: str, links_left: int = SYMLINKS_MAX) -> str:
         resolved = "/"
         for name in path.split("/"):
-            resolved = os.path.normpath(os.path.join(resolved, name))
+            resolved = posixpath.normpath(posixpath.join(resolved, name))
             if links_left and self.islink(resolved):
-                target = os.path.join(os.path.dirname(resolved), self.volume.readlink(resolved))
+                target = posixpath.join(posixpath.dirname(resolved), self.volume.readlink(resolved))
                 resolved = self._resolved(target, links_left - 1)
         return resolved
 
@@ -516,7 +518,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         if os.path.isdir(lpath):
             await self._makedirs(rpath, exist_ok=True)
             return
-        await refuse_brick(LocalTree(), os.fsdecode(lpath), VolumeTree(self._vol))
+        await refuse_brick(LocalTree(), host.fsdecode(lpath), VolumeTree(self._vol))
         with open(lpath, "rb") as source:
             size = os.fstat(source.fileno()).st_size
             callback.set_size(size)
@@ -526,7 +528,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
                 callback.relative_update(len(data))
                 return
             source.seek(0)
-            here, there = os.fsdecode(lpath), self._strip_protocol(rpath)
+            here, there = host.fsdecode(lpath), self._strip_protocol(rpath)
             await refuse_aliased_source(os.fstat(source.fileno()), here, VolumeTree(self._vol), there)
             async with self._copying_to(rpath, size, mode) as target:
                 while data := source.read(IO_BYTES_MAX):
@@ -544,7 +546,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
             os.makedirs(lpath, exist_ok=True)
             return
         if not isfilelike(lpath):
-            await refuse_brick(LocalTree(), os.fsdecode(lpath), VolumeTree(self._vol))
+            await refuse_brick(LocalTree(), host.fsdecode(lpath), VolumeTree(self._vol))
         if data:
             callback.set_size(len(data))
             with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, len(data)) as target:
@@ -555,7 +557,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
             st = await source.stat()
             size = st.st_size
             if not isfilelike(lpath):
-                await refuse_aliased_source(st, rpath, LocalTree(), os.fsdecode(lpath))
+                await refuse_aliased_source(st, rpath, LocalTree(), host.fsdecode(lpath))
             callback.set_size(size)
             with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
                 while data := await source.read(IO_BYTES_MAX):

@@ -9,6 +9,7 @@ import asyncio
 import errno
 import functools
 import os
+import posixpath
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping
 from contextlib import asynccontextmanager
@@ -25,6 +26,7 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
+from volgraph.graph import host
 from volgraph.graph.runtime.futures import running_loop
 
 from ..sync.volume import VolumeSync
@@ -188,7 +190,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         path = stringify_path(path)
         paths = [path] if isinstance(path, str) else list(path)
         if "" in paths:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), "")
+            raise FileNotFoundError(errno.ENOENT, host.strerror(errno.ENOENT), "")
         found: set[str] = set()
         for each in self._strip_protocol(paths):
             is_there = has_magic(each) and await self._is_there(each)
@@ -201,10 +203,10 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
                 if isinstance(path, str) or not (has_magic(each) or recursive):
                     raise
                 continue
-            given = os.path.dirname(each if is_name else each.partition("*")[0])
+            given = posixpath.dirname(each if is_name else each.partition("*")[0])
             found.update(await self._drop_behind_symlinks(meant, given))
         if path and not found:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+            raise FileNotFoundError(errno.ENOENT, host.strerror(errno.ENOENT), str(path))
         return sorted(found)
 
     async def _drop_behind_symlinks(self, paths: list[str], given: str) -> list[str]:
@@ -272,7 +274,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
                 for top in tops:
                     found.update(await self._find(top, maxdepth=depth, withdirs=True))
         if not found:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+            raise FileNotFoundError(errno.ENOENT, host.strerror(errno.ENOENT), str(path))
         return sorted(found)
 
     async def _matching(self, pattern: str, maxdepth: int | None) -> list[str]:
@@ -292,7 +294,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         """
         found = await super()._glob(path, maxdepth=maxdepth, **kwargs)
         pattern = self._strip_protocol(path)
-        plain = len(os.path.dirname(re.split(r"[*?\[]", pattern)[0]).rstrip("/"))
+        plain = len(posixpath.dirname(re.split(r"[*?\[]", pattern)[0]).rstrip("/"))
         if not has_magic(pattern) or "/." in pattern[plain:]:
             return found
         shown = [name for name in found if not HIDDEN.search(name, plain)]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import sys
 import threading
 import time
@@ -24,6 +25,7 @@ from typing import Any, TypeAlias
 
 from fsspec.transaction import Transaction
 
+from volgraph.graph import host
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 
@@ -77,7 +79,7 @@ class Removed:
         self.is_hidden = False
         self.leave()
         for path in self.displaced.values():
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+            raise FileExistsError(errno.EEXIST, host.strerror(errno.EEXIST), path)
 
     def _put_back(self, old: str, new: str) -> None:
         """Move `old` back to `new`, merging if a directory has been created there since."""
@@ -90,7 +92,7 @@ class Removed:
             self.volume.unlink(old)
         elif S_ISDIR(before.st_mode) and S_ISDIR(now.st_mode):
             for name in self.volume.listdir(old):
-                self._put_back(os.path.join(old, name), os.path.join(new, name))
+                self._put_back(posixpath.join(old, name), posixpath.join(new, name))
             with best_effort(log):
                 self.volume.rmdir(old)
         else:
@@ -188,7 +190,7 @@ class Pending:
 
 
 def _is_below(path: str, top: str) -> bool:
-    return path.startswith(os.path.join(top, ""))
+    return path.startswith(posixpath.join(top, ""))
 
 
 # --- rollback ---------------------------------------------------------------------------------------------------------

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from glob import escape, has_magic
 from pathlib import PurePosixPath
 from typing import Any
 
+from volgraph.graph import host
 from volgraph.graph.options import boolean
 from volgraph.volspec.fill import texts_of
 
@@ -44,7 +46,7 @@ def whole(spec: object) -> str:
         raise TypeError(
             f"spec must be a path, the text of a spec, or gluster://HOST/VOLUME, such as 'mirror.vol', not {spec!r:.80}"
         )
-    spec = os.fsdecode(spec)
+    spec = host.fsdecode(spec)
     return spec if "\n" in spec or spec.startswith(SCHEME) else os.path.abspath(os.path.expanduser(spec))
 
 
@@ -107,7 +109,7 @@ def copied_to(top: str, sources: list[str], target: str, into: bool) -> list[str
 
     With `into`, `top` is placed inside the target directory.
     """
-    new_top = os.path.join(target, os.path.basename(top)) if into else target.rstrip("/")
+    new_top = posixpath.join(target, posixpath.basename(top)) if into else target.rstrip("/")
     return [new_top + each.removeprefix(top) or "/" for each in sources]
 
 
@@ -138,7 +140,7 @@ def flag(name: str, value: object) -> bool:
 
 def _top(value: Any) -> str:
     try:
-        return os.fsdecode(value)
+        return host.fsdecode(value)
     except TypeError:
         raise TypeError(f"top must be the name of a volume in the spec, such as 'mirror', not {value!r:.80}") from None
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-from volgraph.graph import Translator
+from volgraph.graph import Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.options import options_of
 from volgraph.graph.render import options_set
@@ -64,7 +64,7 @@ class Opened:
         volume, which never comes after a spec edit.
         """
         self.volume._catch_up()
-        files = [os.fsdecode(file.name) for file in self.volume._wrapped._files]
+        files = [host.fsdecode(file.name) for file in self.volume._wrapped._files]
         return ["a call or a transaction"] if self.users and not files else files
 
 

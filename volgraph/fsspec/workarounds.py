@@ -21,6 +21,7 @@ from typing import Any
 
 from fsspec.core import get_fs_token_paths, open_files
 
+from volgraph.graph import host
 from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import TRIES_MAX
@@ -188,7 +189,7 @@ def consistent_find(find: Callable[..., Any]) -> Callable[..., Any]:
 
 # --- deferred signals -------------------------------------------------------------------------------------------------
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+ENDING = host.signals("INT", "TERM", "HUP")
 
 
 @contextmanager

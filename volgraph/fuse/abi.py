@@ -11,7 +11,7 @@ import stat
 from enum import IntEnum
 from struct import Struct
 
-from volgraph.graph import Iatt, Space
+from volgraph.graph import Iatt, Space, host
 
 from ..vfs.dirs import PREFERRED_BYTES
 
@@ -351,10 +351,10 @@ def two_names(body: bytes, start: int = 0) -> tuple[bytes, bytes]:
     return first, name_of(body, start + len(first) + 1)
 
 
-FLAGS_OF_FILES = os.O_ACCMODE | os.O_SYNC | os.O_DSYNC
+FLAGS_OF_FILES = host.O_ACCMODE | host.O_SYNC | host.O_DSYNC
 """The open(2) flags that are passed down to the volume.
 
 O_APPEND is passed with each write instead, because a process can change it at any time and pages modified through mmap
 must be written at their own offsets.
 """
-FLAGS_OF_WRITES = os.O_APPEND | os.O_SYNC | os.O_DSYNC
+FLAGS_OF_WRITES = os.O_APPEND | host.O_SYNC | host.O_DSYNC

@@ -11,7 +11,7 @@ import os
 
 import attrs
 
-from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail, features_of
+from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail, features_of, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import LAZY_CLOSE_KEY
@@ -137,7 +137,7 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 """Flags of fallocate(2)."""
 COPY_RANGE_BYTES_MAX = 16 << 20
 """Maximum number of bytes that one request copies, so that other requests are not starved."""
-SOUGHT = {os.SEEK_DATA: SEEK_DATA, os.SEEK_HOLE: SEEK_HOLE}
+SOUGHT = {host.SEEK_DATA: SEEK_DATA, host.SEEK_HOLE: SEEK_HOLE}
 
 
 @define(eq=False)

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 from functools import cache
-from signal import Signals
+
+from volgraph.graph import host
 
 FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 2, 3, 21, 27, 31))
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_SYS_ADMIN, CAP_MKNOD and CAP_SETFCAP."""
 NONFATAL_SIGNALS = sum(
-    1 << Signals[f"SIG{name}"] - 1 for name in ("CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "WINCH")
+    1 << number - 1 for number in host.signals("CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "WINCH")
 )
 """The signals whose default action does not terminate the process."""
 FIRST_FDS = (0, *range(3, 12))

@@ -10,7 +10,6 @@ operation recognises its own first attempt, for example because the existing ent
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import json
 import os
@@ -43,6 +42,7 @@ from volgraph.graph import (
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.secret_files import all_secrets
@@ -63,6 +63,9 @@ from .fingerprint import Description, described, difference
 from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
 from .successor import Successor, why_no_command
+
+if IS_LINUX:
+    import fcntl
 
 log = get_logger()
 

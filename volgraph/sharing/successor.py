@@ -8,7 +8,6 @@ there would run its start-up code, which may open the volume.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.registry import installed_name
 from volgraph.volspec import Problem, Spec, SpecError
@@ -28,6 +28,9 @@ from volgraph.volspec import Problem, Spec, SpecError
 from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
 from .plugins import is_importable
+
+if IS_LINUX:
+    import fcntl
 
 log = get_logger()
 

@@ -13,7 +13,7 @@ from traceback import extract_tb, format_exception, walk_tb
 from types import FrameType
 from typing import Protocol, TypeAlias, TypeVar
 
-from volgraph.graph import Translator
+from volgraph.graph import Translator, host
 
 # --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
@@ -165,14 +165,14 @@ POLICY_ERRORS = (errno.EPERM, errno.EACCES, errno.EROFS, errno.EDQUOT, errno.EFB
 def errnos_of(allowed_errors: Iterable[int]) -> frozenset[int]:
     """Validate the argument `allowed_errors`."""
     __tracebackhide__ = True
-    if not isinstance(allowed_errors, Iterable) or not (codes := frozenset(allowed_errors)) <= errno.errorcode.keys():
+    if not isinstance(allowed_errors, Iterable) or not (codes := frozenset(allowed_errors)) <= host.errorcode.keys():
         raise TypeError(f"allowed_errors must be a list of errnos, such as [errno.EPERM], not {allowed_errors!r}")
     return codes
 
 
 def refusal_hints(codes: Sequence[int | None]) -> list[str]:
     """Return a hint if most of the errnos that failed a check are typical of a policy."""
-    names = [f"errno.{errno.errorcode[code]}" for code in codes if code and code in POLICY_ERRORS]
+    names = [f"errno.{host.errorcode[code]}" for code in codes if code and code in POLICY_ERRORS]
     if 2 * len(names) <= len(codes):
         return []
     return [f"hint: if the refusal is deliberate, pass allowed_errors=[{', '.join(sorted({*names}))}]"]

@@ -12,7 +12,7 @@ import asyncio
 import copy
 import errno
 import logging
-import os
+import posixpath
 import random
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -29,7 +29,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from volgraph.graph import FOPS, FopKind, Graph, ReplyFuture, Translator
+from volgraph.graph import FOPS, FopKind, Graph, ReplyFuture, Translator, host
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volume import Volume
 
@@ -420,7 +420,7 @@ class StackMachine(RuleBasedStateMachine):
 
         listings: dict[str, list[str]] = {}
         for path, expected in self.model.items():
-            directory, name = os.path.split(path)
+            directory, name = posixpath.split(path)
             try:
                 found = await self._contents(path)
                 if directory not in listings:
@@ -459,7 +459,7 @@ class StackMachine(RuleBasedStateMachine):
             return
         if not report.clean:
             left = (*report.split_brain, *report.failed, *report.pending)[0]
-            raise Violation(f"heal-converges: {os.fsdecode(left.path or b'?')} is not healed: {left.reason}")
+            raise Violation(f"heal-converges: {host.fsdecode(left.path or b'?')} is not healed: {left.reason}")
         if not self._lost_power:
             await self._scrub()
         self.healed, self._faulty, self._lost_power = True, None, False
@@ -470,7 +470,7 @@ class StackMachine(RuleBasedStateMachine):
         if replicators.custom != replicators.without_healer:
             return
         if differing := replicators.of_healers(await self.volume.heal(verify=True)).items:
-            path = os.fsdecode(differing[0].path or b"?")
+            path = host.fsdecode(differing[0].path or b"?")
             raise Violation(f"differences-recorded: a heal left replicas of {path} that differ")
 
     # --- bricks and the client ----------------------------------------------------------------------------------------

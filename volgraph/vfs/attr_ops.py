@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from operator import index
 
-from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail
+from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail, host
 
 from ..errors import StrPath, at_path, retry_stale
 from .client import Caller, is_mode, process_umask
@@ -58,7 +58,7 @@ class VolumeAttributes:
         place = await self._paths.find(path)
         space = await self._caller.wind(self._caller.top.statfs, self._caller.call, place.loc)
         blocks = (space.bsize, space.frsize, space.blocks, space.bfree, space.bavail)
-        return os.statvfs_result((*blocks, space.files, space.ffree, space.favail, space.flag, space.namemax))
+        return host.statvfs_result((*blocks, space.files, space.ffree, space.favail, space.flag, space.namemax))
 
     # --- changes ---------------------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class VolumeAttributes:
 
     async def getxattr(self, path: StrPath, name: str | bytes, follow_symlinks: bool = True) -> bytes:
         """Return the value of an extended attribute. Raise ENODATA if it is absent, and for `trusted.afr.*`."""
-        key = os.fsdecode(name)
+        key = host.fsdecode(name)
         found = {} if key.startswith(HIDDEN_KEYS) else await self._getxattr(path, key, follow_symlinks)
         if key not in found:
             raise at_path(fail(errno.ENODATA), self._caller.named(path))
@@ -163,7 +163,7 @@ class VolumeAttributes:
         await self._caller.wind(self._caller.changing(self._caller.top.removexattr), self._caller.call, place.loc, key)
 
     def _settable(self, name: str | bytes) -> str:
-        key = os.fsdecode(name)
+        key = host.fsdecode(name)
         if key.startswith((HIDDEN_KEYS, *BRICKS_KEYS)):
             raise fail(errno.EPERM)
         return key

@@ -17,7 +17,7 @@ from weakref import ref
 import anyio
 import anyio.lowlevel
 
-from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
+from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, host, started
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
@@ -113,7 +113,9 @@ class Caller:
         self._stalls = StallGuard(self.top)
         self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
-        self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
+        self.call = Call(
+            host.geteuid(), host.getegid(), tuple(host.getgroups()), os.getpid(), self.new_owner(), self.client
+        )
         self.call.attributes = False  # no method here needs pre-op or post-op attributes
 
     def inspect_graph(self) -> None:
@@ -123,7 +125,7 @@ class Caller:
 
     def named(self, path: StrPath) -> str | bytes:
         """Return a path as errors should name it."""
-        return f"{self.label}:{os.fsdecode(path)}" if self.label else os.fspath(path)
+        return f"{self.label}:{host.fsdecode(path)}" if self.label else os.fspath(path)
 
     def explained(self, error: OSError) -> OSError:
         """Add the cause and a hint to an error, and return it.

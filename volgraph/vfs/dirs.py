@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import AnyStr, Generic, TypeVar
 
-from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
+from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail, host
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.features import features_of
@@ -90,7 +90,7 @@ def stat_result(iatt: Iatt) -> os.stat_result:
         atime // 10**9, mtime // 10**9, ctime // 10**9, atime / 1e9, mtime / 1e9, ctime / 1e9, atime, mtime, ctime,
         PREFERRED_BYTES, st.st_blocks, st.st_rdev,
     )  # fmt: skip
-    return os.stat_result(fields)
+    return os.stat_result(fields[:16] if host.IS_WINDOWS else fields)
 
 
 @frozen
@@ -122,7 +122,7 @@ async def entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
 
 async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
     top = caller.top
-    fd = Fd(directory, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+    fd = Fd(directory, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
     await caller.wind_open(fd, top.opendir, caller.call, Loc(directory), fd)
     found: list[Entry] = []
     try:

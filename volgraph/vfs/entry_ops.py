@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import stat as mode_bits
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from operator import index
 from typing import AnyStr
 
-from volgraph.graph import ROOT_GFID, Iatt, fail
+from volgraph.graph import ROOT_GFID, Iatt, fail, host
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
@@ -90,7 +91,7 @@ class VolumeEntries(VolumeAttributes):
         If only part of the directory can be read, the error is raised after the readable entries.
         """
         above = os.fspath(path)
-        listed, prefix = await self._scan(path), os.path.join(above, above[:0])
+        listed, prefix = await self._scan(path), posixpath.join(above, above[:0])
         for name, found in listed.entries:
             own = name if isinstance(above, bytes) else name.decode(ENCODING, ERRORS)
             yield DirEntry(own, prefix + own, found)
@@ -149,7 +150,7 @@ class VolumeEntries(VolumeAttributes):
                 yield above, directories, others
             else:
                 todo.append((above, directories, others))
-            todo.extend((os.path.join(above, name), None, []) for name in reversed(directories))
+            todo.extend((posixpath.join(above, name), None, []) for name in reversed(directories))
 
     # --- creating --------------------------------------------------------------------------------------------------
 
@@ -175,9 +176,9 @@ class VolumeEntries(VolumeAttributes):
         Raise ENOTDIR if an ancestor is not a directory, and EEXIST if the name is taken, unless it is a directory and
         `exist_ok` is set.
         """
-        above = os.fsencode(path)
+        above = host.fsencode(path)
         missing: list[bytes] = []
-        while (above := os.path.dirname(above.rstrip(b"/"))).strip(b"/") and not await self.exists(above):
+        while (above := posixpath.dirname(above.rstrip(b"/"))).strip(b"/") and not await self.exists(above):
             missing.append(above)
         for each in reversed(missing):
             try:
@@ -304,9 +305,9 @@ class VolumeEntries(VolumeAttributes):
         The errors are those of `rmdir` for `path` itself. Errors for the ancestors are ignored.
         """
         await self.rmdir(path)
-        above = os.fsencode(path).rstrip(b"/")
+        above = host.fsencode(path).rstrip(b"/")
         with best_effort(log):
-            while above := os.path.dirname(above).rstrip(b"/"):
+            while above := posixpath.dirname(above).rstrip(b"/"):
                 await self.rmdir(above)
 
     @reports_refusal
@@ -316,12 +317,12 @@ class VolumeEntries(VolumeAttributes):
         Raise ENOTDIR if the path is not a directory. That includes a symlink to one, with or without a trailing slash.
         The first error stops the removal and is raised.
         """
-        st, raw = await self.lstat(path), os.fsencode(path)
+        st, raw = await self.lstat(path), host.fsencode(path)
         if raw.endswith(b"/") and raw.strip(b"/"):  # otherwise the symlink's target would be emptied first
             st = await self.lstat(raw.rstrip(b"/"))
         if not mode_bits.S_ISDIR(st.st_mode):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
-        top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
+        top = "/" if st.st_ino == ROOT_GFID.ino else host.fsdecode(path)  # a path such as `/a/..` means the root too
 
         async def enter(entry: tuple[str, bool]) -> list[tuple[str, bool]]:
             where, is_dir = entry

@@ -27,6 +27,7 @@ from volgraph.graph import (
     State,
     Translator,
     fail,
+    host,
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.features import features_of
@@ -272,8 +273,8 @@ class File(Unpicklable):
         """
         self._check(True)
         offset = index(offset)
-        if whence in (os.SEEK_DATA, os.SEEK_HOLE):
-            sought = SEEK_DATA if whence == os.SEEK_DATA else SEEK_HOLE
+        if whence in (host.SEEK_DATA, host.SEEK_HOLE):
+            sought = SEEK_DATA if whence == host.SEEK_DATA else SEEK_HOLE
             target = (await self._wind(self._top.seek, self._fd, offset, sought)).offset
         elif whence == os.SEEK_SET:
             target = offset

@@ -13,7 +13,7 @@ from functools import wraps
 from typing import Any, Self, TypeVar, cast
 from weakref import WeakSet
 
-from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
+from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, host, is_outcome_unknown
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 
 from ..errors import CLOSED, FORKED, StrPath, Unpicklable, retry_stale
@@ -115,7 +115,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if not found.is_dir:
             async with self.open(path, "rb") as file:
                 return await file.fsync()
-        caller, fd = self._caller, Fd(found.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        caller, fd = self._caller, Fd(found.gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
         await caller.wind_open(fd, caller.top.opendir, caller.call, Loc(found.gfid), fd)
         try:
             await caller.wind(caller.top.fsyncdir, caller.call, fd)
@@ -308,4 +308,4 @@ def _in_forked_child() -> None:
         caller.end(FORKED)
 
 
-os.register_at_fork(after_in_child=_in_forked_child)
+host.register_at_fork(after_in_child=_in_forked_child)

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import AnyStr
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, ReplyFuture, Xdata, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, ReplyFuture, Xdata, fail, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
 from volgraph.graph.features import (
@@ -99,7 +99,7 @@ SYMLINKS_MAX = 40
 TARGET_BYTES_MAX = 4096
 DIRECTORIES_MAX = 1 << 14
 """The size of the directory cache."""
-ENCODING, ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
+ENCODING, ERRORS = sys.getfilesystemencoding(), "surrogateescape"
 
 
 @define
@@ -136,7 +136,7 @@ def components(path: bytes) -> list[bytes]:
 
 def as_bytes(path: StrPath) -> bytes:
     """Encode a path. Raise ENOENT if it is empty, and ValueError if it contains a NUL."""
-    raw = os.fsencode(path)
+    raw = host.fsencode(path)
     if not raw:
         raise fail(errno.ENOENT)
     if 0 in raw:
@@ -147,7 +147,7 @@ def as_bytes(path: StrPath) -> bytes:
 def as_given(path: AnyStr | os.PathLike[AnyStr], name: bytes) -> AnyStr:
     """Return a name in the same type, str or bytes, as the caller's path."""
     raw = os.fspath(path)
-    return name if isinstance(raw, bytes) else os.fsdecode(name)
+    return name if isinstance(raw, bytes) else host.fsdecode(name)
 
 
 def wants_directory(path: bytes) -> bool:

@@ -12,7 +12,6 @@ Paths in this module are relative to the watched one: `TOP`, b"/a", b"/a/b".
 from __future__ import annotations
 
 import errno
-import os
 import posixpath
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
@@ -21,7 +20,7 @@ from typing import AnyStr, Generic, Self
 import anyio
 import anyio.lowlevel
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, ObjectsChanged, ReplyFuture, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, ObjectsChanged, ReplyFuture, Translator, fail, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.class_checks import is_plugin
 from volgraph.graph.errors import ABSENT
@@ -336,7 +335,7 @@ class Watcher:
     def _overflow(self) -> None:
         if not self._is_too_large:
             message = "%s has more than %d entries, so its watch reports only that path, after any change in the volume"
-            log.warning(message, os.fsdecode(self._path), self._max_entries)
+            log.warning(message, host.fsdecode(self._path), self._max_entries)
         self._is_too_large = True
 
     async def _list(self, directory: bytes) -> dict[bytes, Iatt]:

@@ -7,9 +7,9 @@ that an empty file is a link to another mirror.
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 
-from volgraph.graph import Call, Entry, Gfid, Loc, Translator, children_first
+from volgraph.graph import Call, Entry, Gfid, Loc, Translator, children_first, host
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
 from volgraph.graph.errors import ABSENT
@@ -53,7 +53,7 @@ class DistributeAdmin(Healable):
         if len(self.children.all) == 1 or self.children.offline:
             return
         paths = {bytes(item.path): item.gfid for item in report.healed if item.path is not None}
-        changed = {parent: paths[parent] for parent in set(map(os.path.dirname, paths)) if parent in paths}
+        changed = {parent: paths[parent] for parent in set(map(posixpath.dirname, paths)) if parent in paths}
         todo = [] if verified is None else [verified]
         with self._walks.counting():
             while todo:
@@ -72,18 +72,18 @@ class DistributeAdmin(Healable):
                 if entry.iatt is not None and not entry.iatt.is_dir:
                     files.setdefault(entry.name, set()).add(entry.iatt.gfid)  # a link file has its target's gfid
                 elif entry.iatt is not None and entry.name not in (b".", b".."):
-                    below[os.path.join(path, entry.name)] = entry.iatt.gfid
+                    below[posixpath.join(path, entry.name)] = entry.iatt.gfid
         for name in sorted(name for name, gfids in files.items() if len(gfids) > 1):
-            fact = f"two children of {children.name} had different files named {os.fsdecode(name)}"
+            fact = f"two children of {children.name} had different files named {host.fsdecode(name)}"
             try:
                 kept = await children.tasks.start(settle_name(children, Loc(parent=directory, name=name)))
             except OSError as error:
                 if error.errno != errno.EIO or not report.split_brain:  # a mirror's conflict must be resolved first
-                    at, reason = NamedPath(os.path.join(path, name)), f"{fact}: {error.strerror}"
+                    at, reason = NamedPath(posixpath.join(path, name)), f"{fact}: {error.strerror}"
                     report.failed.append(HealItem(min(files[name]), reason=reason, path=at))
                 continue
             for gfid, new_name in kept.items():
-                report.healed.append(HealItem(gfid, reason=fact, path=NamedPath(os.path.join(path, new_name))))
+                report.healed.append(HealItem(gfid, reason=fact, path=NamedPath(posixpath.join(path, new_name))))
         return below
 
     async def _entries(self, child: Translator, path: bytes, directory: Gfid, report: HealReport) -> list[Entry]:

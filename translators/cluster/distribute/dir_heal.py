@@ -10,7 +10,6 @@ back the rename.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Mapping
 
 from volgraph.graph import (
@@ -26,6 +25,7 @@ from volgraph.graph import (
     Translator,
     XattropKind,
     fail,
+    host,
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring
@@ -73,7 +73,7 @@ async def finish_rename(children: Children, loc: Loc, replicas: Copies, *, wait:
         right, wrong, to_move = (one, other, at_other) if hashed[0][1] in at_one else (other, one, at_one)
         for child in to_move:
             await _rename_on(children, child, wrong, right)
-            rule = f"recovery of an interrupted rename; it is now {os.fsdecode(right.name)}"
+            rule = f"recovery of an interrupted rename; it is now {host.fsdecode(right.name)}"
             await children.decisions.repair(child, wrong, "renamed", rule)
 
 

@@ -27,6 +27,7 @@ from volgraph.graph import (
     Translator,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
@@ -75,13 +76,13 @@ async def _links_on(children: Children, child: Translator, directory: Gfid) -> l
         raise
     for entry in entries:
         if entry.iatt is None or not is_link(entry.iatt, entry.xdata):
-            raise fail(errno.ENOTEMPTY, os.fsdecode(entry.name))
+            raise fail(errno.ENOTEMPTY, host.fsdecode(entry.name))
     return [entry.name for entry in entries]
 
 
 async def entries_on(children: Children, child: Translator, directory: Gfid) -> list[Entry]:
     """Return the first page of a directory's entries on one child. For a small directory, that is all of them."""
-    fd = Fd(directory, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+    fd = Fd(directory, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
     call = children.own_call({LINKTO_KEY: 256})
     await child.opendir(call, Loc(directory), fd)
     try:
@@ -126,7 +127,7 @@ async def create(children: Children, call: Call, loc: Loc, flags: int, mode: int
         children.known[made.iatt.gfid].place = child
         opened(children, fd, flags, child)
         return made
-    raise fail(errno.EBUSY, os.fsdecode(loc.name))
+    raise fail(errno.EBUSY, host.fsdecode(loc.name))
 
 
 def _with_layout(children: Children, child: Translator, call: Call, loc: Loc) -> Call:
@@ -159,7 +160,7 @@ async def make_file(children: Children, call: Call, loc: Loc, make: Make) -> Mad
 
 async def _refuse_taken(children: Children, call: Call, loc: Loc) -> None:
     if await find_or_none(children, call.with_xdata(None), loc) is not None:
-        raise fail(errno.EEXIST, os.fsdecode(loc.name))
+        raise fail(errno.EEXIST, host.fsdecode(loc.name))
 
 
 async def child_for_new(children: Children, loc: Loc) -> Translator:
@@ -168,7 +169,7 @@ async def child_for_new(children: Children, loc: Loc) -> Translator:
     if child is None:
         children.require(children.all, "may be the hashed child of the name")
         raise fail(errno.EIO, f"{children.name}: no hash range covers the name {loc.name!r} in {loc.parent.text}")
-    children.require([child], f"is the hashed child of {os.fsdecode(loc.name)!r}")
+    children.require([child], f"is the hashed child of {host.fsdecode(loc.name)!r}")
     return child
 
 
@@ -204,7 +205,7 @@ async def _make(
         except OSError as error:
             if error.errno != errno.EIO or await read_layout(children, loc.parent) == layout:
                 raise
-    raise fail(errno.EBUSY, os.fsdecode(loc.name))
+    raise fail(errno.EBUSY, host.fsdecode(loc.name))
 
 
 async def mkdir(children: Children, call: Call, loc: Loc, mode: int, umask: int) -> Made:
@@ -242,7 +243,7 @@ async def link(children: Children, call: Call, old: Loc, new: Loc) -> Made:
     """Create the new name on the child that has the file, and a link file on the name's hashed child."""
     found = await find(children, call.with_xdata(None), Loc(old.gfid) if old.gfid != NULL_GFID else old)
     if found.place is None:
-        raise fail(errno.EPERM, os.fsdecode(new.name))
+        raise fail(errno.EPERM, host.fsdecode(new.name))
     hashed = await child_for_new(children, new)
     if hashed is found.place:
         await _refuse_taken(children, call, new)
@@ -266,14 +267,14 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
                 return await place.unlink(call, loc, xflags)
         found = await find(children, call.with_xdata(None), loc, everywhere=True, answers=search.answers)
         if found.place is None:
-            raise fail(errno.EISDIR, os.fsdecode(loc.name))
+            raise fail(errno.EISDIR, host.fsdecode(loc.name))
         if not found.others and not found.hidden:
             return await found.place.unlink(call, loc, xflags)
     hashed = await child_for_new(children, loc)
     async with locked(children, *name_locks(hashed, loc.parent, loc.name)):
         found = await find(children, children.own_call(), loc, everywhere=True)
         if found.place is None:
-            raise fail(errno.EISDIR, os.fsdecode(loc.name))
+            raise fail(errno.EISDIR, host.fsdecode(loc.name))
         await clear_hidden(children, call, found, loc)
         removed = await found.place.unlink(call, loc, xflags)
         await remove_name(call, found.others, loc)
@@ -301,7 +302,7 @@ async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Remove
     """Remove a directory from all children or from none."""
     found = await find(children, call.with_xdata(None), loc)
     if found.place is not None:
-        raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
+        raise fail(errno.ENOTDIR, host.fsdecode(loc.name))
     children.require(children.all, "may have files in the directory")
     last = await child_for_new(children, loc)
     links = await links_in_empty(children, found.gfid)
@@ -340,7 +341,7 @@ async def rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed:
     for _ in range(ATTEMPTS_MAX):
         with suppress(_Changed):
             return await _rename(children, call, old, new)
-    raise fail(errno.EBUSY, os.fsdecode(old.name))
+    raise fail(errno.EBUSY, host.fsdecode(old.name))
 
 
 async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed:
@@ -361,9 +362,9 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
                 raise _Changed
             return await _unchanged(children, call, found, old, new)
         if found.place is None and existing.place is not None:
-            raise fail(errno.ENOTDIR, os.fsdecode(new.name))
+            raise fail(errno.ENOTDIR, host.fsdecode(new.name))
         if found.place is not None and existing.place is None:
-            raise fail(errno.EISDIR, os.fsdecode(new.name))
+            raise fail(errno.EISDIR, host.fsdecode(new.name))
     if found.place is not None:
         return await _rename_file(children, call, old, new, found.place, found.gfid, existing)
     try:
@@ -565,7 +566,7 @@ async def _links_in_replaced(
         if error.errno == errno.ENOTEMPTY:
             moved, replaced = [await path_on(children, children.all[0], each.gfid) for each in (found, existing)]
             if moved and replaced and replaced.startswith(moved + b"/"):
-                raise fail(errno.EINVAL, os.fsdecode(new.name)) from error
+                raise fail(errno.EINVAL, host.fsdecode(new.name)) from error
         raise
 
 

@@ -35,6 +35,7 @@ from volgraph.graph import (
     Translator,
     Written,
     fail,
+    host,
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import write_in_full
@@ -103,7 +104,7 @@ async def open_file(
     """
     at = Loc(gfid)
     place, reply = await wherever(children, at, place, lambda child: child.open(call, at, flags, fd))
-    if copied_to is not None and flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY:
+    if copied_to is not None and flags & os.O_TRUNC and flags & host.O_ACCMODE != os.O_RDONLY:
         try:
             await _repeat(children, call, at, copied_to, lambda child, call: child.truncate(call, at, 0))
         except BaseException:

@@ -6,7 +6,6 @@ Multi-step operations take the same locks, on the same children, as GlusterFS cl
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
@@ -24,6 +23,7 @@ from volgraph.graph import (
     LockType,
     Translator,
     fail,
+    host,
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field, frozen
@@ -120,7 +120,7 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
             first = await _try_locks(children, call, [lock for lock in order if lock is not first], held)
             if first is not None:
                 if not wait:
-                    raise fail(errno.EAGAIN, os.fsdecode(first.name or b""))
+                    raise fail(errno.EAGAIN, host.fsdecode(first.name or b""))
                 await _release(children, call, held)
         yield
     finally:

@@ -7,7 +7,6 @@ are queried, as a file stays on its child when it is renamed or the volume grows
 from __future__ import annotations
 
 import errno
-import os
 import stat as mode_bits
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -26,6 +25,7 @@ from volgraph.graph import (
     Translator,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT, with_errno
@@ -472,7 +472,7 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         candidate = await _free_name(children, child, at)
         await child.rename(own, at, candidate)
         kept[gfid] = candidate.name
-        name, version = os.fsdecode(at.name), os.fsdecode(candidate.name)
+        name, version = host.fsdecode(at.name), host.fsdecode(candidate.name)
         log.warning(
             "%s: %s had a different file named %r; saved it as the conflict copy %r",
             children.name,

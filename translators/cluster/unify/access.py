@@ -6,7 +6,6 @@ disagree, it grants only what each of them grants. So pooling gives no user acce
 
 from __future__ import annotations
 
-import os
 import stat
 from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -15,7 +14,7 @@ from operator import and_
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first, host
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.access import PUBLIC, Access
@@ -49,7 +48,7 @@ def is_incomplete(members: Members, directory: LookedUp) -> bool:
 def is_foreign_group(node: Translator, gid: int) -> bool:
     """Return whether this process is unable to give the node's objects to a group, because it is not in it."""
     is_local = not any(each.remote for each in children_first(node))
-    return is_local and os.geteuid() != 0 and gid not in (os.getegid(), *os.getgroups())
+    return is_local and host.geteuid() != 0 and gid not in (host.getegid(), *host.getgroups())
 
 
 async def set_access(members: Members, node: Translator, gfid: Gfid, wanted: Access) -> None:
@@ -119,7 +118,7 @@ async def join_access(members: Members, child: Translator, loc: Loc, gfid: Gfid,
 
 
 def _warn_of_difference(members: Members, loc: Loc, joined: Access, versions: Iterable[str]) -> None:
-    name = os.fsdecode(loc.name) or ("/" if loc.gfid == ROOT_GFID else loc.gfid.text)
+    name = host.fsdecode(loc.name) or ("/" if loc.gfid == ROOT_GFID else loc.gfid.text)
     log.warning(
         "%s: the directory %r gets the permissions %s; it had %s", members.name, name, joined, ", ".join(versions)
     )

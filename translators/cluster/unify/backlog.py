@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 import stat
 import struct
 from collections import defaultdict
@@ -39,6 +38,7 @@ from volgraph.graph import (
     Translator,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
@@ -354,7 +354,7 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
     await follow(members, (await child.lookup(call, loc)).iatt.gfid, aside)
     await child.rename(members.own_call({DISPLACED_KEY: 1}), loc, aside)
-    rule = f"the namespace has another object there; it is now {os.fsdecode(aside.name)}"
+    rule = f"the namespace has another object there; it is now {host.fsdecode(aside.name)}"
     await members.decisions.repair(child, loc, "renamed", rule)
     return aside
 
@@ -567,7 +567,7 @@ async def _fix_old_name(
         if await is_at(members, members.namespace, gfid, target) and not await is_at(members, child, gfid, target):
             await free_names(members, (child,), target)
             await child.rename(members.own_call(), at, target)
-            rule = f"the disk missed its rename to {os.fsdecode(target.name)}"
+            rule = f"the disk missed its rename to {host.fsdecode(target.name)}"
             await members.decisions.repair(child, at, "renamed", rule)
             return
     is_needless = there.nlink > 1 and not there.is_dir
@@ -580,7 +580,7 @@ async def _fix_old_name(
 
 
 def _warn_of_edit(members: Members, child: Translator, at: Loc) -> None:
-    name = os.fsdecode(at.name)
+    name = host.fsdecode(at.name)
     log.warning("%s: keeping the old %r on %s, which was edited out of band", members.name, name, child.name)
 
 

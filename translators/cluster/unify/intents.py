@@ -14,13 +14,12 @@ memory, where they cost no fop.
 from __future__ import annotations
 
 import errno
-import os
 import struct
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
-from volgraph.graph import NULL_GFID, ROOT_LOC, EntryLockCommand, Gfid, Loc, LockType, fail
+from volgraph.graph import NULL_GFID, ROOT_LOC, EntryLockCommand, Gfid, Loc, LockType, fail, host
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.types import NAME_BYTES_MAX
@@ -130,7 +129,7 @@ async def write_intent(members: Members, gfid: Gfid, intent: Intent) -> None:
     if for_journal and await members.journal.add(gfid, raw):
         return
     try:
-        await members.namespace.setxattr(members.own_call(), Loc(gfid), {members.keys.intent: raw}, os.XATTR_CREATE)
+        await members.namespace.setxattr(members.own_call(), Loc(gfid), {members.keys.intent: raw}, host.XATTR_CREATE)
     except FileExistsError:
         raise IntentPending(gfid, await intent_on(members, gfid) or intent) from None
 
@@ -171,7 +170,7 @@ async def recover_journal(members: Members) -> None:
         try:
             if _is_whole(raw):
                 values = {members.keys.intent: raw}
-                await members.namespace.setxattr(members.own_call(), Loc(gfid), values, os.XATTR_CREATE)
+                await members.namespace.setxattr(members.own_call(), Loc(gfid), values, host.XATTR_CREATE)
         except OSError as error:
             if error.errno == errno.EROFS:  # nothing can be recovered on a read-only namespace
                 return

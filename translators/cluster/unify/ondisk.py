@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator, host
 from volgraph.graph.helpers import NO_FILES, write_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import refusal
@@ -111,7 +111,7 @@ def refuse_reserved(call: Call, new: Loc) -> None:
     Calls from translators (negative pid) are allowed.
     """
     if new.name in RESERVED and new.parent == ROOT_GFID and not call.internal:
-        raise refusal(errno.EPERM, f"the name {os.fsdecode(new.name)} is reserved by cluster/unify")
+        raise refusal(errno.EPERM, f"the name {host.fsdecode(new.name)} is reserved by cluster/unify")
 
 
 async def listed(namespace: Translator, attributes: bool, call: Call, fd: Fd, size: int, offset: int) -> Entries:

@@ -7,14 +7,13 @@ cannot move, the caller gets the original error.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 import anyio
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import Directory, TreeWalker
@@ -104,7 +103,7 @@ class Overflow:
         for target in targets:
             if target in allowed and replica_count(target, name) >= replica_count(source, name):
                 await self._migrate(gfid, names, source, target)
-                log.info("%s: moved %r from %s to %s", members.name, os.fsdecode(name), source.name, target.name)
+                log.info("%s: moved %r from %s to %s", members.name, host.fsdecode(name), source.name, target.name)
                 return True
         raise CannotMigrate("the disks with enough space are not eligible for it, or keep fewer replicas")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -41,6 +40,7 @@ from volgraph.graph import (
     Translator,
     Xattrs,
     fan_out,
+    host,
     option,
 )
 from volgraph.graph import options as kinds
@@ -265,7 +265,7 @@ class Unify(FileOps, LossReporter):
         replica.
         """
         if not self.members.has_too_few_copies and self._has_too_few(data_child, name):
-            fact = f"{os.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
+            fact = f"{host.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
             log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
             with best_effort(log):  # the next heal sets the flag
                 await note_too_few_copies(self.members, True)

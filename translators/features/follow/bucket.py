@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import attrs
 
-from volgraph.graph import ReplyFuture, SecretFile, Translator, fail
+from volgraph.graph import ReplyFuture, SecretFile, Translator, fail, host
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
@@ -221,18 +221,18 @@ CAUSES = {
     errno.EEXIST: ("AlreadyExistsError", "PreconditionError"),
     errno.ENOENT: ("NotFoundError", "FileNotFoundError"),
     errno.EACCES: ("PermissionDeniedError", "UnauthenticatedError", "ExpiredToken", "401", "403"),
-    errno.ENOMEDIUM: ("InvalidObjectState", "ObjectNotInActiveTierError", "BlobArchived", "BlobBeingRehydrated"),
+    host.ENOMEDIUM: ("InvalidObjectState", "ObjectNotInActiveTierError", "BlobArchived", "BlobBeingRehydrated"),
     errno.ENOSPC: ("QuotaExceeded", "XMinioAdminBucketQuotaExceeded", "507"),
     errno.EOPNOTSUPP: ("NotImplemented", "NotImplementedError", "501"),
     errno.EAGAIN: ("RequestTimeout", "408", "429", "502", "503", "504"),
     errno.EINVAL: ("400",),
-    errno.EREMOTEIO: ("500",),
+    host.EREMOTEIO: ("500",),
 }
 """The error codes of stores, the exception classes of obstore and the HTTP statuses for each errno."""
 ERRNOS = {cause: number for number, causes in CAUSES.items() for cause in causes}
-RETRIES = {errno.EAGAIN: len(RETRY_PAUSES), errno.EREMOTEIO: 2}
+RETRIES = {errno.EAGAIN: len(RETRY_PAUSES), host.EREMOTEIO: 2}
 """How often a request is repeated. The status 500 may be final, because some stores reject a key with it."""
-REFUSALS = (errno.EINVAL, errno.EREMOTEIO, errno.EEXIST, errno.EACCES, errno.EOPNOTSUPP, errno.ENOMEDIUM)
+REFUSALS = (errno.EINVAL, host.EREMOTEIO, errno.EEXIST, errno.EACCES, errno.EOPNOTSUPP, host.ENOMEDIUM)
 """The errors of a write that may concern only its key, such as one that was a directory, or the source of a copy."""
 ERROR_WORDS = re.compile("SlowDown|InternalError")
 """obstore takes these words for an error even in the key, which the last reply of a multipart upload quotes."""
@@ -252,7 +252,7 @@ def _as_oserror(error: Exception, secrets: Sequence[str]) -> OSError:
         summary = "".join(causes[-1]) if causes else re.sub(r"\?\S+", "", text.partition("\n")[0])[:200]
     clues = (code[1] if code else "", type(error).__name__, status[2] if status else "")
     number = next(filter(None, map(ERRNOS.get, clues)), errno.ENOTCONN if "HTTP error" in text else errno.EIO)
-    if number == errno.ENOMEDIUM:
+    if number == host.ENOMEDIUM:
         return Archived(number, "it is archived on the target")
     return OSError(number, summary)
 
@@ -457,7 +457,7 @@ class BucketTarget(Target):
             with _writing(key):
                 return await self._put_once(key, first, attributes=dict(metadata))
         if ERROR_WORDS.search(key):
-            raise KeyRefused(errno.EINVAL, os.strerror(errno.EINVAL), key)
+            raise KeyRefused(errno.EINVAL, host.strerror(errno.EINVAL), key)
         if self._checksums is None:  # this upload cannot be repeated with them
             await self._put_once(PROBE_KEY, b"probe")
             with suppress(PermissionError):
@@ -525,7 +525,7 @@ class BucketTarget(Target):
 
     async def copy(self, old: str, new: str, size: int) -> str:
         if size > COPY_BYTES_MAX:
-            raise KeyRefused(errno.EFBIG, os.strerror(errno.EFBIG), new)
+            raise KeyRefused(errno.EFBIG, host.strerror(errno.EFBIG), new)
         with _writing(new):
             await self._request(partial(self._stores.slow.copy, old, new))
         return await self._await_copy(old, new, size)

@@ -21,7 +21,7 @@ from typing import IO, Any
 
 import attrs
 
-from volgraph.graph import Seams, fail
+from volgraph.graph import Seams, fail, host
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.seams import Blocking, Pool
 from volgraph.translators.common.encryption import Key
@@ -174,11 +174,11 @@ class _File:
 
 def _open_entry(path: str, flags: int) -> int:
     """Open without following a symlink, or waiting for the writer of a FIFO."""
-    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+    return os.open(path, flags | host.O_NOFOLLOW | host.O_NONBLOCK)
 
 
 def _require_private(status: os.stat_result, kind: int) -> None:
-    if stat.S_IFMT(status.st_mode) != kind or status.st_uid != os.geteuid() or status.st_mode & 0o077:
+    if stat.S_IFMT(status.st_mode) != kind or status.st_uid != host.geteuid() or status.st_mode & 0o077:
         raise OSError(errno.EPERM, "the cache has the wrong type, owner or mode")
 
 
@@ -187,7 +187,7 @@ def _make_directory(path: Path) -> None:
     if not path.exists():
         _make_directory(path.parent)
         path.mkdir(0o700, exist_ok=True)
-    elif path.stat().st_uid not in (os.geteuid(), 0):
+    elif path.stat().st_uid not in (host.geteuid(), 0):
         raise OSError(errno.EPERM, f"{path} belongs to another user")
 
 

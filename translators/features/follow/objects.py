@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
+from volgraph.graph import host
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.encryption import Unsealer
@@ -92,7 +93,7 @@ class Objects:
             except FileNotFoundError:
                 catalog.set_object(key, None)
             except OSError as error:
-                if not isinstance(error, Archived) and error.errno not in (errno.EBADMSG, errno.EUCLEAN):
+                if not isinstance(error, Archived) and error.errno not in (errno.EBADMSG, host.EUCLEAN):
                     raise
             else:
                 found = digest.hexdigest()

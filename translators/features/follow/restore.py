@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import os
+import posixpath
 import stat
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -19,7 +19,20 @@ from typing import Any, ClassVar, NamedTuple
 
 import anyio
 
-from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail, read_in_full
+from volgraph.graph import (
+    ROOT_LOC,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    NewAttributes,
+    State,
+    Translator,
+    fail,
+    host,
+    read_in_full,
+)
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
@@ -137,7 +150,7 @@ class Restore(Retrieval):
 
     def _destination(self, path: bytes) -> bytes:
         """Return the absolute path in the volume for a path of the index."""
-        return os.path.join(b"/", self._request.to or b"", path.removeprefix(self._base).lstrip(b"/"))
+        return posixpath.join(b"/", self._request.to or b"", path.removeprefix(self._base).lstrip(b"/"))
 
     # --- the passes ---------------------------------------------------------------------------------------------------
 
@@ -146,7 +159,7 @@ class Restore(Retrieval):
         try:
             self._catalog.set_entry(Entry.of(self._base, await self._make_base()))
         except OSError as error:
-            error.filename = os.fsdecode(self._destination(self._base))
+            error.filename = host.fsdecode(self._destination(self._base))
             raise
         await self._pass(self._make_directories, 1)
         await self._pass(partial(self._restore_name, True), CONCURRENCY)
@@ -208,7 +221,7 @@ class Restore(Retrieval):
             iatt = await look_up(self._volume, self._call, place.parent, place.name)
             if iatt is not None and not iatt.is_dir:
                 if not (self._request.overwrite and self._is_requested(each)):
-                    raise Exists(f"{os.fsdecode(self._destination(each))} is not a directory")
+                    raise Exists(f"{host.fsdecode(self._destination(each))} is not a directory")
                 await self._vacate(each, place, await self._occupant(each, its_row or row, place))
                 with suppress(FileNotFoundError):
                     await self._volume.unlink(self._call, place)
@@ -348,7 +361,7 @@ class Restore(Retrieval):
     async def _vacate(self, path: bytes, place: Loc, occupant: Occupant) -> None:
         """Log that an object is about to be replaced, and save it if it is in conflict or the only copy."""
         if occupant.why_replaced:
-            log.info("restore replaces %r: %s", os.fsdecode(self._destination(path)), occupant.why_replaced)
+            log.info("restore replaces %r: %s", host.fsdecode(self._destination(path)), occupant.why_replaced)
         if occupant.in_conflict:
             await self._unreadable.save_versions(self._destination(path), place)
         elif occupant.different and await self._is_only_copy(path, occupant.different):
@@ -396,7 +409,7 @@ class Restore(Retrieval):
         is_private = iatt.is_symlink or stat.S_IMODE(iatt.mode) == row.mode & stat.S_IRWXU
         has_acl = not {ACCESS_ACL, DEFAULT_ACL}.isdisjoint(dict(row.xattrs))
         may_be_fallback = has_acl or (iatt.uid, iatt.gid) != (row.uid, row.gid)
-        if is_private and may_be_fallback and iatt.uid in (row.uid, os.geteuid()):
+        if is_private and may_be_fallback and iatt.uid in (row.uid, host.geteuid()):
             self._note(RestoreOutcome.PARTIAL, self._destination(path), "it lacks its owner or its ACL, and is private")
         else:
             self._note(RestoreOutcome.EXISTS, self._destination(path), "it has a different mode, owner or ACL")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import os
 import re
 import stat
 from collections import Counter
@@ -13,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
-from volgraph.graph import Assumption, Translator
+from volgraph.graph import Assumption, Translator, host
 from volgraph.graph.following import (
     NOTES_MAX,
     RestoreNote,
@@ -139,7 +138,9 @@ class Retrieval:
             with suppress(FileNotFoundError):
                 if MARKER in await self._store.target.get(key, None):
                     gfid, now = self._volume.seams.new_gfid().hex(), self._volume.seams.clock.time_ns()
-                    catalog.set_row(path, Row(gfid, stat.S_IFREG | 0o600, os.geteuid(), os.getegid(), now, 0, key=key))
+                    catalog.set_row(
+                        path, Row(gfid, stat.S_IFREG | 0o600, host.geteuid(), host.getegid(), now, 0, key=key)
+                    )
 
     async def _note_unidentified(self) -> None:
         """An object with a random key and no row is from an interrupted round, or its segment is lost.
@@ -316,7 +317,7 @@ async def _load(store: Store, both_copies: bool = False) -> None:
 
 
 def _listing(path: bytes) -> Remedy:
-    return Remedy("to see the available times", ("volgraph", "restore", "--list", f"{SPEC}:/{os.fsdecode(path)}"))
+    return Remedy("to see the available times", ("volgraph", "restore", "--list", f"{SPEC}:/{host.fsdecode(path)}"))
 
 
 def _ambiguous(store: Store, path: bytes, states: list[State], as_of: int) -> OSError:
@@ -332,7 +333,7 @@ def _ambiguous(store: Store, path: bytes, states: list[State], as_of: int) -> OS
         date = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=-(-state.label // SPACING_NS))
         number = states.index(state) + 1
         options = ("--as-of", date.astimezone().isoformat(" ", "milliseconds"), "--to", f"/candidate-{number}")
-        command = ("volgraph", "restore", *options, f"{SPEC}:/{os.fsdecode(path)}")
+        command = ("volgraph", "restore", *options, f"{SPEC}:/{host.fsdecode(path)}")
         remedies.append(Remedy(f"to restore candidate {number:,} of {len(states):,}", command))
     message = f"that time is ambiguous on {store.location}, because a clock is or was wrong"
     return refusal(errno.EINVAL, message, *remedies, _listing(path))
@@ -340,7 +341,7 @@ def _ambiguous(store: Store, path: bytes, states: list[State], as_of: int) -> OS
 
 def _not_found(store: Store, path: bytes, pending: int = 0) -> OSError:
     incomplete = f", whose state is incomplete, with {pending:,} pending" if pending else ""
-    error = OSError(errno.ENOENT, f"not found on {store.location}{incomplete}", os.fsdecode(b"/" + path))
+    error = OSError(errno.ENOENT, f"not found on {store.location}{incomplete}", host.fsdecode(b"/" + path))
     return with_remedies(error, [_listing(path)] if next(store.history.versions(path), None) else [])
 
 

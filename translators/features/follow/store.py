@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 import anyio
 import attrs
 
-from volgraph.graph import Seams, SecretFile
+from volgraph.graph import Seams, SecretFile, host
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
@@ -169,7 +169,7 @@ _RANGES = {
     "suspect": range(2),
 }
 NUMBER_MAX = TIME_MAX - 10**18
-_DAMAGED = (errno.EBADMSG, errno.EUCLEAN)
+_DAMAGED = (errno.EBADMSG, host.EUCLEAN)
 _MALFORMED = (ValueError, TypeError, AttributeError, KeyError, RecursionError, zlib.error)
 
 

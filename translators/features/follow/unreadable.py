@@ -12,14 +12,13 @@
 from __future__ import annotations
 
 import errno
-import os
 import time
 from contextlib import suppress
 from itertools import count
 
 import anyio
 
-from volgraph.graph import Call, Fd, Iatt, Loc, Translator, children_first
+from volgraph.graph import Call, Fd, Iatt, Loc, Translator, children_first, host
 from volgraph.graph.admin import Checkable, Healable, find_all, mirrors_in
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import HealRequest, Resolution
@@ -116,7 +115,7 @@ async def save_as_conflict_copy(volume: Translator, path: bytes, place: Loc, ori
         if await look_up(volume, Call(), place.parent, name) is None:
             break
     await volume.rename(Call(), place, Loc(parent=place.parent, name=name))
-    log.warning("%r: a version that the restore replaces is saved as %r", os.fsdecode(path), os.fsdecode(name))
+    log.warning("%r: a version that the restore replaces is saved as %r", host.fsdecode(path), host.fsdecode(name))
 
 
 def _missing_disk(node: NodeStatus) -> str:

@@ -37,6 +37,7 @@ from volgraph.graph import (
     Translator,
     children_first,
     fail,
+    host,
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import NO_FILES, entries_of
@@ -81,7 +82,7 @@ class VolumeTarget(Target):
         """Those that a reload knows. They pass new values on to the nodes that are rebuilt."""
         self._running: ReplyFuture[Graph] | None = None
         self._was_used = False
-        self._call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), client=owner.name)
+        self._call = Call(host.geteuid(), host.getegid(), tuple(host.getgroups()), os.getpid(), client=owner.name)
         self._directories: dict[bytes, _Directory] = {}
         self._unsynced: set[Gfid] = set()
         self._writing = Counter[bytes]()
@@ -115,7 +116,7 @@ class VolumeTarget(Target):
                 running.resolve(graph)
                 await anyio.sleep_forever()
         except OSError as error:
-            where = f"{os.fsdecode(error.filename)}: " if isinstance(error.filename, str | bytes) else ""
+            where = f"{host.fsdecode(error.filename)}: " if isinstance(error.filename, str | bytes) else ""
             running.reject(OSError(errno.ENOTCONN, f"{self._top.name} is offline ({where}{error.strerror})"))
         except Exception as error:  # a failing target must not stop the volume
             running.reject(error)

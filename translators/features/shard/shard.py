@@ -56,6 +56,7 @@ from volgraph.graph import (
     Xattrs,
     Xdata,
     fail,
+    host,
     option,
     started,
 )
@@ -446,7 +447,9 @@ class Shard(Translator, Placed, ChangeSource):
             if error.errno in TRANSIENT:
                 raise
             if error.errno not in NO_FILE:
-                log.warning("%s: removing %r may leave its blocks behind: %s", self.name, os.fsdecode(loc.name), error)
+                log.warning(
+                    "%s: removing %r may leave its blocks behind: %s", self.name, host.fsdecode(loc.name), error
+                )
             return None
         file = self._files[iatt.gfid]
         is_sharded = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.in_flight)
@@ -590,7 +593,7 @@ class Shard(Translator, Placed, ChangeSource):
         if flags is None:
             if call.uid:
                 await self.child.access(call, Loc(fd.gfid), os.R_OK if flag == os.O_RDONLY else os.W_OK)
-        elif flags & os.O_ACCMODE not in (flag, os.O_RDWR):
+        elif flags & host.O_ACCMODE not in (flag, os.O_RDWR):
             raise fail(errno.EBADF, fd.gfid)
         if flag == os.O_WRONLY and not self._blocks.has_directory:
             await self._blocks.ensure_directory(call)
@@ -717,7 +720,7 @@ class Shard(Translator, Placed, ChangeSource):
             written = await self._overwrite(call, fd, file.block_size, data, offset, flags)
         if written is None:
             written = await self._run_shielded(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
-        if (opened | flags) & os.O_DSYNC:  # the other blocks, their names and the size must be durable too
+        if (opened | flags) & host.O_DSYNC:  # the other blocks, their names and the size must be durable too
             await self.fsync(call.with_xdata(None), fd)
         return written
 

@@ -6,7 +6,6 @@ It runs as root in directories that users own, so it goes by gfids: a path could
 from __future__ import annotations
 
 import errno
-import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -14,7 +13,7 @@ from itertools import groupby
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Share, Space, Translator
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Share, Space, Translator, host
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import listing
@@ -135,7 +134,7 @@ class Expiry:
         """Return the name and the space of a file's disk in a pool. Otherwise, no name and the volume's space."""
         space = await self.node.child.statfs(ROOT.with_xdata({HOLDER_KEY: 1}), Loc(file))
         name = (space.xdata or {}).get(HOLDER_KEY)
-        return os.fsdecode(name) if isinstance(name, bytes) else "", space
+        return host.fsdecode(name) if isinstance(name, bytes) else "", space
 
     async def _is_on(self, disk: str, iatt: Iatt) -> bool:
         try:
@@ -166,7 +165,7 @@ class Expiry:
             for uid, home in (await self._entries_of(top)).items()
             if uid.isdigit()
             for name, iatt in (await self._entries_of(home)).items()
-            if (time := batch_time(os.fsdecode(name))) is not None
+            if (time := batch_time(host.fsdecode(name))) is not None
         ]
         return sorted(found, key=lambda batch: batch.time)
 
@@ -179,7 +178,7 @@ class Expiry:
                 todo.append(attrs.evolve(each, is_leaf=False))
                 for name, iatt in sorted(entries.items(), key=lambda entry: -entry[1].ctime_ns):
                     loc = Loc(iatt.gfid, each.iatt.gfid, name)
-                    todo.append(_Object(each.batch, f"{each.path}/{os.fsdecode(name)}", loc, iatt))
+                    todo.append(_Object(each.batch, f"{each.path}/{host.fsdecode(name)}", loc, iatt))
             else:
                 await self.node.seams.clock.sleep(0)
                 yield each
@@ -236,7 +235,7 @@ class Expiry:
             parent, _, name = path.rpartition("/")
             if parent in found:
                 try:
-                    iatt = (await child.lookup(ROOT, Loc(parent=found[parent], name=os.fsencode(name)))).iatt
+                    iatt = (await child.lookup(ROOT, Loc(parent=found[parent], name=host.fsencode(name)))).iatt
                     if iatt.is_dir:
                         found[path] = iatt.gfid
                         await child.setxattr(

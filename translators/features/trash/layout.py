@@ -16,7 +16,6 @@ from __future__ import annotations
 import errno
 import hashlib
 import json
-import os
 import re
 import stat as mode_bits
 from base64 import b64decode, b64encode
@@ -28,7 +27,7 @@ from random import Random
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, Translator
+from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, Translator, host
 
 DIRECTORY_KEY = "volgraph.trash"
 """A virtual xattr of the root: the name of the trash directory. Only an active trash answers it."""
@@ -78,7 +77,7 @@ def batch_time(name: str) -> float | None:
 
 def expired_time(xattrs: Mapping[str, bytes]) -> float | None:
     """Return the start of the batch that `EXPIRED_KEY` names."""
-    version, _, name = os.fsdecode(bytes(xattrs.get(EXPIRED_KEY, b""))).partition(" ")
+    version, _, name = host.fsdecode(bytes(xattrs.get(EXPIRED_KEY, b""))).partition(" ")
     return batch_time(name) if version == str(VERSION) else None
 
 
@@ -157,7 +156,7 @@ class Record:
         if fields.pop("version") != VERSION:
             raise ValueError("unknown version")
         xattrs = {key: b64decode(text) for key, text in fields.pop("xattrs").items() if key.startswith(KEPT_XATTRS)}
-        if any(b"\0" in os.fsencode(key) for key in xattrs):
+        if any(b"\0" in host.fsencode(key) for key in xattrs):
             raise ValueError("invalid xattr name")
         kind, gfid = RecordKind(fields.pop("kind")), Gfid.from_text(fields.pop("gfid"))
         scratch = tuple(map(Gfid.from_text, fields.pop("scratch")))
@@ -182,7 +181,7 @@ class Record:
 
 
 def _seal(record: Record, user: int, path: str) -> bytes:
-    return hashlib.sha256(b"%d\0%b\0%b" % (user, os.fsencode(path), record.encode())).digest()
+    return hashlib.sha256(b"%d\0%b\0%b" % (user, host.fsencode(path), record.encode())).digest()
 
 
 def is_sealed(record: Record, user: int, path: str, xattrs: Mapping[str, bytes]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import posixpath
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -38,6 +39,7 @@ from volgraph.graph import (
     Xattrs,
     children_first,
     fail,
+    host,
     is_outcome_unknown,
     option,
 )
@@ -186,7 +188,7 @@ class _ScratchFiles:
 
 
 def _matches(path: str, globs: Sequence[str]) -> bool:
-    name, ancestry = os.path.basename(path), prefixes(path)
+    name, ancestry = posixpath.basename(path), prefixes(path)
     return any(
         any(fnmatchcase(each[1:], glob.strip("/")) for each in ancestry) if "/" in glob else fnmatchcase(name, glob)
         for glob in globs
@@ -313,7 +315,7 @@ class Trash(ChangeHook, Placed):
 
     @property
     def _name(self) -> bytes:
-        return os.fsencode(self.trash_dir.strip("/"))
+        return host.fsencode(self.trash_dir.strip("/"))
 
     @property
     def _expiry(self) -> Expiry:
@@ -425,7 +427,7 @@ class Trash(ChangeHook, Placed):
         return self._is_in_trash(path) or _matches(path, (*self.exclude, *self.trash_eliminate_path))
 
     def _is_in_trash(self, path: str | None) -> bool:
-        return path is not None and os.fsencode(path).split(b"/")[1] == self._name
+        return path is not None and host.fsencode(path).split(b"/")[1] == self._name
 
     def _is_wanted(self, change: Change, old: Iatt, path: str) -> bool:
         if change.call.internal:  # a heal or a migration above
@@ -554,7 +556,7 @@ class Trash(ChangeHook, Placed):
                 if path in batch.items:
                     return
                 parent = batch.directories[path.rpartition("/")[0]] if path else batch.home
-                name = os.fsencode(os.path.basename(batch.path + path))
+                name = host.fsencode(posixpath.basename(batch.path + path))
                 await self.child.rmdir(ROOT, Loc(batch.directories[path], parent, name))
 
     async def _require_permitted(self, change: Change, old: Iatt) -> None:
@@ -637,7 +639,7 @@ class Trash(ChangeHook, Placed):
         return fd.gfid
 
     async def _sync_directory(self, gfid: Gfid) -> None:
-        fd = Fd(gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        fd = Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
         await self.child.opendir(ROOT, Loc(gfid), fd)
         try:
             await self.child.fsyncdir(ROOT, fd)
@@ -665,7 +667,7 @@ class Trash(ChangeHook, Placed):
             except StopAsyncIteration:
                 break
             except OSError as error:
-                if error.errno not in (errno.EIO, errno.EBADMSG, errno.EUCLEAN):
+                if error.errno not in (errno.EIO, errno.EBADMSG, host.EUCLEAN):
                     raise
                 raise _CannotKeep("it cannot be read") from error
             await write_sparse(self.child, ROOT, copy, data, offset)
@@ -781,7 +783,7 @@ class Trash(ChangeHook, Placed):
             is_in_place = False
         if not is_in_place:
             raise fail(errno.ESTALE, batch.path + parent)
-        return batch, Loc(directory) if kind else Loc(parent=directory, name=os.fsencode(os.path.basename(path)))
+        return batch, Loc(directory) if kind else Loc(parent=directory, name=host.fsencode(posixpath.basename(path)))
 
     async def _classify(self, batch: _Batch, directory: str, overwritten: bool) -> None:
         """Dedicate a directory of a batch to overwritten files, or to removed ones."""
@@ -800,7 +802,7 @@ class Trash(ChangeHook, Placed):
         top = await self._own_directory(ROOT_GFID, self._name, 0o755, root.uid, root.gid)
         home = await self._own_directory(top, b"%d" % call.uid, 0o700, call.uid, call.gid)
         name, ends = self._new_name(), self.seams.clock.monotonic() + BATCH_SECONDS
-        path = f"/{os.fsdecode(self._name)}/{call.uid}/{name}"
+        path = f"/{host.fsdecode(self._name)}/{call.uid}/{name}"
         batch = self._batches[call.uid] = _Batch(path, home, ends, {"": await self._mkdir(call, home, name)})
         return batch
 
@@ -820,13 +822,13 @@ class Trash(ChangeHook, Placed):
             except FileExistsError:
                 found = (await self.child.lookup(self._making(), loc)).iatt
         if not found.is_dir:
-            raise OSError(errno.ENOTDIR, f"the trash needs the name {os.fsdecode(name)} for a directory: rename it")
+            raise OSError(errno.ENOTDIR, f"the trash needs the name {host.fsdecode(name)} for a directory: rename it")
         if found.uid != uid and await self._chown(found.gfid, uid, gid):
             await self.child.setattr(ROOT, Loc(found.gfid), NewAttributes(mode))
         return found.gfid
 
     async def _mkdir(self, call: Call, parent: Gfid, name: str) -> Gfid:
-        made = await self.child.mkdir(self._making(call), Loc(parent=parent, name=os.fsencode(name)), 0o700, 0)
+        made = await self.child.mkdir(self._making(call), Loc(parent=parent, name=host.fsencode(name)), 0o700, 0)
         return made.iatt.gfid
 
     async def _chown(self, gfid: Gfid, uid: int | None, gid: int) -> bool:

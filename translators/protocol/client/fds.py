@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
-from volgraph.graph import Buffer, Call, Fd, Flock, Gfid, Loc, LockType, Translator, Written, fail
+from volgraph.graph import Buffer, Call, Fd, Flock, Gfid, Loc, LockType, Translator, Written, fail, host
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import WITHDRAW_KEY
@@ -72,7 +72,7 @@ class OpenFds:
         if slot is None:
             return ANONYMOUS
         if slot.lost:
-            raise fail(errno.EBADFD, f"{self._owner.name}: the file or its locks were lost in a reconnect; reopen it")
+            raise fail(host.EBADFD, f"{self._owner.name}: the file or its locks were lost in a reconnect; reopen it")
         return slot.number
 
     def add(self, fd: Fd, call: Call, gfid: Gfid, flags: int, is_dir: bool) -> OpenFd:
@@ -187,7 +187,7 @@ def release(calls: Calls, slot: OpenFd) -> None:
 
 def needs_second_fd(slot: OpenFd | None) -> bool:
     """Return whether an append needs a second fd. A lost or read-only fd gets none, because the write must fail."""
-    return slot is None or not (slot.lost or slot.flags & os.O_APPEND or slot.flags & os.O_ACCMODE == os.O_RDONLY)
+    return slot is None or not (slot.lost or slot.flags & os.O_APPEND or slot.flags & host.O_ACCMODE == os.O_RDONLY)
 
 
 async def append(client: Translator, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:

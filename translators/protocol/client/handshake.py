@@ -11,6 +11,7 @@ import anyio
 
 from volgraph.graph import ProtocolError, State, fail
 from volgraph.graph._attrs import frozen
+from volgraph.graph.host import geteuid, strerror
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
@@ -185,7 +186,7 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
     op_ret, op_errno, reply_options = answer
     if op_ret < 0:
         code = op_errno if op_errno > 0 else errno.EPROTO
-        reason = (codecs.old_text(reply_options, "ERROR") or os.strerror(code))[:200]
+        reason = (codecs.old_text(reply_options, "ERROR") or strerror(code))[:200]
         causes = {errno.EACCES: Failure.ACCESS_DENIED, errno.ENOENT: Failure.NO_SUBVOLUME}
         raise refusal(code, f"{volume}: {reason}", cause=causes.get(code, Failure.OTHER))
 
@@ -304,7 +305,7 @@ def is_silent(client: Client) -> bool:
     except OSError:
         return False
     age = client.seams.clock.time_ns() / 1e9 - found.st_mtime
-    return found.st_uid == os.geteuid() and 0 <= age < NOTED_SECONDS
+    return found.st_uid == geteuid() and 0 <= age < NOTED_SECONDS
 
 
 def note_silence(client: Client, silent: bool) -> None:
@@ -330,4 +331,4 @@ def _is_simulated(client: Client) -> bool:
 
 def _marker_path(client: Client) -> str:
     endpoint = client.endpoint
-    return f"{runtime_dir_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"
+    return f"{runtime_dir_of(geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"

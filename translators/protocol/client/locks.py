@@ -8,13 +8,12 @@ open, so that client's locks are released individually and its blocked requests 
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
+from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, one_line
@@ -255,5 +254,5 @@ class LongWaits:
 def _subject(fop: str, args: Sequence[Any]) -> str:
     """Describe the locked object for a warning. `args` starts with the domain, the object and any entry name."""
     if fop in ("entrylk", "fentrylk"):
-        return f"the name {os.fsdecode(args[2])!r}" if args[2] else "a directory"
+        return f"the name {host.fsdecode(args[2])!r}" if args[2] else "a directory"
     return "a file or directory"

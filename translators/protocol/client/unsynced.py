@@ -7,12 +7,11 @@ been down since, and a brick of the volume has got a new write verifier. Below a
 from __future__ import annotations
 
 import errno
-import os
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
-from volgraph.graph import Call, Changed, Gfid, ReplyFuture
+from volgraph.graph import Call, Changed, Gfid, ReplyFuture, host
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.common.data_loss import FILES_MAX, unpack_verifiers
 
@@ -28,7 +27,7 @@ class _Counts(NamedTuple):
 def _needs_sync(fop: str, call: Call, args: Sequence[Any]) -> bool:
     """Return whether a call changes a file's data without making it durable."""
     if fop == "writev":
-        return not (args[0].flags | args[3]) & os.O_DSYNC
+        return not (args[0].flags | args[3]) & host.O_DSYNC
     if fop in ("setattr", "fsetattr"):
         return args[1].size is not None
     if fop == "mknod":

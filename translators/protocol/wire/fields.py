@@ -28,6 +28,7 @@ from volgraph.graph import (
     ProtocolError,
     XattropKind,
     fail,
+    host,
 )
 from volgraph.graph._attrs import frozen
 
@@ -224,19 +225,19 @@ def _one_of(enum: type[IntEnum]) -> Callable[[int], IntEnum]:
 
 WIRE_SYNC = 0o10000
 FULL_SYNC = 0o4010000
-SAME_NUMBERS = os.O_DIRECTORY == 0o200000
+SAME_NUMBERS = host.IS_LINUX and host.O_DIRECTORY == 0o200000
 WIRE_FLAGS = (
     (os.O_CREAT, 0o100),
     (os.O_EXCL, 0o200),
-    (os.O_NOCTTY, 0o400),
+    (host.O_NOCTTY, 0o400),
     (os.O_TRUNC, 0o1000),
     (os.O_APPEND, 0o2000),
-    (os.O_NONBLOCK, 0o4000),
-    (os.O_SYNC, WIRE_SYNC),
+    (host.O_NONBLOCK, 0o4000),
+    (host.O_SYNC, WIRE_SYNC),
     (getattr(os, "O_DIRECT", 0), 0o40000),
-    (os.O_DIRECTORY, 0o200000),
-    (os.O_NOFOLLOW, 0o400000),
-    (getattr(os, "O_NOATIME", 0), 0o1000000),
+    (host.O_DIRECTORY, 0o200000),
+    (host.O_NOFOLLOW, 0o400000),
+    (host.O_NOATIME, 0o1000000),
 )
 ACCESS_MODE = 0o3
 
@@ -252,7 +253,7 @@ def flags_to_wire(flags: int) -> int:
 @lru_cache(maxsize=4096)
 def flags_from_wire(wire: int) -> int:
     if SAME_NUMBERS:
-        return wire & ~FULL_SYNC | (os.O_SYNC if wire & WIRE_SYNC else 0)
+        return wire & ~FULL_SYNC | (host.O_SYNC if wire & WIRE_SYNC else 0)
     return wire & ACCESS_MODE | sum(ours for ours, theirs in WIRE_FLAGS if wire & theirs)
 
 

@@ -15,6 +15,7 @@ import attrs
 
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.host import errno_from_linux, errno_to_linux
 from volgraph.graph.placement import Outline, fits_anywhere
 from volgraph.translators.common.data_loss import LossState
 from volgraph.translators.storage.strict_mode import BrickKind
@@ -187,14 +188,14 @@ def read_setvolume_request(reader: Reader) -> dict[str, bytes]:
 
 
 def setvolume_reply(op_ret: int, op_errno: int, options: Mapping[str, str | int | bytes]) -> bytes:
-    return RESULT.pack(op_ret, op_errno) + opaque(codecs.encode_old(options))
+    return RESULT.pack(op_ret, errno_to_linux(op_errno)) + opaque(codecs.encode_old(options))
 
 
 def read_setvolume_reply(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
     op_ret, op_errno = reader.fixed(RESULT)
     options = codecs.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
     reader.done()
-    return op_ret, op_errno, options
+    return op_ret, errno_from_linux(op_errno), options
 
 
 def state_options(state: State) -> dict[str, str | int | bytes]:
@@ -392,7 +393,7 @@ def getspec_reply(spec: str) -> bytes:
 
 
 def getspec_failure(op_errno: int) -> bytes:
-    return RESULT.pack(-1, op_errno) + opaque(b"") + opaque(b"")
+    return RESULT.pack(-1, errno_to_linux(op_errno)) + opaque(b"") + opaque(b"")
 
 
 def read_getspec_reply(reader: Reader) -> tuple[int, int, str]:
@@ -401,7 +402,7 @@ def read_getspec_reply(reader: Reader) -> tuple[int, int, str]:
     spec = from_text(reader.opaque(SPEC_BYTES_MAX))
     reader.opaque(HANDSHAKE_BYTES_MAX)
     reader.done()
-    return op_ret, op_errno, spec
+    return op_ret, errno_from_linux(op_errno), spec
 
 
 # --- glusterd: list the volumes ---------------------------------------------------------------------------------------
@@ -438,7 +439,7 @@ def read_port_reply(reader: Reader) -> tuple[int, int, int]:
     """Return `(op_ret, op_errno, port)`."""
     op_ret, op_errno, _, port = reader.fixed(PORT_REPLY)
     reader.done()
-    return op_ret, op_errno, port
+    return op_ret, errno_from_linux(op_errno), port
 
 
 # --- callbacks from server to client ----------------------------------------------------------------------------------

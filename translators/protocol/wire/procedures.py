@@ -46,6 +46,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import frozen
+from volgraph.graph.host import errno_from_linux, errno_to_linux
 
 from .fields import KINDS, LISTING, LISTING_PLUS, Layout, Scope, function
 from .xdr import Reader
@@ -168,7 +169,7 @@ SIGN = 0x80
 RESULT: Final = Struct(">ii")
 """op_ret and op_errno, with which every reply begins."""
 
-ENOENT_AT_THE_END = errno.ENOENT
+ENOENT_AT_THE_END = errno_to_linux(errno.ENOENT)
 """The op_errno of a read or a listing that reached the end."""
 
 DONE = "if reader.position != reader.end: reader.done()"
@@ -280,7 +281,7 @@ class Procedure:
 
     def encode_failure(self, code: int) -> bytes:
         """Encode the reply of a failed fop. All fields are present but empty, because clients rely on its length."""
-        return RESULT.pack(-1, code) + self._empty_reply
+        return RESULT.pack(-1, errno_to_linux(code)) + self._empty_reply
 
     @cached_property
     def _empty_reply(self) -> bytes:
@@ -320,7 +321,7 @@ class Procedure:
 def _failure(reader: Reader) -> OSError:
     """Decode the error of a failed fop."""
     _, op_errno = reader.fixed(RESULT)
-    return fail(op_errno if 0 < op_errno < ERRNO_MAX else errno.EIO)
+    return fail(errno_from_linux(op_errno) if 0 < op_errno < ERRNO_MAX else errno.EIO)
 
 
 def _payload(reader: Reader, count: int) -> Buffer:

@@ -30,6 +30,7 @@ from volgraph.graph import (
     Stat,
     Xdata,
     fail,
+    host,
 )
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import PRE_IMAGE_KEY
@@ -68,7 +69,7 @@ def opendir(self: MemoryNode, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknow
         raise fail(errno.ENOTDIR, loc.gfid)
     if call.uid:
         permissions.check_access(call, inode, permissions.READ)
-    self._keep_open(fd, inode, os.O_DIRECTORY)
+    self._keep_open(fd, inode, host.O_DIRECTORY)
     return ReadyReply(Acknowledged())
 
 
@@ -154,7 +155,7 @@ def unlist(node: MemoryNode, call: Call, loc: Loc) -> None:
         raise fail(errno.EACCES, loc.name)
     listed = node.store.index[INDEX_OF_GFID[loc.parent]]
     try:
-        gfid = Gfid.from_text(os.fsdecode(loc.name))
+        gfid = Gfid.from_text(host.fsdecode(loc.name))
     except ValueError:
         raise fail(errno.ENOENT, loc.name) from None
     if listed.pop(gfid, None) is None:

@@ -24,6 +24,7 @@ from volgraph.graph import (
     Sought,
     Written,
     fail,
+    host,
 )
 
 from .. import permissions
@@ -87,7 +88,7 @@ def fsync(self: MemoryNode, call: Call, fd: Fd, datasync: int = 0) -> ReadyReply
 def readv(self: MemoryNode, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> ReadyReply[Data]:
     inode = _readable(self, call, fd)
     slot = fd.slots.get(self)
-    if slot is not None and slot.flags & os.O_ACCMODE == os.O_WRONLY:
+    if slot is not None and slot.flags & host.O_ACCMODE == os.O_WRONLY:
         raise fail(errno.EBADF, fd.gfid)
     check_offset(offset)
     if size < 0:
@@ -136,7 +137,7 @@ def writev(self: MemoryNode, call: Call, fd: Fd, data: Buffer, offset: int, flag
             drop_set_id(self, call, inode)
         self.store.write(inode, offset, data)
         self._written(call, inode)
-        if flags & (os.O_SYNC | os.O_DSYNC):
+        if flags & (host.O_SYNC | host.O_DSYNC):
             self.store.sync(inode)
     xdata = self._answers(call, inode)
     if offset == size and call.asked("glusterfs.write-is-append") is not None:

@@ -16,7 +16,6 @@ A power loss leaves a state that a journaling file system could leave:
 
 from __future__ import annotations
 
-import os
 import random
 import stat as mode_bits
 import struct
@@ -26,7 +25,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import attrs
 
-from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail
+from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail, host
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.translator import FopTable
 from volgraph.translators.common.baseline import Baseline
@@ -399,7 +398,7 @@ class MemoryStore:
         self.power_losses = 0
         self.suspect = False
         """True after a power loss, until the healer reports that the lost changes have been healed."""
-        self.root = Inode(ROOT_GFID, Stat(mode_bits.S_IFDIR | 0o755, 2, os.geteuid(), os.getegid(), st_size=PAGE))
+        self.root = Inode(ROOT_GFID, Stat(mode_bits.S_IFDIR | 0o755, 2, host.geteuid(), host.getegid(), st_size=PAGE))
         self.root.pin()
         self.inodes: dict[Gfid, Inode] = {ROOT_GFID: self.root}
         self.unlinked: dict[Gfid, Inode] = {}
@@ -719,7 +718,7 @@ class MemoryStore:
             path, inode = rest.pop()
             yield path, inode
             before = path if path == "/" else path + "/"
-            rest += [(before + os.fsdecode(name), each) for name, each in sorted(inode.names.items(), reverse=True)]
+            rest += [(before + host.fsdecode(name), each) for name, each in sorted(inode.names.items(), reverse=True)]
 
     def image(self) -> dict[str, Item]:
         """Return a snapshot of the tree without times or internal xattrs, so that two trees can be compared."""

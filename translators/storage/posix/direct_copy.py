@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from stat import S_IMODE, S_ISGID, S_ISREG
 
-from volgraph.graph import Gfid, Iatt, Loc, fail
+from volgraph.graph import Gfid, Iatt, Loc, fail, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.storage.base import Leaf
@@ -21,7 +21,7 @@ from .disk.paths import READ_FILE, is_at, where
 
 log = get_logger("posix")
 
-NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | host.O_NOFOLLOW
 NO_COUNTS = bytes(12)
 
 

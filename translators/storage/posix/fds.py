@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from volgraph.graph import Gfid
+from volgraph.graph import Gfid, host
 from volgraph.graph._attrs import define
 
 # --- listing snapshots ------------------------------------------------------------------------------------------------
@@ -46,10 +46,10 @@ class ListingSnapshot:
 
 # --- fd slots ---------------------------------------------------------------------------------------------------------
 
-OPEN_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_SYNC | os.O_NOATIME
+OPEN_FLAGS = host.O_ACCMODE | os.O_APPEND | os.O_TRUNC | host.O_SYNC | host.O_NOATIME
 """The open flags that take effect. O_DIRECT is not, because callers would have to supply aligned buffers."""
 WRITING = os.O_WRONLY | os.O_RDWR
-O_SYNC = os.O_SYNC
+O_SYNC = host.O_SYNC
 
 
 class ReopenableSlot:
@@ -101,7 +101,7 @@ class OpenDirectory(ReopenableSlot):
     gfid: Gfid
     names: ListingSnapshot | None = None
     index: str | None = None
-    flags: int = os.O_RDONLY | os.O_DIRECTORY
+    flags: int = os.O_RDONLY | host.O_DIRECTORY
     hidden: int = 0
 
 

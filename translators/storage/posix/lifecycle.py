@@ -31,6 +31,7 @@ from volgraph.graph import (
     Translator,
     children_first,
     fail,
+    host,
     option,
 )
 from volgraph.graph.admin import Diagnosable, Listening, LocalDisk, Remote, Replicating, find_all
@@ -196,11 +197,11 @@ _GONE = frozenset(
         errno.EROFS,  # the kernel remounted the disk read-only after errors
         errno.ENOSPC,
         errno.EDQUOT,
-        errno.EUCLEAN,
+        host.EUCLEAN,
         errno.ESTALE,
         errno.ENOTCONN,
         errno.ETIMEDOUT,
-        errno.EREMOTEIO,
+        host.EREMOTEIO,
         errno.EHOSTDOWN,
         errno.EHOSTUNREACH,
     )

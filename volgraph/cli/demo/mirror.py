@@ -27,7 +27,7 @@ import anyio
 import anyio.abc
 import attrs
 
-from volgraph.graph import State, Translator
+from volgraph.graph import State, Translator, host
 from volgraph.graph.render import label, tree
 from volgraph.opening import open
 from volgraph.text import SpecWords
@@ -182,8 +182,8 @@ class BackgroundCommand:
             while True:
                 *lines, self._rest = self._rest.split(b"\n")
                 for number, line in enumerate(lines):
-                    say(f"   {self.name}: {os.fsdecode(line)}")
-                    if text in os.fsdecode(line):
+                    say(f"   {self.name}: {host.fsdecode(line)}")
+                    if text in host.fsdecode(line):
                         self._rest = b"\n".join([*lines[number + 1 :], self._rest])
                         return
                 self._rest += await self.process.stdout.receive()
@@ -270,7 +270,7 @@ async def _lose_and_heal(volume: Volume, workdir: Path, server: Server, verdicts
     verdicts.check("volgraph status says so", await _unlike(volume, "degraded"))
     report = await volume.pending()
     for item in sorted(report.pending, key=lambda item: item.path or b"")[:NAMES_SHOWN]:
-        say(f"   {os.fsdecode(item.path or item.gfid.text.encode())}  (missed by {', '.join(item.blamed)})")
+        say(f"   {host.fsdecode(item.path or item.gfid.text.encode())}  (missed by {', '.join(item.blamed)})")
     say(f"   {len(report.pending)} objects in all")
     verdicts.check("the missed objects are listed", [] if report.pending else ["none is listed"])
 
@@ -380,7 +380,7 @@ async def _add_replica(workdir: Path, server: Server, verdicts: Verdicts) -> Non
         _typed(name, after=" ".join(operands))
         line = [sys.executable, "-m", "volgraph", name, *settings, SPEC.name, *operands]
         result = await anyio.run_process(line, cwd=workdir, stderr=subprocess.STDOUT, check=False)
-        facts = [each for each in os.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
+        facts = [each for each in host.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
         say(_indented("\n".join(facts[-NAMES_SHOWN:])))
         verdicts.check(
             f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] if result.returncode else []

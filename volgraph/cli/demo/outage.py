@@ -21,6 +21,8 @@ from pathlib import Path
 import anyio
 import anyio.abc
 
+from volgraph.graph import host
+
 from .mirror import Server, Verdicts, differences, library_files, say, step
 
 FILES_MAX = 300
@@ -136,7 +138,7 @@ async def _running(directory: Path, command: str, quiet: bool = False) -> AsyncI
         async with process:
             yield process
         log.seek(0)
-        output = os.fsdecode(log.read())
+        output = host.fsdecode(log.read())
     if not process.returncode:
         output = "" if quiet else output.partition("\n\n")[0]
     for line in output.splitlines():

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import errno
-import os
 
-from volgraph.graph import NOW_NS, ROOT_GFID, ROOT_LOC, Call, Loc, NewAttributes
+from volgraph.graph import NOW_NS, ROOT_GFID, ROOT_LOC, Call, Loc, NewAttributes, host
 
 from .harness import Chapter, FopBench, at, holds, same
 
@@ -96,7 +95,7 @@ async def setattr_changes_owner_on_privileged_brick(bench: FopBench) -> None:
         try:
             await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(uid=1234, gid=2345))
         except PermissionError:
-            holds(os.geteuid() != 0, "chown was denied to root")
+            holds(host.geteuid() != 0, "chown was denied to root")
             continue
         iatt = await bench.iatt(gfid)
         same((iatt.uid, iatt.gid), (1234, 2345), "owner")

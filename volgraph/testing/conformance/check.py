@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,7 +14,7 @@ import anyio
 import anyio.lowlevel
 import attrs
 
-from volgraph.graph import Translator, children_first
+from volgraph.graph import Translator, children_first, host
 from volgraph.graph.class_checks import misspelt_fops
 from volgraph.graph.features import fast_paths
 
@@ -179,7 +178,7 @@ def run_contracts(
                 inapplicable[contract.name] = str(reason)
             except Exception as error:
                 if (code := _errno_behind(error)) in allowed:
-                    inapplicable[contract.name] = f"the stack refuses a step with {errno.errorcode[code]}"
+                    inapplicable[contract.name] = f"the stack refuses a step with {host.errorcode[code]}"
                 else:
                     violated[contract.title] = error
 

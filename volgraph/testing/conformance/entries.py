@@ -22,6 +22,7 @@ from volgraph.graph import (
     LockType,
     NewAttributes,
     XattropKind,
+    host,
 )
 from volgraph.graph.errors import ABSENT
 
@@ -195,7 +196,7 @@ async def new_directory_is_owned_by_caller(bench: FopBench) -> None:
     await bench.top.setattr(bench.call(), Loc(ROOT_GFID), NewAttributes(mode=0o777))
     call = Call(uid=1234, gid=2345, xdata={"gfid-req": bench.new_gfid()})
     iatt = (await bench.top.mkdir(call, at(ROOT_GFID, b"d"), 0o755, 0)).iatt
-    holds((iatt.uid, iatt.gid) in ((1234, 2345), (os.geteuid(), os.getegid())), f"owner {iatt.uid}:{iatt.gid}")
+    holds((iatt.uid, iatt.gid) in ((1234, 2345), (host.geteuid(), host.getegid())), f"owner {iatt.uid}:{iatt.gid}")
 
 
 @names(needs=Capability.XATTRS)

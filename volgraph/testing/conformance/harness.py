@@ -38,6 +38,7 @@ from volgraph.graph import (
     all_capabilities,
     children_first,
     fail,
+    host,
     started,
 )
 from volgraph.graph.features import fast_paths
@@ -79,7 +80,7 @@ class Refusal:
     met: bool = False
 
     def __str__(self) -> str:
-        return errno.errorcode[self.code]
+        return host.errorcode[self.code]
 
     async def __call__(self, *_: Any, **__: Any) -> None:
         self.met = True
@@ -302,7 +303,7 @@ class FopBench:
             entries += reply.entries
             end = reply.end
             offset = entries[-1].offset if entries else 0
-        omitted = {os.fsencode(path[1:]) for path in self.own_paths if fd.gfid == ROOT_GFID}
+        omitted = {host.fsencode(path[1:]) for path in self.own_paths if fd.gfid == ROOT_GFID}
         return [entry for entry in entries if entry.name not in omitted]
 
     async def names(self, gfid: Gfid = ROOT_GFID) -> list[bytes]:
@@ -313,7 +314,7 @@ class FopBench:
     async def refuses(self, code: int | Iterable[int], fop: Callable[..., Awaitable[object]], *args: object) -> None:
         """Call the fop and require it to fail with the errno `code`, or with one of several."""
         codes = (code,) if isinstance(code, int) else tuple(code)
-        names = " or ".join(errno.errorcode[each] for each in codes)
+        names = " or ".join(host.errorcode[each] for each in codes)
         try:
             reply = await fop(*args)
         except OSError as error:

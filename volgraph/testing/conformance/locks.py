@@ -7,7 +7,7 @@ import os
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, Capability, EntryLockCommand, Flock, Loc, LockCommand, LockType
+from volgraph.graph import ROOT_GFID, Capability, EntryLockCommand, Flock, Loc, LockCommand, LockType, host
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from .harness import OTHER, Chapter, FopBench, at, holds, same
@@ -80,7 +80,7 @@ async def unlock_cancels_blocked_inodelk_request(bench: FopBench) -> None:
     try:
         await waiting
     except OSError as error:
-        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
+        same(host.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
     else:
         holds(False, "the request was granted")
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(UNLOCK))
@@ -105,7 +105,7 @@ async def cancelled_inodelk_upgrade_keeps_read_lock(bench: FopBench) -> None:
     try:
         await waiting
     except OSError as error:
-        same(errno.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
+        same(host.errorcode.get(error.errno or 0), "ECANCELED", "errno of the blocked request")
     await bench.refuses(errno.EAGAIN, bench.top.inodelk, mine, DOMAIN, loc, SET, Flock(WRITE))
     await bench.top.inodelk(theirs, DOMAIN, loc, SET, Flock(UNLOCK))
     await bench.top.inodelk(mine, DOMAIN, loc, SET, Flock(WRITE))

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Awaitable, Callable
 from functools import wraps
 
-from volgraph.graph import NOW_NS, ROOT_GFID, Call, Capability, Gfid, Iatt, Loc, NewAttributes
+from volgraph.graph import NOW_NS, ROOT_GFID, Call, Capability, Gfid, Iatt, Loc, NewAttributes, host
 from volgraph.translators.storage import permissions as acls
 
 from .harness import Broken, Chapter, FopBench, Run, at, holds, same
@@ -290,5 +290,5 @@ async def internal_calls_bypass_permission_checks(bench: FopBench) -> None:
 async def mknod_of_device_by_non_root_is_eperm(bench: FopBench) -> None:
     device = stat.S_IFCHR | 0o666
     call, loc = creation_call(bench, OWNER), at(ROOT_GFID, b"null")
-    await bench.refuses(errno.EPERM, bench.top.mknod, call, loc, device, os.makedev(1, 3), 0)
+    await bench.refuses(errno.EPERM, bench.top.mknod, call, loc, device, host.makedev(1, 3), 0)
     same(await bench.found(b"null"), None, "gfid of the refused device")

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import attrs
 
-from volgraph.graph import fail
+from volgraph.graph import fail, host
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
 from volgraph.vfs.file import Mode
 from volgraph.vfs.resolver import components
@@ -18,7 +18,7 @@ from volgraph.vfs.resolver import components
 RECENT_NS = 10**18
 """No step sets a timestamp after this one, which is in 2001. A later timestamp means "now" and is not compared."""
 
-SEEKS = (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END, os.SEEK_DATA, os.SEEK_HOLE)
+SEEKS = (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END, host.SEEK_DATA, host.SEEK_HOLE)
 
 
 @attrs.frozen

@@ -15,6 +15,8 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from volgraph.graph import host
+
 from .._common import refusal_hints
 from ..payloads import PERIOD, as_source, excerpts, payload
 from .reference import SEEKS, PlainDirectory, Seen
@@ -139,7 +141,7 @@ class Outcome:
     code: int = 0
 
     def __str__(self) -> str:
-        return errno.errorcode.get(self.code, str(self.code)) if self.code else _short(self.value)
+        return host.errorcode.get(self.code, str(self.code)) if self.code else _short(self.value)
 
 
 def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
@@ -179,7 +181,7 @@ def judge_seek(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirec
         judge(step, plain, stack)
         return
     contents = directory.contents(slot)[max(offset, 0) :]
-    if SEEKS[whence] == os.SEEK_DATA:
+    if SEEKS[whence] == host.SEEK_DATA:
         passed = contents if stack.code else contents[: stack.value - offset]
         true = not any(passed) and (stack.code or offset <= stack.value < size)
     else:
@@ -267,7 +269,7 @@ class LeftOut:
 
     def of_the_root(self, listing: list[Any]) -> list[Any]:
         """Remove the translator's own entries from a `listdir` or `scandir` result for the root."""
-        own = {os.fsencode(what[1:]) for what in self.reasons if what.startswith("/")}
+        own = {host.fsencode(what[1:]) for what in self.reasons if what.startswith("/")}
         return [entry for entry in listing if (entry if isinstance(entry, bytes) else entry[0]) not in own]
 
     def compared(self, value: Any) -> Any:

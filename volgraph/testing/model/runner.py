@@ -24,7 +24,7 @@ import attrs
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import seed as seeded
 
-from volgraph.graph import Translator
+from volgraph.graph import Translator, host
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.opening import open as open_volume
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
@@ -121,11 +121,11 @@ class Machine:
     async def get_ready(self) -> None:
         """Make the two roots match, and exclude operations that cannot be compared in this environment."""
         volume = self.stack.volume
-        await volume.chown("/", os.geteuid(), os.getegid())
+        await volume.chown("/", host.geteuid(), host.getegid())
         await volume.chmod("/", 0o755)
         await volume.utime("/")
         refused = _unsupported_operations(self.plain)
-        self.owner_counts = os.geteuid() == 0 or await self._owner_counts(volume)
+        self.owner_counts = host.geteuid() == 0 or await self._owner_counts(volume)
         refused |= set() if self.owner_counts else set(WHERE_OWNERS_COUNT)
         self.possible = [each for each in OPERATIONS if each not in refused]
 
@@ -150,9 +150,9 @@ class Machine:
             self.plain.write_bytes(b"probe", b"")
 
     def scene(self, plan: Plan) -> Callable[[], Scene]:
-        names, root = plan.names, os.geteuid() == 0
+        names, root = plan.names, host.geteuid() == 0
         modes = MODES if self.owner_counts else OPEN_TO_THE_OWNER
-        owners = (0, 1, 1000, -1) if root else (-1, os.geteuid(), 0)
+        owners = (0, 1, 1000, -1) if root else (-1, host.geteuid(), 0)
 
         def now() -> Scene:
             directories, others = self._known()
@@ -218,7 +218,7 @@ class Machine:
             raise PartiallyApplied from None
 
     async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
-        if step[0] == "seek" and SEEKS[step[3]] in (os.SEEK_DATA, os.SEEK_HOLE) and step[1] in self.plain.files:
+        if step[0] == "seek" and SEEKS[step[3]] in (host.SEEK_DATA, host.SEEK_HOLE) and step[1] in self.plain.files:
             judge_seek(step, plain, stack, self.plain)
             self.plain.seek(step[1], 0, 0)
             await self.stack.seek(step[1], 0, 0)
@@ -263,7 +263,7 @@ class Machine:
         if any(components(path)[:1] == [RESERVED_IN_ROOT] for path in paths):
             return True
         if step[0] == "chmod" and not step[2] & 0o100 and self._is_root(step[1]):
-            return os.geteuid() != 0
+            return host.geteuid() != 0
         if step[0] == "listxattr" and os.path.exists(at := self.plain.at(step[1])) and not os.access(at, os.R_OK):
             return True
         return self._any_escapes(paths)
@@ -512,7 +512,7 @@ class Runner:
     def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
         """Return the steps that ran, and the difference that stopped them, if any."""
         with _removed(self.directory()) as root, _umask(0o022), outside_loop():
-            return anyio.run(self._run, os.fsencode(root), source, backend=self.backend)
+            return anyio.run(self._run, host.fsencode(root), source, backend=self.backend)
 
     async def _run(self, root: bytes, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
         plain = PlainDirectory(root)

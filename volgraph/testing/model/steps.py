@@ -7,7 +7,6 @@ that exist at that point, so most steps act on existing objects.
 
 from __future__ import annotations
 
-import os
 import stat as mode_bits
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
@@ -15,6 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import attrs
 from hypothesis import strategies as st
+
+from volgraph.graph import host
 
 from ..payloads import payload
 
@@ -42,7 +43,7 @@ NAMES = (
 MODES = (0o644, 0o755, 0o600, 0o444, 0o400, 0o555, 0o000, 0o777, 0o640, 0o4755, 0o2755, 0o1777, 0o6711, 0o2770, 0o311)
 OPEN_TO_THE_OWNER = (0o644, 0o755, 0o600, 0o700, 0o777, 0o640, 0o711)
 KINDS = (mode_bits.S_IFIFO, mode_bits.S_IFSOCK, mode_bits.S_IFREG, 0)
-DEVICES = ((mode_bits.S_IFCHR, os.makedev(1, 3)), (mode_bits.S_IFBLK, os.makedev(7, 200)))
+DEVICES = ((mode_bits.S_IFCHR, host.makedev(1, 3)), (mode_bits.S_IFBLK, host.makedev(7, 200)))
 OFFSETS = (0, 1, 5, 100, 4095, 4096, 4097, 8192, 65536, 200_000, -1)
 SIZES = (0, 1, 3, 10, 100, 4096, 5000, 70_000)
 DATA = (b"", b"A", b"B" * 3, b"C" * 10, b"D" * 100, payload(4096, 1), payload(5000, 64), payload(70_000, 128))
@@ -218,7 +219,7 @@ _DRAWN: dict[str, Callable[[Dice], Step]] = {
         dice.path(),
         dice.pick(XATTRS),
         dice.pick(VALUES),
-        dice.pick((0, 0, os.XATTR_CREATE, os.XATTR_REPLACE)),
+        dice.pick((0, 0, host.XATTR_CREATE, host.XATTR_REPLACE)),
         dice.follow(),
     ),
     "getxattr": lambda dice: (dice.path(), dice.pick(XATTRS), dice.follow()),

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes, fail
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes, fail, host
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
@@ -80,7 +80,7 @@ class StackedDirectory:
         self.streams[stream] = await self._listing(found.found.gfid)
 
     async def _listing(self, gfid: Gfid) -> Listing:
-        fd = Fd(gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        fd = Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
         await self._caller.wind(self._caller.top.opendir, self._caller.call, Loc(gfid), fd)
         return Listing(fd)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from volgraph.errors import StrPath
-from volgraph.graph import Translator, status
+from volgraph.graph import Translator, host, status
 from volgraph.opening import SCHEME, SPEC_TEXT, YAML
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.volspec import Dialect, Params, Spec, load, parse
@@ -85,7 +85,7 @@ def _read(spec: StrPath | Spec, params: Params | None, dialect: Dialect) -> Spec
         raise status.refusal(errno.EINVAL, f"{spec}: a rehearsal connects to no server, so it fetches no spec", save)
     if isinstance(spec, str) and SPEC_TEXT.search(spec):
         return parse(spec, params=params, dialect=dialect, format="yaml" if YAML.search(spec) else "vol")
-    return spec if isinstance(spec, Spec) else load(os.fsdecode(spec), params=params, dialect=dialect)
+    return spec if isinstance(spec, Spec) else load(host.fsdecode(spec), params=params, dialect=dialect)
 
 
 class _OutOfTime(Exception):

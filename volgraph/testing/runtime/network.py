@@ -34,6 +34,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Buffer, ReadyReply, ReplyFuture, Seams, fail
+from volgraph.graph.host import getegid, geteuid
 from volgraph.graph.net.base import SEND_HIGH_WATER, SEND_LOW_WATER, Connection, Listener, Peer, Receiver
 from volgraph.graph.net.sockopts import is_path
 from volgraph.graph.runtime.seams import Clock
@@ -213,7 +214,7 @@ class SimNetwork:
     async def connect(self, host: str, to: str, port: int, receiver: Receiver) -> SimConnection:
         process = None
         if is_path(to):
-            process = Peer(os.getpid(), os.geteuid(), os.getegid())
+            process = Peer(os.getpid(), geteuid(), getegid())
             to, port = self._paths.get(os.path.realpath(to), (to, port))
         await anyio.sleep(self.transit_time(host, to))
         while self.apart(host, to):

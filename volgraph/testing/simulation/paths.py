@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail, host
 from volgraph.graph.admin import mirrors_in
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
@@ -239,7 +239,7 @@ class PathWorker:
             yield fop
             fop.error = ""
         except OSError as error:
-            fop.error = errno.errorcode.get(error.errno or 0, repr(error))
+            fop.error = host.errorcode.get(error.errno or 0, repr(error))
             fop.unfinished = self._unfinished()
             if fop.error in MISSING:
                 self._gfids.clear()

@@ -14,7 +14,7 @@ from typing import Any, get_args
 
 import attrs
 
-from volgraph.graph import Translator
+from volgraph.graph import Translator, host
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Keep, Memory
@@ -341,7 +341,7 @@ class Fault:
         elif self.what is Go.KILL and self.loses_power:
             about = f" keeping {self.keep}"
         elif self.what is Go.SICK:
-            about = f", every {self.every}. call {errno.errorcode.get(self.code, 'short')}"
+            about = f", every {self.every}. call {host.errorcode.get(self.code, 'short')}"
         if self.after:
             about += f" after {self.after} packets"
         return f"at {self.when:.3f} s {self.what.value} {whom}{about}"

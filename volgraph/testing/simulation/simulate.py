@@ -24,6 +24,7 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
 from volgraph.graph.admin import Healable, Membership, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealRequest
+from volgraph.graph.host import errorcode
 from volgraph.graph.logs import best_effort, get_logger
 
 from .. import _common, _options
@@ -393,7 +394,7 @@ class Worker:
                 try:
                     await work(event)
                 except OSError as error:
-                    event.error = errno.errorcode.get(error.errno or 0, str(error))
+                    event.error = errorcode.get(error.errno or 0, str(error))
                 event.returned = anyio.current_time()
         except anyio.get_cancelled_exc_class():
             event.error, event.returned = KILLED, anyio.current_time()

@@ -20,6 +20,7 @@ import attrs
 
 from volgraph.graph import Graph, Translator
 from volgraph.graph.graph import intercept
+from volgraph.graph.host import errorcode
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.translators.storage.memory import Keep
 from volgraph.vfs.file import File
@@ -319,7 +320,7 @@ async def _operate(store: Any, operation: Done) -> None:
                 while isinstance(error, BaseExceptionGroup):
                     error = error.exceptions[0]
                 message = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
-                operation.error = errno.errorcode.get(getattr(error, "errno", None) or 0, message)
+                operation.error = errorcode.get(getattr(error, "errno", None) or 0, message)
             operation.returned = anyio.current_time()
     except anyio.get_cancelled_exc_class():
         operation.error = "killed"

@@ -33,6 +33,7 @@ from volgraph.graph import (
     ReplyFuture,
     Translator,
     fail,
+    host,
 )
 from volgraph.translators.storage.changelog import NO_COUNTERS
 
@@ -79,7 +80,7 @@ class Fate:
 
     def __repr__(self) -> str:
         """Return Python source for this fate, so that a printed schedule can be replayed."""
-        name = f"errno.{errno.errorcode[self.code]}" if self.code in errno.errorcode else str(self.code)
+        name = f"errno.{host.errorcode[self.code]}" if self.code in host.errorcode else str(self.code)
         if self.kind is FateKind.ERROR:
             return f"failing({name})"
         if self.kind is FateKind.LATE and self.code:
@@ -88,9 +89,9 @@ class Fate:
 
     def __str__(self) -> str:
         if self.kind is FateKind.ERROR:
-            return errno.errorcode.get(self.code, str(self.code))
+            return host.errorcode.get(self.code, str(self.code))
         if self.kind is FateKind.LATE and self.code:
-            return f"{errno.errorcode.get(self.code, str(self.code))}, late"
+            return f"{host.errorcode.get(self.code, str(self.code))}, late"
         return f"{self.missing} bytes short" if self.kind is FateKind.SHORT else self.kind.value
 
 

@@ -37,6 +37,7 @@ from volgraph.graph import (
     Xattrs,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
@@ -287,7 +288,7 @@ class DefaultFops(ProtocolFops):
         return reply, missing
 
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> Awaitable[Acknowledged]:
-        return self._afr.files.opening(fd, os.O_DIRECTORY, self._opendir(call, loc, fd))
+        return self._afr.files.opening(fd, host.O_DIRECTORY, self._opendir(call, loc, fd))
 
     async def _opendir(self, call: Call, loc: Loc, fd: Fd) -> tuple[Acknowledged, Missing]:
         """Open a directory after a fresh inspection, so that the listing reflects other clients' changes so far."""
@@ -333,7 +334,7 @@ class DefaultFops(ProtocolFops):
         if slot.missing:
             await afr.files.reopen_or_fail(fd)
         opened = flags | slot.flags
-        stable = opened & os.O_DSYNC != 0
+        stable = opened & host.O_DSYNC != 0
         if opened & os.O_APPEND:
             done = await self._data.append(call, fd, data, flags, stable)
         else:
@@ -490,8 +491,8 @@ class DefaultFops(ProtocolFops):
         self, call: Call, fd: Fd, size: int, offset: int, ask: Ask, compare: Compare | None = None
     ) -> Entries:
         afr = self._afr
-        slot: OpenFd = fd.slots.setdefault(afr, OpenFd(os.O_DIRECTORY))
-        await afr.files.usable(fd, slot.flags & os.O_ACCMODE)
+        slot: OpenFd = fd.slots.setdefault(afr, OpenFd(host.O_DIRECTORY))
+        await afr.files.usable(fd, slot.flags & host.O_ACCMODE)
         listing = self._listing(fd)
         if offset and listing is not None:
             return await listing.page(call, fd, size, offset, ask, compare)

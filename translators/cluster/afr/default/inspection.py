@@ -10,7 +10,7 @@ import errno
 from collections.abc import Awaitable, Collection, Mapping
 from typing import NoReturn
 
-from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Xdata, children_first, fail
+from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Xdata, children_first, fail, host
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.graph.features import PathHint
@@ -86,7 +86,7 @@ async def _reject_if_unread_is_newer(
     if newer := await may_be_newer(afr, gfid, unread, copies):
         names, error = " and ".join(map(afr.replicas.name_of, newer)), unknown[newer[0]]
         if error.errno in DAMAGED:
-            raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
+            raise OSError(host.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
         raise OSError(error.errno, f"its newest version may be on {names}, where a lookup fails; check that disk")
 
 

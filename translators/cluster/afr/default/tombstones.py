@@ -12,11 +12,10 @@ a lookup by name that finds it overrides the tombstone.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Collection
 from functools import partial
 
-from volgraph.graph import Gfid, Loc
+from volgraph.graph import Gfid, Loc, host
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.translators.common.missed_changes import tombstone_id
 
@@ -32,7 +31,7 @@ class RemovedObject(OSError):
     """ESTALE for an object that is left only on the replicas `holders`, which missed its removal."""
 
     def __init__(self, gfid: Gfid, holders: frozenset[int]) -> None:
-        super().__init__(errno.ESTALE, os.strerror(errno.ESTALE), gfid.text)
+        super().__init__(errno.ESTALE, host.strerror(errno.ESTALE), gfid.text)
         self.holders = holders
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
-from volgraph.graph import Gfid, Iatt, Loc, Translator, children_first
+from volgraph.graph import Gfid, Iatt, Loc, Translator, children_first, host
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import (
     Checkable,
@@ -230,7 +229,7 @@ async def _require_no_older_replicas(afr: Assembly, name: str) -> None:
     older = await afr.older_than(name)
     if not older and afr.replicas.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
         left = (await afr.protocol.remaining_without(name)).incomplete
-        paths = sorted({os.fsdecode(path) for paths in left.values() for path in paths})
+        paths = sorted({host.fsdecode(path) for paths in left.values() for path in paths})
         older = paths if len(paths) <= PATHS_SHOWN else [*paths[:PATHS_SHOWN], f"{len(paths) - PATHS_SHOWN:,} more"]
     if older:
         raise refusal(

@@ -11,7 +11,6 @@ prefix.
 
 from __future__ import annotations
 
-import os
 import re
 import struct
 from collections import Counter
@@ -19,7 +18,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from enum import IntEnum
 from typing import Any, TypeAlias, TypeVar
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
+from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata, host
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import Label, synced
 from volgraph.translators.common.incarnation import INCARNATION_BYTES
@@ -460,7 +459,7 @@ class Field:
 
 
 def _decode_rules(value: bytes) -> tuple[str, ...]:
-    return tuple(os.fsdecode(value).split("\0"))
+    return tuple(host.fsdecode(value).split("\0"))
 
 
 def _decode_leaves(value: bytes) -> dict[str, int]:
@@ -489,7 +488,7 @@ FIELDS = (
     Field("history", f".history{ID_SUFFIX}", History.decode, History.encode),
     Field("scrub_cursor", f".compared{ID_SUFFIX}", bytes, bytes),
     Field("conflict_copies", f".versions{ID_SUFFIX}", _decode_conflict_copies, _encode_conflict_copies),
-    Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: os.fsencode("\0".join(rules))),
+    Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: host.fsencode("\0".join(rules))),
     # With `ID_SUFFIX`, earlier releases would take this key for the identity of another mirror.
     Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
     # No release compares or heals a key with this prefix. A probe gets it with the list of all xattrs.

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import stat
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
+from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail, host
 from volgraph.graph.healing import Resolution
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
@@ -129,5 +130,5 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
         with best_effort(log):
             await afr.unlink(call, loc)
         raise
-    path = os.fsdecode(os.path.join(await path_of_directory(afr, place.parent), place.name))
-    log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, path, node.name, os.fsdecode(loc.name))
+    path = host.fsdecode(posixpath.join(await path_of_directory(afr, place.parent), place.name))
+    log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, path, node.name, host.fsdecode(loc.name))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import stat as mode_bits
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
@@ -25,6 +24,7 @@ from volgraph.graph import (
     XattropKind,
     Xdata,
     fail,
+    host,
 )
 from volgraph.graph.errors import ABSENT, UNUSABLE
 from volgraph.graph.helpers import entries_of, read_in_full
@@ -171,7 +171,7 @@ async def _covered_object(hold: Hold, replica: int, loc: Loc, code: int) -> Iatt
 
 
 def _unusable_error(name: bytes, code: int) -> OSError:
-    return OSError(code, f"{os.fsdecode(name)!r} is skipped: {UNUSABLE[code]}")
+    return OSError(code, f"{host.fsdecode(name)!r} is skipped: {UNUSABLE[code]}")
 
 
 def set_aside(call: Call, gfid: Gfid, node: Translator) -> Awaitable[object]:

@@ -35,6 +35,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     fail,
+    host,
 )
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
@@ -177,7 +178,7 @@ class StrictFops(ProtocolFops):
         return opened
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
-        return await self._afr.files.opening(fd, os.O_DIRECTORY, self._open_on_all(Translator.opendir, call, loc, fd))
+        return await self._afr.files.opening(fd, host.O_DIRECTORY, self._open_on_all(Translator.opendir, call, loc, fd))
 
     async def _open_on_all(self, fop: Any, call: Call, loc: Loc, *args: Any) -> tuple[Acknowledged, Missing]:
         """Open an fd wherever possible. The current copies decide whether the caller may."""
@@ -204,7 +205,7 @@ class StrictFops(ProtocolFops):
         self._holds.close_soon(fd.gfid)
         afr.application_locks.flushed(call, fd)
         outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
-        if not is_lazy and fd.slots.get(afr, ANONYMOUS).flags & os.O_ACCMODE != os.O_RDONLY:
+        if not is_lazy and fd.slots.get(afr, ANONYMOUS).flags & host.O_ACCMODE != os.O_RDONLY:
             await self._holds.close(fd.gfid)  # a reader must not wait for a heal
         afr.files.refuse_lost(fd)
         if not any(outcome.ok or outcome.errno in ABSENT for outcome in outcomes):  # a removed file, after restarts
@@ -268,7 +269,7 @@ class StrictFops(ProtocolFops):
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags
-        appends, stable = opened & os.O_APPEND, opened & os.O_DSYNC != 0
+        appends, stable = opened & os.O_APPEND, opened & host.O_DSYNC != 0
         await self._afr.files.reopen_or_fail(fd)
 
         async def operation(transaction: Transaction) -> Written:

@@ -32,6 +32,7 @@ from volgraph.graph import (
     Xattrs,
     Xdata,
     fail,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
@@ -58,7 +59,7 @@ log = get_logger("afr")
 
 R = TypeVar("R")
 
-FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, errno.EBADFD, errno.EXDEV, *DAMAGED))
+FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, host.EBADFD, errno.EXDEV, *DAMAGED))
 """The errors that concern one replica. Any other is the answer to the read."""
 LOOKUPS_MAX = 16
 """How often a name is looked up while other clients keep replacing its object."""

@@ -11,7 +11,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from volgraph.graph import Fd, Gfid, Loc, ReplyFuture, fail
+from volgraph.graph import Fd, Gfid, Loc, ReplyFuture, fail, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer, is_outcome_unknown
 from volgraph.graph.quorum_wait import forbid_repeat
@@ -49,7 +49,7 @@ ATTEMPTS_MAX = 4
 ATOMIC_ON_FULL_DISK = frozenset(("writev", "create", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"))
 """The fops that have changed nothing if they fail for lack of space."""
 _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
-_DISCONNECTED = frozenset((errno.ENOTCONN, errno.EBADFD))
+_DISCONNECTED = frozenset((errno.ENOTCONN, host.EBADFD))
 _FAULTS = frozenset((errno.EIO, errno.EROFS, *_DISCONNECTED, *_NO_SPACE, *DAMAGED))
 
 

@@ -28,6 +28,7 @@ from volgraph.graph import (
     Translator,
     children_first,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
@@ -423,7 +424,7 @@ async def _rescuable_after_check(members: Members, child: Translator) -> LocalDi
 
 def _no_target_error(members: Members, child: Translator, file: File) -> OSError:
     """Return an error that explains why the scheduler has no other child for a file."""
-    fact = f"cannot move {os.fsdecode(file.path)} off {child.name}"
+    fact = f"cannot move {host.fsdecode(file.path)} off {child.name}"
     if members.children_offline:
         return members.offline_error(members.children_offline, fact)
     if any(other is not child and other.name not in members.draining for other in members.children):

@@ -11,14 +11,27 @@ by the heal of a mirror child are always adopted, as the operator has to see the
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from time import localtime, strftime
 from typing import NamedTuple
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator, fan_out
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    State,
+    Translator,
+    fan_out,
+    host,
+)
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
@@ -861,7 +874,7 @@ class ConsistencyCheck:
         known = await remembered(members, found)
         if known is not None and all(known.is_newer_than(*each) for each in spares.items()):
             where = f"its newest version ({_version(known)}) was only on a lost disk of {members.name}"
-            log.warning("%s is rolled back: %s", os.fsdecode(path), where)
+            log.warning("%s is rolled back: %s", host.fsdecode(path), where)
 
     async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
         """Remove the name of a lost file, and return whether it was removed.
@@ -887,7 +900,7 @@ class ConsistencyCheck:
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
                 await free_names(members, (child,), new, (gfid,))
                 await child.rename(members.own_call(), old, new)
-                await members.decisions.repair(child, old, "renamed", f"the namespace has it at {os.fsdecode(path)}")
+                await members.decisions.repair(child, old, "renamed", f"the namespace has it at {host.fsdecode(path)}")
                 held = (await child.lookup(members.own_call(), new)).iatt
                 await self._note_not_empty(child)
                 if not self._is_rolled_back(new, path, location, child, held):

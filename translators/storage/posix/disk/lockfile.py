@@ -7,7 +7,6 @@ has released its disk for ejection stays down until the disk is removed.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import sys
 import time
@@ -17,6 +16,7 @@ from contextlib import contextmanager, suppress
 
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
+from volgraph.graph.host import IS_LINUX, register_at_fork
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
@@ -26,6 +26,9 @@ from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .diagnose import HUNG
 from .run_marker import RunMarker
+
+if IS_LINUX:
+    import fcntl
 
 log = get_logger("posix")
 
@@ -282,7 +285,7 @@ def _in_forked_child() -> None:
         owner.abandon()
 
 
-os.register_at_fork(after_in_child=_in_forked_child)
+register_at_fork(after_in_child=_in_forked_child)
 
 
 # --- ejected disks ----------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TypeAlias
 
-from volgraph.graph import ROOT_GFID, Gfid, Iatt, fail
+from volgraph.graph import ROOT_GFID, Gfid, Iatt, fail, host
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
@@ -20,10 +20,10 @@ Place: TypeAlias = tuple[Gfid, bytes]
 NOWHERE: Place = (ROOT_GFID, RESERVED_IN_ROOT)
 """A location at which no object of the volume can be."""
 
-READ_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+READ_DIRECTORY = os.O_RDONLY | host.O_DIRECTORY | host.O_NOFOLLOW
 """The flags for opening a directory. Even after a type check, the name may have been replaced by a symlink."""
 
-READ_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+READ_FILE = os.O_RDONLY | host.O_NOFOLLOW | host.O_NONBLOCK
 """The flags for opening a file. Even after a type check, the name may be a fifo by now, whose open would block."""
 
 Where: TypeAlias = bytes | int

@@ -37,6 +37,7 @@ from volgraph.graph import (
     Written,
     Xdata,
     fail,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
@@ -197,7 +198,7 @@ R = TypeVar("R")
 READ_MAX = 16 << 20
 """The maximum size of one readv. A longer request gets a short read, and `end` stays false."""
 
-_SEEK = {SEEK_DATA: os.SEEK_DATA, SEEK_HOLE: os.SEEK_HOLE}
+_SEEK = {SEEK_DATA: host.SEEK_DATA, SEEK_HOLE: host.SEEK_HOLE}
 
 
 @define(eq=False)

@@ -8,7 +8,7 @@ import stat
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, fail
+from volgraph.graph import Fd, Gfid, Iatt, Loc, fail, host
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
@@ -80,7 +80,7 @@ async def save_data_as_conflict(healing: HealContext, child: int, winners: Colle
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
-        failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
+        failure = OSError(error.errno, f"{what}: {host.strerror(error.errno)}")
         raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
     log_saved(healing, child, place, conflict_entry.name, winners, rule)
     healing.afr.replicas.invalidate(place.parent)
@@ -112,7 +112,7 @@ async def save_database_as_conflict(
 
 def log_saved(healing: HealContext, child: int, place: Loc, name: bytes, winners: Collection[int], rule: str) -> None:
     """Log that a replica's object at `place` is now the conflict copy `name`."""
-    healing.afr.heal_log.record(Step.SAVE, place, [child], winners, f"{rule}; the copy is {os.fsdecode(name)}")
+    healing.afr.heal_log.record(Step.SAVE, place, [child], winners, f"{rule}; the copy is {host.fsdecode(name)}")
 
 
 async def replace_symlink(healing: HealContext, child: int, source: int, target: bytes, rule: str) -> Gfid:

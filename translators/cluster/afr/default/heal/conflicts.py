@@ -8,7 +8,7 @@ attributes, which are compared only where a scrub has recorded a conflict or the
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 from collections.abc import Collection, Mapping
 from itertools import pairwise
 
@@ -211,7 +211,7 @@ class ConflictScan:
                 for database in await self.take_databases(parent, names):
                     self._note(parent, path, database.conflict(self.afr))
             for name, copies in sorted(names.items()):
-                below = os.path.join(path, name)
+                below = posixpath.join(path, name)
                 self.paths.update({iatt.gfid: below for iatt in copies.values() if iatt.gfid in named})
                 if await self.is_in_conflict(directory, name, copies):
                     gfid = next(iter(directory.values()))

@@ -32,6 +32,7 @@ from volgraph.graph import (
     Translator,
     fail,
     fan_out,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
@@ -112,7 +113,7 @@ class Damaged(OSError):
     """The file systems of these replicas report the object as damaged, which no heal can repair."""
 
     def __init__(self, reason: str, copies: frozenset[int]) -> None:
-        super().__init__(errno.EUCLEAN, reason)
+        super().__init__(host.EUCLEAN, reason)
         self.reason, self.copies = reason, copies
 
 

@@ -8,7 +8,6 @@ missing ones are put in place (see `EntryActions`). A damaged object counts neit
 from __future__ import annotations
 
 import errno
-import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
@@ -1015,7 +1014,7 @@ class DirectoryHeal:
             new = self._conflict_names[name, iatt.gfid] = await save_entry_as_conflict(self.healing, child, name)
             # Nobody reads the report. Log it now, since a script may exit before the heal ends.
             if not self.healing.run.request.is_requested:
-                names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
+                names = self.healing.afr.name, self.healing.name(child), host.fsdecode(name), host.fsdecode(new)
                 log.warning("%s: replica %s had another version of %r, saved as %r", *names)
         else:
             await self.healing.child(child).rename(self.healing.call, self.actions.at(name), self.actions.at(new))

@@ -7,7 +7,7 @@ changes may be the only one with all of its data changes.
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 import stat
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -194,7 +194,7 @@ class EntryActions:
         async def remove(place: Loc, iatt: Iatt) -> bool:
             """Unlink or set aside one object. Return True instead if it is a directory that has to be emptied."""
             await checkpoint()
-            path = os.path.join(paths[place.parent], place.name)
+            path = posixpath.join(paths[place.parent], place.name)
             if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
                 stays = place.parent == self.healing.gfid and not needed
                 if step := await self.mark_misplaced(child, place, iatt, stays):

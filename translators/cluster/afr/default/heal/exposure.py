@@ -10,10 +10,10 @@ a heal copies an entry that was added out of band, each replica that is more ope
 
 from __future__ import annotations
 
-import os
+import posixpath
 from collections.abc import AsyncIterator, Iterable
 
-from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes
+from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes, host
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.access import Access
@@ -77,9 +77,9 @@ async def _from_root(healing: HealContext, child: int) -> AsyncIterator[tuple[st
         reply = await find_on(healing.child(child), healing.call, Loc(parent=gfid, name=name))
         if reply is None:
             break
-        path, gfid = os.path.join(path, os.fsdecode(name)), reply.iatt.gfid
+        path, gfid = posixpath.join(path, host.fsdecode(name)), reply.iatt.gfid
         yield path, gfid
-    yield os.fsdecode(whole) or healing.gfid.text, healing.gfid
+    yield host.fsdecode(whole) or healing.gfid.text, healing.gfid
 
 
 def _access(directory: HealContext, child: int) -> Access:

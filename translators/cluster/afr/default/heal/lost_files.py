@@ -13,10 +13,10 @@ mirror deals with them through `LOST_KEY`:
 from __future__ import annotations
 
 import errno
-import os
+import posixpath
 from collections.abc import Sequence
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first
+from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
 from volgraph.graph.logs import get_logger, log_ignored
@@ -145,7 +145,7 @@ async def recover_lost_files(afr: DefaultMirror, members: set[int]) -> bool:
                     changed |= await afr.tasks.start(_recover(afr, members, child, gfid, entries))
                 except OSError as error:  # the pool's own check reports the file as lost
                     reason = one_line(str(error.strerror), remedies_of(error))
-                    log.warning("cannot restore %s on %s: %s", os.fsdecode(entries[0].path), child.name, reason)
+                    log.warning("cannot restore %s on %s: %s", host.fsdecode(entries[0].path), child.name, reason)
     return changed
 
 
@@ -175,7 +175,7 @@ async def _recover(
 
 
 async def _drop(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: LostEntry, why: str) -> None:
-    log.info("%s: dropping the lost file %s from %s: %s", afr.name, os.fsdecode(entry.path), child.name, why)
+    log.info("%s: dropping the lost file %s from %s: %s", afr.name, host.fsdecode(entry.path), child.name, why)
     await child.unlink(afr.replicas.own_call().with_xdata({LOST_KEY: bytes(gfid)}), entry.loc)
 
 
@@ -189,7 +189,7 @@ async def _recreate(
     """
     call, keys, source = afr.replicas.own_call(), afr.replicas.keys, min(holders)
     iatt, (first, *links) = holders[source].iatt, entries
-    facts = afr.name, os.fsdecode(first.path), child.name, afr.replicas.name_of(source)
+    facts = afr.name, host.fsdecode(first.path), child.name, afr.replicas.name_of(source)
     log.info("%s: recreating the lost file %s on %s from %s: its disk is gone", *facts)
 
     async def blame(kind: Kind, pre_images: dict[bytes, PreImage]) -> None:
@@ -225,7 +225,7 @@ async def _warn_of_rollback(
 
 
 def _log_rollback(child: Translator, path: bytes) -> None:
-    log.warning("%s is rolled back: its newest version was only on a lost disk of %s", os.fsdecode(path), child.name)
+    log.warning("%s is rolled back: its newest version was only on a lost disk of %s", host.fsdecode(path), child.name)
 
 
 # --- discarding -------------------------------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ async def lost_behind_servers(afr: DefaultMirror, members: set[int], below: byte
     found = list[Finding]()
     for child in filter(may_have_served_pool, afr.replicas.children_up()):
         for gfid, entries in (await _lost_files(afr, child)).items():
-            for entry in (each for each in entries if os.path.commonpath((below, each.path)) == below):
+            for entry in (each for each in entries if posixpath.commonpath((below, each.path)) == below):
                 try:
                     if discard:
                         await prepare_discard(afr, members, child, gfid, entry)

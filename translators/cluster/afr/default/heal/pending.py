@@ -5,12 +5,12 @@ Objects are counted, not listed, so `status` is fast even with a million pending
 
 from __future__ import annotations
 
-import os
+import posixpath
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, children_first
+from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, children_first, host
 from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.healing import Backlog
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
@@ -143,9 +143,9 @@ async def damaged_names(afr: DefaultMirror, directories: Sequence[Gfid]) -> dict
                 if child in outcomes and outcomes[child].errno in DAMAGED:
                     copy, path = (
                         afr.replicas.name_of(child),
-                        os.path.join(await path_of_directory(afr, directory), name),
+                        posixpath.join(await path_of_directory(afr, directory), name),
                     )
-                    found[copy] = (*found.get(copy, ()), os.fsdecode(path))
+                    found[copy] = (*found.get(copy, ()), host.fsdecode(path))
     return found
 
 

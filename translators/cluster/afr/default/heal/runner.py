@@ -5,7 +5,6 @@ An unexpected exception fails only the heal in which it occurs.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
@@ -15,6 +14,7 @@ import attrs
 
 from volgraph.graph import (
     Gfid,
+    host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealCode, HealItem, NameChange
@@ -91,7 +91,7 @@ class HealRunner:
         self._describe(healing, item)
         await self._explain(healing, result, item)
         if result in (Result.PENDING, Result.FAILED, Result.SPLIT):
-            log.debug("%s: cannot heal %s yet: %s", self.afr.name, os.fsdecode(item.path or gfid.text), item.reason)
+            log.debug("%s: cannot heal %s yet: %s", self.afr.name, host.fsdecode(item.path or gfid.text), item.reason)
         run.record(result, item)
         if run.request.is_scrub and result in (Result.NOTHING, Result.HEALED):
             for child in healing.nonmembers:
@@ -160,12 +160,12 @@ class HealRunner:
     async def log_remarks(self, gfid: Gfid, remarks: Sequence[str], path: bytes | None = None) -> None:
         """Log the remarks of a heal whose report nobody reads, such as a conflict copy that was saved."""
         path = path or await path_of_directory(self.afr, gfid) or b"a directory"
-        log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
+        log.warning("%s has healed %s (%s)", self.afr.name, host.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
 
     def _log_reappeared(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
         """Log entries that reappeared, since nobody reads the report of a background heal."""
-        path = os.fsdecode(directory or b"a directory")
-        names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
+        path = host.fsdecode(directory or b"a directory")
+        names = ", ".join(repr(host.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
         more = len(came_back) - NAMES_IN_MESSAGE
         listed = f"{names} and {more:,} more" if more > 0 else names
         log.warning(

@@ -47,6 +47,7 @@ from volgraph.graph import (
     Translator,
     Xdata,
     fail,
+    host,
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
@@ -168,7 +169,7 @@ class InDoubt(OSError):
     """
 
     def __init__(self) -> None:
-        super().__init__(errno.ESTALE, os.strerror(errno.ESTALE))
+        super().__init__(errno.ESTALE, host.strerror(errno.ESTALE))
 
 
 @define(eq=False, repr=False)

@@ -9,14 +9,14 @@ unless the level is enabled.
 from __future__ import annotations
 
 import logging
-import os
+import posixpath
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 
 import anyio
 
-from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture, Translator
+from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture, Translator, host
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
@@ -89,7 +89,7 @@ def _anchor(loc: Loc) -> Gfid:
 
 def _path_text(loc: Loc, paths: Mapping[Gfid, bytes]) -> str:
     path = paths.get(_anchor(loc)) or unknown_path(_anchor(loc))
-    return os.fsdecode(os.path.join(path, loc.name) if loc.name else path)
+    return host.fsdecode(posixpath.join(path, loc.name) if loc.name else path)
 
 
 @define(eq=False)
@@ -227,9 +227,9 @@ class HealLog:
                 if (iatt := entry.iatt) is None:
                     continue
                 if iatt.is_dir:
-                    directories.setdefault(iatt.gfid, os.path.join(directories[directory.gfid], entry.name))
+                    directories.setdefault(iatt.gfid, posixpath.join(directories[directory.gfid], entry.name))
                 if iatt.gfid in search.wanted:
-                    self._report_path(search, iatt.gfid, os.path.join(directories[directory.gfid], entry.name))
+                    self._report_path(search, iatt.gfid, posixpath.join(directories[directory.gfid], entry.name))
             if not search.wanted:
                 break
 
@@ -239,7 +239,7 @@ class HealLog:
         for batch in self._batches:
             batch.paths[gfid] = path
         if written.settled:
-            log.log(level, "%s: %s is %s", self._afr.name, os.fsdecode(unknown_path(gfid)), os.fsdecode(path))
+            log.log(level, "%s: %s is %s", self._afr.name, host.fsdecode(unknown_path(gfid)), host.fsdecode(path))
 
     def _write_oldest_batch(self) -> None:
         batch = self._batches.popleft()

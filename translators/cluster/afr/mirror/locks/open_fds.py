@@ -30,6 +30,7 @@ from volgraph.graph import (
     ReplyFuture,
     Translator,
     fail,
+    host,
     wind,
 )
 from volgraph.graph._attrs import define
@@ -224,7 +225,7 @@ class OpenFiles:
         """Mark open files as uncertain on a replica that disconnected, since it may return without them."""
         for fd in self._pinned:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
-            if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
+            if slot is not ANONYMOUS and not slot.flags & host.O_DIRECTORY:
                 slot.mark_unsure({child})
                 slot.were_offline |= {child}
 
@@ -236,7 +237,7 @@ class OpenFiles:
         """
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
-        if slot.flags & os.O_ACCMODE not in (access, os.O_RDWR):
+        if slot.flags & host.O_ACCMODE not in (access, os.O_RDWR):
             raise fail(errno.EBADF, fd.gfid)
         if slot.lost:
             self.refuse_lost(fd)
@@ -255,7 +256,7 @@ class OpenFiles:
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.lost:
-            raise fail(errno.EBADFD, f"{afr.name}: a lock taken through this fd was lost; close and reopen the file")
+            raise fail(host.EBADFD, f"{afr.name}: a lock taken through this fd was lost; close and reopen the file")
 
     async def usable(self, fd: Fd, access: int) -> None:
         """Prepare for a read or write: check the access mode and reopen the fd wherever it is missing."""
@@ -302,7 +303,7 @@ class OpenFiles:
             there = await self._open_where_missing(fd, slot)
             there = await self.locks.reacquire(fd, there)
             stayed = {child for child in there if afr.replicas.departures[child] == since[child]}
-            slot.missing -= there if slot.flags & os.O_DIRECTORY else stayed
+            slot.missing -= there if slot.flags & host.O_DIRECTORY else stayed
             slot.unsure &= slot.missing
         finally:
             slot.reopening = None
@@ -324,7 +325,7 @@ class OpenFiles:
         sure = frozenset[int]()
         for outcome in await afr.fencing.gather(asked, good, others):
             child = afr.replicas.index[outcome.child]
-            if outcome.errno == errno.EBADFD:
+            if outcome.errno == host.EBADFD:
                 outcome.child.release(fd)
                 slot.unsure -= {child}
                 self.locks.fd_rejected_by(fd, child)
@@ -333,7 +334,7 @@ class OpenFiles:
         wanted, loc = (wanted & afr.replicas.up) - slot.unsure, Loc(fd.gfid)
         for node in self._children(wanted.intersection(self._opened_late.get(fd, ()))):
             node.release(fd)  # or the first open would leak
-        if slot.flags & os.O_DIRECTORY:
+        if slot.flags & host.O_DIRECTORY:
             answers = wind(self._children(wanted), Translator.opendir, REOPENING, loc, fd)
         else:
             flags = slot.flags & ~(NOT_FOR_CHILDREN | CREATION_FLAGS)
@@ -367,12 +368,12 @@ class OpenFiles:
 
     def is_written(self, gfid: Gfid) -> bool:
         """Return whether any caller has the file open for writing."""
-        return any(slot.flags & os.O_ACCMODE != os.O_RDONLY for slot in self._slots_of(gfid))
+        return any(slot.flags & host.O_ACCMODE != os.O_RDONLY for slot in self._slots_of(gfid))
 
     def stop_writers(self, gfid: Gfid) -> None:
         """Fail the file's writable fds, because a copy is about to take its name and would miss their later writes."""
         for slot in self._slots_of(gfid):
-            if slot.flags & os.O_ACCMODE != os.O_RDONLY:
+            if slot.flags & host.O_ACCMODE != os.O_RDONLY:
                 slot.of_other_version, slot.were_offline = True, frozenset(range(len(self._afr.children)))
 
     def _slots_of(self, gfid: Gfid) -> list[OpenFd]:

@@ -19,12 +19,12 @@ client resumes.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 import attrs
 
+from volgraph.graph import host
 from volgraph.graph._attrs import define, field, frozen
 
 from ..members import Admission, IdentityWrite, Members, Reject, Rejection, State
@@ -345,7 +345,7 @@ def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: frozense
     if len(identities) < len(ids):
         return Admission(admitted, first_use=True)
     if identities[0] is None:
-        return Admission(admitted, first_use=True, write=IdentityWrite(0, Identity(NO_ID, ids), os.XATTR_CREATE))
+        return Admission(admitted, first_use=True, write=IdentityWrite(0, Identity(NO_ID, ids), host.XATTR_CREATE))
     others = [child for child in range(1, len(ids)) if child not in written]
-    child, flags = (others[0], os.XATTR_CREATE) if others else (0, 0)
+    child, flags = (others[0], host.XATTR_CREATE) if others else (0, 0)
     return Admission(admitted, first_use=True, write=IdentityWrite(child, Identity(ids[child], ids), flags))

@@ -12,14 +12,14 @@ None of them has any effect after the client has exited.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
+from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
@@ -34,6 +34,9 @@ from ..lock_types import InodeLock
 from ..query import query
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity
+
+if IS_LINUX:
+    import fcntl
 
 # --- replica registration ---------------------------------------------------------------------------------------------
 # Registration protects two operations from clients whose specs list different replicas:
@@ -340,9 +343,9 @@ def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) ->
 
 def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
-    for marker in Path(runtime_dir_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
+    for marker in Path(runtime_dir_of(host.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
         with ignoring(log, errno.ENOENT, errno.EACCES), marker.open("rb") as file:
-            if os.fstat(file.fileno()).st_uid != os.geteuid():
+            if os.fstat(file.fileno()).st_uid != host.geteuid():
                 continue
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

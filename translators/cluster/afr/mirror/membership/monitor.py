@@ -8,7 +8,6 @@ none has a UUID, this is the first use and UUIDs are assigned. That happens only
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -27,6 +26,7 @@ from volgraph.graph import (
     Translator,
     Xdata,
     children_first,
+    host,
 )
 from volgraph.graph import State as Link
 from volgraph.graph._attrs import define, field
@@ -448,7 +448,7 @@ class MembershipMonitor:
             self.began_new = True
             self._converse(self._write_identity(*admission.write))
         elif self.settled and (lost := self._lost_identity()) is not None:
-            self._converse(self._write_identity(*lost, os.XATTR_CREATE))
+            self._converse(self._write_identity(*lost, host.XATTR_CREATE))
 
     def _waits_for_others(self) -> bool:
         """Return whether admission at startup must still wait for more children to reply.

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 
-from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translator, fail
+from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translator, fail, host
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
@@ -65,7 +64,7 @@ class ResyncMarkers:
             with best_effort(log):
                 root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
                 marker = ResyncMarker(self.names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
-                await self.mark(child, marker, os.XATTR_CREATE)
+                await self.mark(child, marker, host.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 

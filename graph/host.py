@@ -1,0 +1,144 @@
+"""What differs between operating systems, under the names that `os` and `errno` give it on Linux.
+
+Inside a process, errnos and open flags have the host's values, so a plugin writes `errno.ENOENT` and `os.O_APPEND`.
+A name that the host lacks gets a value here that collides with none of the host's. The wire and the stored formats
+have Linux's numbers on every host.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import sys
+from collections import namedtuple
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import pwd
+
+IS_LINUX = sys.platform in ("linux", "android")
+IS_WINDOWS = sys.platform == "win32"
+
+
+def require_linux(feature: str, alternative: str) -> None:
+    """Raise ENOSYS on another system, with one line that names what to do instead."""
+    if not IS_LINUX:
+        raise OSError(errno.ENOSYS, f"{feature} requires Linux; {alternative}")
+
+
+# --- errnos -----------------------------------------------------------------------------------------------------------
+
+_IN_ORDER = """
+    EPERM ENOENT ESRCH EINTR EIO ENXIO E2BIG ENOEXEC EBADF ECHILD EAGAIN ENOMEM EACCES EFAULT ENOTBLK EBUSY EEXIST EXDEV
+    ENODEV ENOTDIR EISDIR EINVAL ENFILE EMFILE ENOTTY ETXTBSY EFBIG ENOSPC ESPIPE EROFS EMLINK EPIPE EDOM ERANGE EDEADLK
+    ENAMETOOLONG ENOLCK ENOSYS ENOTEMPTY ELOOP - ENOMSG EIDRM ECHRNG EL2NSYNC EL3HLT EL3RST ELNRNG EUNATCH ENOCSI EL2HLT
+    EBADE EBADR EXFULL ENOANO EBADRQC EBADSLT - EBFONT ENOSTR ENODATA ETIME ENOSR ENONET ENOPKG EREMOTE ENOLINK EADV
+    ESRMNT ECOMM EPROTO EMULTIHOP EDOTDOT EBADMSG EOVERFLOW ENOTUNIQ EBADFD EREMCHG ELIBACC ELIBBAD ELIBSCN ELIBMAX
+    ELIBEXEC EILSEQ ERESTART ESTRPIPE EUSERS ENOTSOCK EDESTADDRREQ EMSGSIZE EPROTOTYPE ENOPROTOOPT EPROTONOSUPPORT
+    ESOCKTNOSUPPORT EOPNOTSUPP EPFNOSUPPORT EAFNOSUPPORT EADDRINUSE EADDRNOTAVAIL ENETDOWN ENETUNREACH ENETRESET
+    ECONNABORTED ECONNRESET ENOBUFS EISCONN ENOTCONN ESHUTDOWN ETOOMANYREFS ETIMEDOUT ECONNREFUSED EHOSTDOWN
+    EHOSTUNREACH EALREADY EINPROGRESS ESTALE EUCLEAN ENOTNAM ENAVAIL EISNAM EREMOTEIO EDQUOT ENOMEDIUM EMEDIUMTYPE
+    ECANCELED ENOKEY EKEYEXPIRED EKEYREVOKED EKEYREJECTED EOWNERDEAD ENOTRECOVERABLE ERFKILL EHWPOISON
+"""
+LINUX_ERRNOS = {name: number for number, name in enumerate(_IN_ORDER.split(), 1) if name != "-"}
+_SYNONYMS = {"EWOULDBLOCK": "EAGAIN", "EDEADLOCK": "EDEADLK", "ENOTSUP": "EOPNOTSUPP", "ENOATTR": "ENODATA"}
+"""Pairs that are one errno on Linux, and may be two elsewhere."""
+_MISSING = 0 if IS_LINUX else 20_000
+"""Added to Linux's number for an errno that the host lacks."""
+
+ERRNOS = {name: getattr(errno, name, _MISSING + number) for name, number in LINUX_ERRNOS.items()}
+"""The value that each of Linux's errnos has in this process."""
+EBADFD, EKEYREJECTED, ENOKEY, ENOMEDIUM, EREMOTEIO, EUCLEAN = (
+    ERRNOS[name] for name in ("EBADFD", "EKEYREJECTED", "ENOKEY", "ENOMEDIUM", "EREMOTEIO", "EUCLEAN")
+)
+_FROM_LINUX = {number: ERRNOS[name] for name, number in LINUX_ERRNOS.items()}
+_TO_LINUX = {getattr(errno, other): LINUX_ERRNOS[name] for other, name in _SYNONYMS.items() if hasattr(errno, other)}
+_TO_LINUX |= {code: number for number, code in _FROM_LINUX.items()}
+
+errorcode = dict(errno.errorcode)
+"""The names that Python gives errnos on Linux, so that a trace or a history reads the same on every host."""
+if not IS_LINUX:
+    errorcode |= {code: name for name, code in ERRNOS.items()}
+    errorcode |= {errno.EOPNOTSUPP: "ENOTSUP", errno.EDEADLK: "EDEADLOCK"}
+
+
+def errno_to_linux(code: int) -> int:
+    """Return the number to send or store for an errno. One that Linux lacks becomes EIO."""
+    return code if IS_LINUX or code <= 0 else _TO_LINUX.get(code, LINUX_ERRNOS["EIO"])
+
+
+def errno_from_linux(number: int) -> int:
+    """Return the errno for a number that was received or stored."""
+    return number if IS_LINUX or number <= 0 else _FROM_LINUX.get(number, errno.EIO)
+
+
+def _strerror(code: int) -> str:
+    text = os.strerror(code)
+    return errorcode.get(code, text) if text.startswith(("Unknown error", "No error")) else text
+
+
+strerror: Callable[[int], str] = os.strerror if IS_LINUX else _strerror
+
+# --- flags ------------------------------------------------------------------------------------------------------------
+
+O_ACCMODE = 3
+O_DSYNC: int = getattr(os, "O_DSYNC", 1 << 20)
+O_SYNC: int = getattr(os, "O_SYNC", 1 << 21 | O_DSYNC)
+O_DIRECTORY: int = getattr(os, "O_DIRECTORY", 1 << 22)
+O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 1 << 23)
+O_NONBLOCK: int = getattr(os, "O_NONBLOCK", 1 << 24)
+O_NOCTTY: int = getattr(os, "O_NOCTTY", 1 << 25)
+O_NOATIME: int = getattr(os, "O_NOATIME", 1 << 32)
+XATTR_CREATE, XATTR_REPLACE = 1, 2
+SEEK_DATA: int = getattr(os, "SEEK_DATA", 3)
+SEEK_HOLE: int = getattr(os, "SEEK_HOLE", 4)
+
+
+def makedev(major: int, minor: int) -> int:
+    """Return a device number in Linux's encoding, which `Stat.st_rdev` has on every host."""
+    return (major & ~0xFFF) << 32 | (major & 0xFFF) << 8 | (minor & ~0xFF) << 12 | minor & 0xFF
+
+
+# --- users and processes ----------------------------------------------------------------------------------------------
+
+NOBODY = 65534
+geteuid: Callable[[], int] = getattr(os, "geteuid", lambda: NOBODY)
+getegid: Callable[[], int] = getattr(os, "getegid", lambda: NOBODY)
+getgroups: Callable[[], list[int]] = getattr(os, "getgroups", list)
+register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
+
+
+def signals(*names: str) -> tuple[signal.Signals, ...]:
+    """Return those of the signals that the host has: `signals("TERM", "HUP")`."""
+    return tuple(getattr(signal, f"SIG{name}") for name in names if hasattr(signal, f"SIG{name}"))
+
+
+def account(user: int | str) -> pwd.struct_passwd | None:
+    """Return the account with a uid or a name, or None if this machine does not know it."""
+    try:
+        import pwd
+
+        return pwd.getpwuid(user) if isinstance(user, int) else pwd.getpwnam(user)
+    except (ImportError, KeyError):
+        return None
+
+
+# --- names and results ------------------------------------------------------------------------------------------------
+
+if sys.platform == "win32":  # there, `os.fsdecode` rejects a name that is not UTF-8
+
+    def fsencode(name: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> bytes:
+        name = os.fspath(name)
+        return name.encode("utf-8", "surrogateescape") if isinstance(name, str) else name
+
+    def fsdecode(name: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
+        name = os.fspath(name)
+        return name.decode("utf-8", "surrogateescape") if isinstance(name, bytes) else name
+
+    statvfs_result = namedtuple(
+        "statvfs_result", "f_bsize f_frsize f_blocks f_bfree f_bavail f_files f_ffree f_favail f_flag f_namemax"
+    )._make
+else:
+    fsencode, fsdecode, statvfs_result = os.fsencode, os.fsdecode, os.statvfs_result
