@@ -15,6 +15,8 @@ from collections import namedtuple
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from .linux_errnos import TABLE
+
 if TYPE_CHECKING:
     import pwd
 
@@ -30,19 +32,7 @@ def require_linux(feature: str, alternative: str) -> None:
 
 # --- errnos -----------------------------------------------------------------------------------------------------------
 
-_IN_ORDER = """
-    EPERM ENOENT ESRCH EINTR EIO ENXIO E2BIG ENOEXEC EBADF ECHILD EAGAIN ENOMEM EACCES EFAULT ENOTBLK EBUSY EEXIST EXDEV
-    ENODEV ENOTDIR EISDIR EINVAL ENFILE EMFILE ENOTTY ETXTBSY EFBIG ENOSPC ESPIPE EROFS EMLINK EPIPE EDOM ERANGE EDEADLK
-    ENAMETOOLONG ENOLCK ENOSYS ENOTEMPTY ELOOP - ENOMSG EIDRM ECHRNG EL2NSYNC EL3HLT EL3RST ELNRNG EUNATCH ENOCSI EL2HLT
-    EBADE EBADR EXFULL ENOANO EBADRQC EBADSLT - EBFONT ENOSTR ENODATA ETIME ENOSR ENONET ENOPKG EREMOTE ENOLINK EADV
-    ESRMNT ECOMM EPROTO EMULTIHOP EDOTDOT EBADMSG EOVERFLOW ENOTUNIQ EBADFD EREMCHG ELIBACC ELIBBAD ELIBSCN ELIBMAX
-    ELIBEXEC EILSEQ ERESTART ESTRPIPE EUSERS ENOTSOCK EDESTADDRREQ EMSGSIZE EPROTOTYPE ENOPROTOOPT EPROTONOSUPPORT
-    ESOCKTNOSUPPORT EOPNOTSUPP EPFNOSUPPORT EAFNOSUPPORT EADDRINUSE EADDRNOTAVAIL ENETDOWN ENETUNREACH ENETRESET
-    ECONNABORTED ECONNRESET ENOBUFS EISCONN ENOTCONN ESHUTDOWN ETOOMANYREFS ETIMEDOUT ECONNREFUSED EHOSTDOWN
-    EHOSTUNREACH EALREADY EINPROGRESS ESTALE EUCLEAN ENOTNAM ENAVAIL EISNAM EREMOTEIO EDQUOT ENOMEDIUM EMEDIUMTYPE
-    ECANCELED ENOKEY EKEYEXPIRED EKEYREVOKED EKEYREJECTED EOWNERDEAD ENOTRECOVERABLE ERFKILL EHWPOISON
-"""
-LINUX_ERRNOS = {name: number for number, name in enumerate(_IN_ORDER.split(), 1) if name != "-"}
+LINUX_ERRNOS = {name: number for number, (name, _) in TABLE.items()}
 _SYNONYMS = {"EWOULDBLOCK": "EAGAIN", "EDEADLOCK": "EDEADLK", "ENOTSUP": "EOPNOTSUPP", "ENOATTR": "ENODATA"}
 """Pairs that are one errno on Linux, and may be two elsewhere."""
 _MISSING = 0 if IS_LINUX else 20_000
@@ -75,8 +65,8 @@ def errno_from_linux(number: int) -> int:
 
 
 def _strerror(code: int) -> str:
-    text = os.strerror(code)
-    return errorcode.get(code, text) if text.startswith(("Unknown error", "No error")) else text
+    """Return Linux's message. Windows has none for ENOTCONN and ESTALE, among others."""
+    return TABLE[_TO_LINUX[code]][1] if code in _TO_LINUX else os.strerror(code)
 
 
 strerror: Callable[[int], str] = os.strerror if IS_LINUX else _strerror
