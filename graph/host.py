@@ -94,8 +94,23 @@ def makedev(major: int, minor: int) -> int:
 # --- users and processes ----------------------------------------------------------------------------------------------
 
 NOBODY = 65534
-geteuid: Callable[[], int] = getattr(os, "geteuid", lambda: NOBODY)
-getegid: Callable[[], int] = getattr(os, "getegid", lambda: NOBODY)
+HAS_UIDS = hasattr(os, "geteuid")
+
+
+def parse_id(name: str, value: object) -> int:
+    """Return a uid or gid that was given as a number or its digits. Raise EINVAL for anything else."""
+    text = str(value).strip()  # `set NAME=1000 && ...` in cmd.exe includes the space
+    if not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < 2**32 - 1):
+        raise OSError(errno.EINVAL, f"{name} must be a numeric ID, such as 1000, not {value!r:.80}")
+    return int(text)
+
+
+def _id_from(variable: str) -> Callable[[], int]:
+    return lambda: parse_id(variable, os.environ.get(variable) or NOBODY)
+
+
+geteuid: Callable[[], int] = getattr(os, "geteuid", _id_from("VOLGRAPH_UID"))
+getegid: Callable[[], int] = getattr(os, "getegid", _id_from("VOLGRAPH_GID"))
 getgroups: Callable[[], list[int]] = getattr(os, "getgroups", list)
 register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
 

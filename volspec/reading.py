@@ -98,6 +98,13 @@ def parse_yaml(text: str | bytes, filename: str = "<string>", params: Params | N
     return parse(text, filename, params=params, format="yaml")
 
 
+def partition_spec(text: str, divider: str = ":/") -> tuple[str, str, str]:
+    """Split `SPEC:/path` like `str.partition`, but not at the colon of `gluster://`, or of a drive on Windows."""
+    prefix = SCHEME if text.startswith(SCHEME) else os.path.splitdrive(text)[0]
+    spec, divider, path = text[len(prefix) :].partition(divider)
+    return prefix + spec, divider, path
+
+
 OF_MOUNT = re.compile(r"([A-Za-z0-9][A-Za-z0-9.-]*|\[[0-9A-Fa-f:.]+\]):/?([A-Za-z0-9_-]+)(/.*)?", re.DOTALL)
 """`HOST:/VOLUME`, the syntax of `mount -t glusterfs`."""
 
@@ -113,7 +120,7 @@ def not_found(text: str, filename: str = "") -> str:
 
 def _without_path(text: str) -> str:
     """Return the spec file, if it exists, in `mirror.vol:/photos` or `volgraph://mirror.vol:/photos`; else ""."""
-    spec = text.removeprefix("volgraph://").partition(":/")[0]
+    spec = partition_spec(text.removeprefix("volgraph://"))[0]
     return spec if spec != text and os.path.isfile(spec) else ""
 
 
@@ -123,7 +130,7 @@ def in_cluster(text: str) -> str:
     `nas:/photos` becomes `gluster://nas/photos`, and `nas:/photos/2020` becomes `gluster://nas/photos:/2020`.
     """
     found = OF_MOUNT.fullmatch(text)
-    if found is None or found[1].lower().endswith((".vol", *YAML_SUFFIXES)):
+    if found is None or os.path.splitdrive(text)[0] or found[1].lower().endswith((".vol", *YAML_SUFFIXES)):
         return ""
     return f"{SCHEME}{found[1]}/{found[2]}" + (f":{found[3]}" if found[3] else "")
 

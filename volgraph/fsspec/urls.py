@@ -13,6 +13,7 @@ from typing import Any
 from volgraph.graph import host
 from volgraph.graph.options import boolean
 from volgraph.volspec.fill import texts_of
+from volgraph.volspec.reading import partition_spec
 
 from ..opening import SCHEME, seconds
 
@@ -22,17 +23,19 @@ PROTOCOL = "volgraph"
 def divided(url: str) -> tuple[str | None, str]:
     """Split a URL into spec (None if absent) and path.
 
-    The first `:/` separates them, or the second in `gluster://HOST/ID:/path`, which needs no `volgraph://` prefix. A
-    bare `SPEC:` is the root, because applications append `/path` to it.
+    `gluster://HOST/ID:/path` needs no `volgraph://` prefix. A bare `SPEC:` is the root, because applications append
+    `/path` to it.
     """
     prefix = f"{PROTOCOL}://"
     if not url.startswith((prefix, SCHEME)):
         return None, url
     rest = url.removeprefix(prefix)
-    scheme = SCHEME if rest.startswith(SCHEME) else ""
-    rest = rest.removeprefix(scheme)
-    spec, colon, path = (rest if ":/" in rest or not rest.endswith(":") else f"{rest}/").partition(":/")
-    return (scheme + spec, path) if colon else (None, scheme + rest)
+    if rest.startswith("/") and os.path.splitdrive(rest[1:3])[0].endswith(":"):
+        rest = rest[1:]  # a slash before the drive, as in file:///C:/dir
+    spec, colon, path = partition_spec(rest)
+    if not colon and rest.endswith(":"):
+        spec, colon, path = partition_spec(f"{rest}/")
+    return (spec, path) if colon else (None, rest)
 
 
 def url_of(spec: str, path: str) -> str:
