@@ -379,8 +379,8 @@ class Graph(RetiredOptions):
             raise OSError(errno.ELOOP, f"a graph deeper than {DEPTH_MAX} levels cannot be started")
         if paths_of(self.nodes) > PATHS_MAX:
             raise OSError(errno.ELOOP, f"a graph with over {PATHS_MAX} paths from its top to leaves cannot be started")
-        self.enter()
         try:
+            self.enter()
             for node in self.nodes:
                 node.claim_disk()
         except BaseException:

@@ -13,7 +13,7 @@ from typing import Any
 
 import anyio
 
-from ..fuse import CACHE_SECONDS
+from ..fuse import CACHE_SECONDS, require_fuse
 from .common import add_command, add_spec_options, require_spec_first, seconds, spec_options_of
 from .keep import add_http_option, http_address
 from .parser import close_to
@@ -112,6 +112,7 @@ def register(commands: Any) -> None:
 
 
 def start(args: argparse.Namespace) -> int:
+    require_fuse()
     require_spec_first("mount", args.spec, args.directory)
     apply_options(args)
     if not args.background:

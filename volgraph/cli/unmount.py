@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 
+from ..fuse import require_fuse
 from .common import add_command, report
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ def unmount(args: argparse.Namespace) -> int:
     from ..fuse.mountpoint import TYPE, mounted_at, mounts_inside, real_path, users_of
     from ..fuse.status import is_dead, liveness_sockets
 
+    require_fuse()
     place = real_path(args.directory)
     point = mounted_at(place)
     if point is None:

@@ -19,5 +19,11 @@ Suggested reading order:
     watchdog    the child process that disconnects a killed mount
 """
 
+from volgraph.graph.host import require_linux
+
 CACHE_SECONDS = 1.0
 """Default time for which the kernel may cache directory entries and attributes."""
+
+
+def require_fuse() -> None:
+    require_linux("a mount", "use volgraph ls, cat and cp, the Python API, or an fsspec URL")

@@ -34,7 +34,7 @@ from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.seams import Pool
 
 from ..text import SpecWords
-from . import CACHE_SECONDS, abi, watchdog
+from . import CACHE_SECONDS, abi, require_fuse, watchdog
 from .channel import Device
 from .inodes import Node, Place
 from .mountpoint import (
@@ -260,6 +260,7 @@ async def mounted(
 
     A dead mount of the same `source` is replaced.
     """
+    require_fuse()
     if not cache >= 0:  # also rejects NaN
         raise OSError(errno.EINVAL, f"cache={cache} is not a number of seconds: write 0 or more")
     place = real_path(directory)

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Set
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.mounts import unescaped
@@ -44,6 +44,8 @@ class MountPoint:
 
 def mount_points(pid: str = "self") -> Iterator[MountPoint]:
     """Yield the mounts that are visible to a process, in the order in which they were mounted."""
+    if not host.IS_LINUX:  # no volume can be mounted
+        return
     with open(f"/proc/{pid}/mountinfo", "rb") as table:
         for line in table:
             left, _, right = line.partition(b" - ")

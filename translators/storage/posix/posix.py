@@ -41,6 +41,7 @@ from volgraph.graph import (
     Written,
     XattropKind,
     Xattrs,
+    host,
 )
 from volgraph.graph.features import Features
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying
@@ -183,6 +184,8 @@ class Posix(PosixLifecycle, DirectCopying):
 
     def wrap_fops(self, fops: FopTable) -> FopTable:
         """Choose how the fops run on this disk. Only the overrides of a subclass need wrapping."""
+        # The first step of a start: no node has been claimed or started yet.
+        host.require_linux(f"storage/posix (volume {self.name})", "use storage/memory, a PathStore, or a Linux server")
         on_worker = self.choose_thread(prefers_worker=type(self) is Posix and self._is_mirrored_to_server())
         has_times = self.ctime and (self.may_hang or self.times.may_exist())  # do not probe a disk that may hang
         if not on_worker:

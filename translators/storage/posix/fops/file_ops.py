@@ -119,8 +119,8 @@ class SyncBatcher:
     _separate: deque[ReplyFuture[Any]] = field(init=False, factory=deque)
 
     def __attrs_post_init__(self) -> None:
-        release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-        self.possible = sys.platform == "linux" and release >= SYNCFS_ERRORS_SINCE
+        release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) if sys.platform == "linux" else ()
+        self.possible = release >= SYNCFS_ERRORS_SINCE
 
     def wanted(self, call: Call) -> bool:
         """Return whether the call asks for batching. A brick that syncs on its worker thread ignores that."""
