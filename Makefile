@@ -33,7 +33,7 @@ VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing
 FSSPEC_TESTS := tests/integration/fsspec
 SOURCE := graph translators volgraph volspec
 
-.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop portable soak matrix oldest newest pins
 # Targets install into the same environment.
 .NOTPARALLEL:
 
@@ -82,9 +82,13 @@ bench: $(READY)
 interop: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) --maxprocesses 8 --dist loadfile tests/interop $(ARGS)
 
+# The portable layers on the Python of Windows, under Wine, and on Pyodide. Names what this machine cannot run.
+portable: $(READY)
+	@HYPOTHESIS_PROFILE=ci tests/portable/run $(VENV) $(JOBS) $(ARGS)
+
 # The cases marked `soak` in addition to the others, and 50 times as many Hypothesis examples, with new seeds.
 soak: $(READY)
-	@HYPOTHESIS_PROFILE=soak $(PYTEST) -m '' -o faulthandler_timeout=3600 --ignore tests/interop $(ARGS)
+	@HYPOTHESIS_PROFILE=soak $(PYTEST) -m '' -o faulthandler_timeout=3600 --ignore tests/interop --ignore tests/portable $(ARGS)
 
 # VERSION_TESTS on each of PYTHONS, each in its own environment. A name stands for the first program of that name on
 # the PATH that runs, because a pyenv shim may exist and fail.

@@ -57,6 +57,10 @@ if TYPE_CHECKING:
 
     __version__: str
 
+# In a checkout, three subpackages are symlinks to its top level. Git for Windows writes them as text files.
+if os.path.isfile(os.path.join(__path__[0], "graph")):
+    __path__.append(os.path.dirname(__path__[0]))
+
 _MODULES = frozenset(("graph", "testing", "translators", "volspec"))
 _HOMES = {
     **dict.fromkeys(("Call", "Capability", "Done", "ReadyReply", "Fd", "Gfid", "Graph", "Iatt", "Loc"), ".graph"),

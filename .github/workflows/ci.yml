@@ -1,4 +1,4 @@
-# Every job runs a make target, so each one can be reproduced in a checkout.
+# Every Linux job runs a make target, so each one can be reproduced in a checkout.
 name: CI
 
 on:
@@ -51,6 +51,27 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make matrix PYTHONS=python${{ matrix.python }}
+
+  # The tests that `make portable` runs under Wine. These runners have no Linux server, so the servers use memory bricks.
+  portable:
+    name: portable layers (${{ matrix.os }})
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    env:
+      HYPOTHESIS_PROFILE: ci
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install -c pins.txt ".[bucket,cipher,cli,fast,fsspec,test,programs]"
+      - run: python -m pytest -q -rfE -n auto --dist loadfile tests/unit tests/portable
 
   # In a Debian container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
   as-root:

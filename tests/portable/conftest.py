@@ -8,6 +8,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+from tests.support.paths import ROOT
 from volgraph.graph import host
 
 
@@ -26,7 +27,7 @@ class Interpreter:
     def start(self, *args, **environment):
         """Start a process with pipes for its three streams, in UTF-8."""
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        env = {**os.environ, "PYTHONIOENCODING": "utf-8", **environment}
+        env = {**os.environ, "PYTHONPATH": self.path(ROOT), "PYTHONIOENCODING": "utf-8", **environment}
         return subprocess.Popen([self.program, *args], cwd=self.directory, env=env, encoding="utf-8", **pipes)
 
     def run(self, *args, timeout=600, **environment):

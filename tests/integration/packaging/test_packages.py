@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -46,6 +47,28 @@ def test_package_symlinks_point_to_their_directories(package: str) -> None:
 
     assert link.is_symlink()
     assert os.readlink(link) == f"../{PACKAGE_DIR[package]}"
+
+
+def test_checkout_with_text_files_for_symlinks_imports(tmp_path: Path) -> None:
+    (tmp_path / "volgraph").mkdir()
+    shutil.copy(ROOT / "volgraph/__init__.py", tmp_path / "volgraph")
+    for directory in map(PACKAGE_DIR.get, LINKED):
+        (tmp_path / directory).symlink_to(ROOT / directory)
+        (tmp_path / "volgraph" / directory).write_text(f"../{directory}")
+
+    program = f"import {', '.join(LINKED)}; print(volgraph.__file__)"
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+
+    assert (done.stdout, done.stderr) == (f"{tmp_path}/volgraph/__init__.py\n", "")
+
+
+def test_every_file_name_can_be_checked_out_on_windows_and_macos() -> None:
+    tops = (*PACKAGE_DIR.values(), "benchmarks", "docs", "examples", "tests")
+    paths = [path.relative_to(ROOT).as_posix().lower() for top in tops for path in (ROOT / top).rglob("*")]
+    reserved = re.compile(r'[:*?"<>|\\]|[. ]$|/(con|prn|aux|nul|com\d|lpt\d)(\.|$)')
+
+    assert list(filter(reserved.search, paths)) == []
+    assert len(set(paths)) == len(paths)
 
 
 def test_installed_entry_points_match_pyproject() -> None:
@@ -106,7 +129,7 @@ def test_every_dependency_is_pinned() -> None:
         ("demo", {"cipher"}),
         ("test", EXTRAS - {"programs", "dev", "docs"}),
         ("test-unit", EXTRAS - {"programs", "dev", "docs"}),
-        *((target, EXTRAS - {"docs"}) for target in ("test-rest", "interop", "soak", "bench", "check")),
+        *((target, EXTRAS - {"docs"}) for target in ("test-rest", "interop", "portable", "soak", "bench", "check")),
         ("docs", EXTRAS),
     ],
 )

@@ -36,7 +36,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "no-type.yaml": [(2, 3, "volume 'a' has no type")],
     "not-a-mapping.yaml": [(1, 1, "a spec is a mapping")],
     "not-utf8.yaml": [(4, 32, "YAML: the byte 0xe9, which is not UTF-8, is not allowed")],
-    "nul.vol": [(3, 25, "a NUL in a word")],
+    "nul-byte.vol": [(3, 25, "a NUL in a word")],
     "only-comments.vol": [(1, 1, "no volume in this spec")],
     "open-quote.vol": [(3, 20, "this quote is not closed on its line")],
     "option-outside-a-volume.vol": [(6, 1, "`option` outside a volume")],
