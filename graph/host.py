@@ -132,18 +132,43 @@ def account(user: int | str) -> pwd.struct_passwd | None:
 
 # --- names and results ------------------------------------------------------------------------------------------------
 
-if sys.platform == "win32":  # there, `os.fsdecode` rejects a name that is not UTF-8
+if sys.platform == "win32":
+    from pathlib import PurePath
+    from typing import AnyStr
+
+    def fspath(path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
+        """Return a volume path. A `Path` is joined with slashes; in a string, a backslash is part of a name."""
+        return path.as_posix() if isinstance(path, PurePath) else os.fspath(path)
 
     def fsencode(name: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> bytes:
-        name = os.fspath(name)
+        name = fspath(name)
         return name.encode("utf-8", "surrogateescape") if isinstance(name, str) else name
 
     def fsdecode(name: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
-        name = os.fspath(name)
+        """Unlike `os.fsdecode` on Windows, accept a name that is not UTF-8."""
+        name = fspath(name)
         return name.decode("utf-8", "surrogateescape") if isinstance(name, bytes) else name
 
-    statvfs_result = namedtuple(
-        "statvfs_result", "f_bsize f_frsize f_blocks f_bfree f_bavail f_files f_ffree f_favail f_flag f_namemax"
-    )._make
+    class StatResult(tuple[int, ...]):
+        """Linux's `os.stat_result`. That of Windows lacks the last three fields, and cannot be subclassed."""
+
+        FIELDS = (
+            "st_mode", "st_ino", "st_dev", "st_nlink", "st_uid", "st_gid", "st_size", "st_atime", "st_mtime",
+            "st_ctime", "st_atime_ns", "st_mtime_ns", "st_ctime_ns", "st_blksize", "st_blocks", "st_rdev",
+        )  # fmt: skip
+
+        def __repr__(self) -> str:
+            return repr(os.stat_result(self))
+
+    def stat_result(fields: tuple[float, ...]) -> StatResult:
+        result = StatResult(fields[:10])  # items 7 to 9, the times in whole seconds, have no names
+        vars(result).update(zip(StatResult.FIELDS, fields[:7] + fields[10:], strict=True))
+        return result
+
+    StatvfsResult = namedtuple(
+        "StatvfsResult", "f_bsize f_frsize f_blocks f_bfree f_bavail f_files f_ffree f_favail f_flag f_namemax"
+    )
+    statvfs_result = StatvfsResult._make
 else:
-    fsencode, fsdecode, statvfs_result = os.fsencode, os.fsdecode, os.statvfs_result
+    fspath, fsencode, fsdecode = os.fspath, os.fsencode, os.fsdecode
+    stat_result, statvfs_result = os.stat_result, os.statvfs_result

@@ -17,6 +17,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, get_args, get_origin
 
 import attrs
 
+from . import host
 from ._attrs import frozen
 from .class_checks import reject_undecorated
 from .translator import Translator, as_node
@@ -161,8 +162,8 @@ def _keywords_of(node: object) -> dict[str, Any]:
 
 def _resolve_keyword(node: object, keyword: str, value: object) -> object:
     """Resolve a Python caller's relative path against the working directory."""
-    given = os.fspath(value) if isinstance(value, os.PathLike) else value
-    if not isinstance(given, str) or os.path.isabs(given):
+    given = _path_text(value)
+    if not isinstance(given, str) or _is_absolute(given):
         return value
     resolved, keywords = _resolve_relative(given, os.getcwd()), _keywords_of(node)
     if keywords.get(keyword) is value:  # the node may be rebuilt after a `chdir`
@@ -376,18 +377,36 @@ def duration(low: float | None = None, high: float | None = None) -> OptionType:
     return OptionType("time", read, lambda value: float(_in_range(value, low, high)), float | str)
 
 
+def _path_text(value: object) -> object:
+    """Convert a path object to text. `Path("/srv/a")` keeps its slashes on Windows."""
+    if not isinstance(value, os.PathLike):
+        return value
+    return os.fspath(value) if os.path.splitdrive(value)[0] else host.fspath(value)
+
+
+def _is_absolute(value: str) -> bool:
+    """`/srv/a` is absolute on every host, so that the spec of a Linux server can be checked anywhere."""
+    return value.startswith("/") or (bool(os.path.splitdrive(value)[0]) and os.path.isabs(value))
+
+
+def _is_anchored(value: str) -> bool:
+    """Return whether a path has a root or a drive. On Windows, it needs both to be absolute."""
+    return value.startswith(("/", os.sep)) or bool(os.path.splitdrive(value)[0])
+
+
+def _components(value: str) -> list[str]:
+    return value.replace(os.sep, "/").split("/")
+
+
 def _path(value: str) -> str:
-    if not value.startswith("/") or "/../" in f"{value}/":
+    if _is_anchored(value) and not _is_absolute(value):  # what remains of "C:\dir" or "\\host\share" in quotes
+        raise ValueError(f"'{value}' is not a full path: write C:/dir/file, or double each backslash in quotes")
+    if not _is_absolute(value) or ".." in _components(value):
         raise ValueError(f"'{value}' is not an absolute path without '..'")
     return value
 
 
-path = OptionType(
-    "path",
-    _path,
-    lambda value: _path(str(os.fspath(value) if isinstance(value, os.PathLike) else value)),
-    str | os.PathLike[str],
-)
+path = OptionType("path", _path, lambda value: _path(str(_path_text(value))), str | os.PathLike[str])
 """A path, stored as an absolute one. It may be relative to the spec file, or in Python to the working directory."""
 
 
@@ -401,11 +420,11 @@ def _resolve_relative(value: str, directory: str | None) -> str:
     """
     if value.startswith("~"):
         return os.path.expanduser(value)
-    if not value or value.startswith("/") or directory is None:
+    if not value or _is_anchored(value) or directory is None:
         return value
-    while value == ".." or value.startswith("../"):
+    while value == ".." or value.startswith(("../", f"..{os.sep}")):
         directory, value = os.path.dirname(directory), value[3:]
-    return value if ".." in value.split("/") else os.path.normpath(os.path.join(directory, value))
+    return value if ".." in _components(value) else os.path.normpath(os.path.join(directory, value))
 
 
 def _uuid(value: str) -> str:

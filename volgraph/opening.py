@@ -14,7 +14,6 @@ from typing import NoReturn, ParamSpec, TypeAlias
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
 from volgraph.graph.graph import Origin
-from volgraph.graph.host import fsdecode
 from volgraph.graph.link import check, used_nodes
 from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.options import option_warnings
@@ -319,7 +318,7 @@ def _spec_of(source: StrPath | Spec, params: Params | None, types: Types | None,
     try:
         if isinstance(source, str) and SPEC_TEXT.search(source):
             return parse(source, params=params, dialect=dialect, format="yaml" if YAML.search(source) else "vol")
-        return load(fsdecode(source), params=params, dialect=dialect)
+        return load(os.fsdecode(source), params=params, dialect=dialect)
     except SpecError as error:
         raise all_that_is_wrong(error, types) from None
 

@@ -105,7 +105,7 @@ class Volume(VolumeFiles):
         Raise EINVAL for a copy onto or into itself, or into a brick of the volume.
         """
         copy = copying.Copy(copying.LocalTree(), copying.VolumeTree(self), choose, progress, on_error)
-        return await copy.run(host.fsdecode(source), host.fsdecode(path))
+        return await copy.run(os.fsdecode(source), host.fsdecode(path))
 
     async def copy_out(
         self,
@@ -121,7 +121,7 @@ class Volume(VolumeFiles):
         The options and errors are those of `copy_in`. No local symlink below `target` is followed.
         """
         copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(), choose, progress, on_error)
-        return await copy.run(host.fsdecode(path), host.fsdecode(target))
+        return await copy.run(host.fsdecode(path), os.fsdecode(target))
 
     @asynccontextmanager
     async def mounted(
@@ -144,7 +144,7 @@ class Volume(VolumeFiles):
             raise OSError(errno.EOPNOTSUPP, "a volume can be mounted on asyncio only, and not on trio")
         from .fuse.mount import mounted
 
-        place, spec = host.fsdecode(directory), self._caller.label or self.graph.top.name
+        place, spec = os.fsdecode(directory), self._caller.label or self.graph.top.name
         flags = ["nocto"] if nocto else []
         async with mounted(
             self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other, flags=flags
@@ -165,7 +165,7 @@ class Volume(VolumeFiles):
         """
         from .vfs.watch import watching
 
-        return watching(self._caller, os.fspath(path), max_entries)
+        return watching(self._caller, host.fspath(path), max_entries)
 
     # --- trash -----------------------------------------------------------------------------------------------------
 

@@ -125,7 +125,7 @@ class Caller:
 
     def named(self, path: StrPath) -> str | bytes:
         """Return a path as errors should name it."""
-        return f"{self.label}:{host.fsdecode(path)}" if self.label else os.fspath(path)
+        return f"{self.label}:{host.fsdecode(path)}" if self.label else host.fspath(path)
 
     def explained(self, error: OSError) -> OSError:
         """Add the cause and a hint to an error, and return it.

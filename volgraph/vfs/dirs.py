@@ -90,7 +90,7 @@ def stat_result(iatt: Iatt) -> os.stat_result:
         atime // 10**9, mtime // 10**9, ctime // 10**9, atime / 1e9, mtime / 1e9, ctime / 1e9, atime, mtime, ctime,
         PREFERRED_BYTES, st.st_blocks, st.st_rdev,
     )  # fmt: skip
-    return os.stat_result(fields[:16] if host.IS_WINDOWS else fields)
+    return host.stat_result(fields)
 
 
 @frozen

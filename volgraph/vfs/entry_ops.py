@@ -90,7 +90,7 @@ class VolumeEntries(VolumeAttributes):
 
         If only part of the directory can be read, the error is raised after the readable entries.
         """
-        above = os.fspath(path)
+        above = host.fspath(path)
         listed, prefix = await self._scan(path), posixpath.join(above, above[:0])
         for name, found in listed.entries:
             own = name if isinstance(above, bytes) else name.decode(ENCODING, ERRORS)
@@ -129,7 +129,7 @@ class VolumeEntries(VolumeAttributes):
         self, path: AnyStr | os.PathLike[AnyStr], topdown: bool, with_errors: bool
     ) -> AsyncGenerator[tuple[AnyStr, list[AnyStr], list[AnyStr]] | OSError, None]:
         """Walk a tree. With `with_errors`, also yield the error of each directory that cannot be listed."""
-        top = os.fspath(path)
+        top = host.fspath(path)
         todo: list[tuple[AnyStr, list[AnyStr] | None, list[AnyStr]]] = [(top, None, [])]
         while todo:
             above, directories, others = todo.pop()
