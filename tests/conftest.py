@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, find, settings, strategies
 
-from volgraph.graph import redaction
+from volgraph.graph import host, redaction
 from volgraph.graph.runtime.syscalls import Disk
 
 pytest.register_assert_rewrite("tests.support")
@@ -32,6 +32,11 @@ settings.register_profile("soak", _no_deadline, max_examples=5000, print_blob=Tr
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
 os.environ["VOLGRAPH_CACHE_DIR"] = ""  # neither a test nor its child processes use the user's cache
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not host.IS_LINUX:
+        config.pluginmanager.import_plugin("tests.support.other_systems")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -37,6 +37,8 @@ class _Loop(asyncio.SelectorEventLoop):
     def __init__(self, autojump):
         self.selector = _Selector(autojump)
         super().__init__(self.selector)
+        if autojump:
+            self._clock_resolution = 1e-9  # asyncio fires timers early by this much, which is 16 ms on Windows
 
     def time(self):
         return self.selector.skipped + (0 if self.selector.autojump else time.monotonic())

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from volgraph.graph import ROOT_GFID, Call, Entry, Fd, Gfid, Graph, Loc, Made, Seams
+from volgraph.graph import ROOT_GFID, Call, Entry, Fd, Gfid, Graph, Loc, Made, Seams, host
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk.metadata import trusted_allowed
@@ -21,11 +21,13 @@ def _trusted_works() -> bool:
         return trusted_allowed(Disk(), os.fsencode(directory))
 
 
-AS_ROOT = os.geteuid() == 0
-MODES = ("xattr", "sidecar") if _trusted_works() else ("sidecar",)
+AS_ROOT = host.geteuid() == 0
+MODES = ("xattr", "sidecar") if host.IS_LINUX and _trusted_works() else ("sidecar",)
 """The metadata modes that can be tested here. An unprivileged user has only the sidecar."""
 
 needs_xattrs = pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: metadata in trusted.* xattrs (needs root)")
+if not host.IS_LINUX:
+    needs_xattrs = pytest.mark.linux
 in_both_modes = pytest.mark.parametrize("mode", [pytest.param("xattr", marks=needs_xattrs), "sidecar"])
 
 

@@ -1,7 +1,6 @@
 """Run code as an unprivileged user. Under root, it runs in a child process as `nobody`."""
 
 import os
-import pwd
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -11,8 +10,9 @@ from tempfile import TemporaryDirectory
 import anyio
 
 from tests.support.storage.bricks import AS_ROOT
+from volgraph.graph import host
 
-USER = pwd.getpwnam("nobody") if AS_ROOT else pwd.getpwuid(os.geteuid())
+USER = host.account("nobody" if AS_ROOT else host.geteuid())
 
 IN_MEMORY = Path("/dev/shm") if os.access("/dev/shm", os.W_OK) else None
 """A directory in which fsync costs nothing, or None."""
