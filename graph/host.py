@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 IS_LINUX = sys.platform in ("linux", "android")
 IS_WINDOWS = sys.platform == "win32"
+IS_PYODIDE = sys.platform == "emscripten"
 
 
 def require_linux(feature: str, alternative: str) -> None:

@@ -128,7 +128,7 @@ README = """\
 A translator for volgraph: `{type}`.
 
 ```sh
-pip install -e '.[test]'
+pip install -e ".[test]"
 pytest
 volgraph explain {type}
 volgraph check example.vol
@@ -173,7 +173,7 @@ def new(args: argparse.Namespace) -> None:
     except FileExistsError as error:
         raise OSError(errno.EEXIST, host.strerror(errno.EEXIST), str(directory)) from error
     for path, text in (new_program.files_of(name) if args.program else files_of(name)).items():
-        (directory / path).write_text(text)
+        (directory / path).write_text(text, "utf-8")
     what = "a program that saves a file" if args.program else f"a translator of the type {type_of(name)}"
     if not args.program and type_of(name) != f"features/{name}":
         what += f", as features/{name} is a type of GlusterFS"

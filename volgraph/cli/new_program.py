@@ -26,6 +26,7 @@ MODULE = '''\
 
 import json
 import os
+import sys
 from pathlib import Path
 
 
@@ -51,6 +52,8 @@ def save(path: Path, text: str) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(new, path)
+    if sys.platform == "win32":  # cannot open a directory
+        return
     directory = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(directory)  # without this the new name may be lost
@@ -61,9 +64,11 @@ def save(path: Path, text: str) -> None:
 TEST = '''\
 """The notes survive power loss, failing system calls and a full disk."""
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from volgraph.testing import check_crash_safety
 
 from {module} import Notes
@@ -85,6 +90,11 @@ def check(directory: Path, promised: list[str]) -> None:
     assert notes.read()[-1] == "more"
 
 
+def test_notes_are_saved(tmp_path: Path) -> None:
+    check(tmp_path, list(work(tmp_path)))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="crash testing requires Linux")
 def test_notes_survive() -> None:
     check_crash_safety(work, check)
 '''
@@ -95,16 +105,19 @@ README = """\
 Notes in a file that survive a power loss.
 
 ```sh
-pip install -e '.[test]'
+pip install -e ".[test]"
 pytest
 ```
 
 Remove an `os.fsync` from `{module}.py`, and `pytest` reports which call is lost.
 
+The crash test requires Linux, and is skipped elsewhere. There, `save` needs more to survive a power loss:
+`F_FULLFSYNC` on macOS, and a write-through rename on Windows.
+
 | file | holds |
 |---|---|
 | `{module}.py` | the program |
-| `test_{module}.py` | its test: the workload, and the check after a crash |
+| `test_{module}.py` | its tests: the workload, and the check after a crash |
 | `pyproject.toml` | the package |
 """
 

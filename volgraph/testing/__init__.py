@@ -209,7 +209,6 @@ def _load(name: str) -> Any:
         return import_module(f".{name}", __name__)
     if name not in _HOMES:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-    import_module("volgraph.graph")  # reports that Linux is required, before an import such as fcntl fails
     try:
         if name == "like_a_directory":  # report a missing Hypothesis now; `compat` imports it only in the call
             import_module(".model.runner", __name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ from typing import Any
 
 import attrs
 
-from volgraph.graph import EVERYTHING, Translator, all_capabilities, children_first, misplaced_nodes
+from volgraph.graph import EVERYTHING, Translator, all_capabilities, children_first, host, misplaced_nodes
 from volgraph.translators import Posix
 
 from . import _options
@@ -32,6 +32,9 @@ STAGES = ("contracts", "contracts-on-disk", "directory", *POSITIONS, "consistenc
 NEED_CHILDREN = ("contracts-on-disk", "consistency", *(name for name in POSITIONS if name.startswith("above")))
 MODELLED = ("above-itself", "above-pool", "below-pool", *WITH_CIPHER)
 """The positions that are also compared with a directory."""
+ON_DISK = ("contracts-on-disk", "directory")
+"""The stages that use a real directory."""
+NEEDS_LINUX = "a check with a real directory requires Linux"
 DECLARATIONS = {
     **dict.fromkeys(AS_REPLICA, "assumes=[Assumption.NO_MIRROR]"),
     "above-itself": "reserves=[NAME]",
@@ -50,7 +53,7 @@ class TranslatorStats:
     passed: Mapping[str, str]
     """Maps each stage that ran to a summary."""
     left_out: Mapping[str, str]
-    """Maps each stage or invariant that was skipped to the reason."""
+    """Maps each stage, part of a stage (`above-pool/directory`) or invariant that was skipped to the reason."""
 
     def __str__(self) -> str:
         lines = [f"{stage}: {summary}".replace("\n", "\n  ") for stage, summary in self.passed.items()]
@@ -74,7 +77,7 @@ def check_translator(
         testing.check_translator(lambda child: Meter("meter", [child]))
 
     Raise `CheckFailed` at the first stage that fails. A position that the translator rules out, by its `Placement` or
-    by the capabilities that it `needs` and `loses`, is left out.
+    by the capabilities that it `needs` and `loses`, is left out. So is whatever uses a real directory, except on Linux.
 
     - `brick` returns an empty brick. To check a storage backend, pass only this.
     - `children` is the number of children of a cluster. `factory` then takes a list.
@@ -90,21 +93,19 @@ def check_translator(
         raise ValueError(f"children={children}: choose 1 or more")
     search, without = _options.search(examples, seed, replay), _validated({} if without is None else without)
     stages = [stage for stage in STAGES if factory or stage not in NEED_CHILDREN]
-    replayed, _, case = (part.strip() for part in search.replay.partition(":"))
-    if search.replay and replayed not in stages:
-        raise ValueError(f"replay: {search.replay!r:.80} does not start with a stage: {', '.join(stages)}")
+    replayed, case = _parse_replay(search.replay, stages)
     passed, left_out = dict[str, str](), dict[str, str]()
     with tempfile.TemporaryDirectory(prefix="volgraph-", dir=temp_dir) as name, _options.nested(), quiet():
         scratch = Path(name).absolute()
         (scratch / "key").write_text("11" * 32)
         subject = Subject(factory, brick, children, errnos_of(allowed_errors), str(scratch / "key"), own_paths(without))
         _refuse_unusable(subject)
-        checks = _Checks(subject, without, scratch, search._replace(replay=case))
+        checks = _Checks(subject, without, scratch, search._replace(replay=case), left_out)
         if search.skipped:
             return TranslatorStats(passed, left_out)
         left_out |= Replicators.of(subject.alone()).left_out(["heal-converges"])
         for stage in [replayed] if replayed else stages:
-            reason = without.get(stage, next(obstacles(subject, stage), None) if stage in POSITIONS else None)
+            reason = without.get(stage, _obstacle(subject, stage))
             if reason is not None:
                 left_out[stage] = reason
                 continue
@@ -113,6 +114,24 @@ def check_translator(
             except CheckFailed as error:
                 raise _failure(stage, error, search.seed) from error.__cause__
     return TranslatorStats(passed, left_out)
+
+
+def _parse_replay(replay: str, stages: Sequence[str]) -> tuple[str, str]:
+    """Return the stage and its case. Refuse one that this system would leave out: the failure would seem fixed."""
+    __tracebackhide__ = True
+    stage, _, case = (part.strip() for part in replay.partition(":"))
+    if replay and stage not in stages:
+        raise ValueError(f"replay: {replay!r:.80} does not start with a stage: {', '.join(stages)}")
+    if stage in ON_DISK or case.startswith("["):
+        host.require_linux("a replay with a real directory", "run it in a Linux container or virtual machine")
+    return stage, case
+
+
+def _obstacle(subject: Subject, stage: str) -> str | None:
+    """Return the reason why a stage cannot run, or None."""
+    if stage in POSITIONS:
+        return next(obstacles(subject, stage), None)
+    return NEEDS_LINUX if stage in ON_DISK and not host.IS_LINUX else None
 
 
 def _validated(without: Mapping[str, str]) -> Mapping[str, str]:
@@ -147,6 +166,8 @@ class _Checks:
     without: Mapping[str, str]
     scratch: Path
     search: _options.Search
+    left_out: dict[str, str]
+    """Receives the parts of stages that cannot run."""
 
     def run(self, stage: str) -> Iterator[object]:
         """Run a stage, and yield the result of each of its checks."""
@@ -165,7 +186,10 @@ class _Checks:
             if not replays_steps:
                 yield run_scenarios(subject, [stage], self.search._replace(replay=case and f"{stage}: {case}"))
             if replays_steps or (stage in MODELLED and not case):
-                yield self._directory(partial(POSITIONS[stage].stack, subject), (examples + 1) // 2)
+                if host.IS_LINUX:
+                    yield self._directory(partial(POSITIONS[stage].stack, subject), (examples + 1) // 2)
+                else:
+                    self.left_out[f"{stage}/directory"] = NEEDS_LINUX
 
     def _arguments(self, examples: int) -> dict[str, Any]:
         return {"examples": examples, "seed": self.search.seed, "replay": self.search.replay}

@@ -31,7 +31,7 @@ from .._common import (
     replay_call,
     stack_of,
 )
-from ..runtime.loop import outside_loop
+from ..runtime.loop import SocketlessLoop, outside_loop
 from .catalog import contracts, titles_by_name
 from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
@@ -182,8 +182,9 @@ def run_contracts(
                 else:
                     violated[contract.title] = error
 
+    options = {"loop_factory": SocketlessLoop} if host.IS_PYODIDE else {}  # its own loop cannot block
     with outside_loop(), _deterministic_scheduling(backend), quiet():
-        anyio.run(test_all, backend=backend)
+        anyio.run(test_all, backend=backend, backend_options=options)
     tested = len(chosen) - len(inapplicable)
     if violated:
         lines = [f"{len(violated)} of {tested} contracts are violated:", *_by_error(violated), *_reasons(skipped)]

@@ -27,6 +27,8 @@ from typing import Any, Literal, TypeAlias
 
 import attrs
 
+from volgraph.graph import host
+
 from .. import _options
 from .._common import CheckFailed, replay_call
 from ..runtime.loop import outside_loop
@@ -172,6 +174,7 @@ def check_crash_safety(
       `mmap` to a page that was read before updates no timestamp.
     """
     __tracebackhide__ = True
+    host.require_linux("crash testing", "run this test in a Linux container or virtual machine")
     if disk not in LOGS:
         raise ValueError(f"disk={disk!r}: choose one of {', '.join(map(repr, LOGS))}")
     search = _options.search(examples, seed, replay)

@@ -7,11 +7,9 @@ file without using them.
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import mmap
 import os
-import resource
 import stat
 import sys
 import tempfile
@@ -21,8 +19,14 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, Protocol, TypeAlias
 
+from volgraph.graph.host import IS_LINUX
+
 from .calls import Place, WatchedDirectory, found
 from .model import ROOT, InitialState
+
+if IS_LINUX:
+    import fcntl
+    import resource
 
 # --- temporary monkeypatching -----------------------------------------------------------------------------------------
 

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.runtime.syscalls import Disk
 
 from .model import ROOT, Image, InitialState, Log, Snapshot
+
+if IS_LINUX:
+    import fcntl
 
 WAL = "-wal"
 SIDECAR = "volgraph.sidecar"

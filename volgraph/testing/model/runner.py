@@ -504,6 +504,7 @@ class Runner:
     tally: Tally = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        host.require_linux("the comparison with a real directory", "use check_translator, which runs the other checks")
         self.tally = Tally(left_out=self.left_out.reasons)
 
     def run_steps(self, steps: Iterable[Step]) -> tuple[list[Step], Differs | None]:

@@ -127,7 +127,17 @@ def call_later(seconds: float, callback: Callable[[], None]) -> None:
     trio_loop.call_later(seconds, callback)
 
 
-class SimLoop(asyncio.SelectorEventLoop):
+class SocketlessLoop(asyncio.SelectorEventLoop):
+    """An event loop that no thread or signal can wake."""
+
+    def _make_self_pipe(self) -> None:
+        """Skip the self-pipe, a pair of sockets. That also halves the time to create the loop."""
+        self._ssock = self._csock = None
+
+    def _close_self_pipe(self) -> None: ...
+
+
+class SimLoop(SocketlessLoop):
     """An event loop that runs one task step at a time, chosen by `rng` from the ready tasks.
 
     When nothing is ready, time jumps to the next timer. Only task steps are reordered. All other callbacks keep their
@@ -150,12 +160,6 @@ class SimLoop(asyncio.SelectorEventLoop):
         self._numbers_given = 0
         self._turns_without_steps = 0
         self._broken: BaseException | None = None
-
-    def _make_self_pipe(self) -> None:
-        """Skip the self-pipe, since no thread or signal ever wakes this loop. That halves the time to create it."""
-        self._ssock = self._csock = None
-
-    def _close_self_pipe(self) -> None: ...
 
     def run_until_complete(self, future: Any) -> Any:
         with outside_loop():

@@ -6,6 +6,7 @@ The log is a hash that identical runs share, plus the most recent events as text
 from __future__ import annotations
 
 import math
+import os
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -96,7 +97,7 @@ def where(coroutine: Any) -> str:
     names, line = [], ""
     while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
         names.append(frame.f_code.co_qualname)
-        line = f"{frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_lineno}"
+        line = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
         coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
     return f"{' > '.join(names)} {line}"
 

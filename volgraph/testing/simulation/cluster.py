@@ -27,6 +27,7 @@ from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import FOPS, Call, EntryLockCommand, Flock, Graph, LockType, ReplyFuture, Seams, Translator, fail
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
 from volgraph.graph.graph import intercept
+from volgraph.graph.host import require_linux
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENTS_KEY
@@ -569,6 +570,7 @@ class OneMachine(Cluster):
     """A cluster whose `hosts` are local disks, all owned by one process."""
 
     def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
+        require_linux("simulating processes that share a volume", "simulate servers, as the default cluster does")
         super().__init__(tree, seed, tasks)
         self._random = random.Random(f"{seed}/ends")
         self._owners = count()
