@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import codecs
 import io
-from typing import TYPE_CHECKING
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, TextIO
 
+from volgraph.graph import host
 from volgraph.graph.status.text import SpecWords as SpecWords
 from volgraph.graph.status.text import human as human
 from volgraph.graph.status.text import quoted as quoted
@@ -32,6 +36,13 @@ def encoded(text: str, encoding: str | None = None, errors: str | None = None, n
 def decoded(data: bytes, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
     with io.TextIOWrapper(io.BytesIO(data), encoding, errors, newline) as file:
         return file.read()
+
+
+def raw_writer(stream: TextIO) -> Callable[[bytes], int]:
+    """Return `os.write` for a stream. A thread that is blocked in it holds no lock that the exit would need."""
+    if host.IS_WINDOWS:  # only the stream's raw file can write UTF-8 to a console
+        return getattr(stream.buffer, "raw", stream.buffer).write
+    return partial(os.write, stream.fileno())
 
 
 def spec_words(graph: Graph, name: str = "") -> SpecWords:

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import logging
 import os
+import posixpath
 import re
 import signal
 import sys
@@ -19,6 +20,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from datetime import date, datetime, timedelta
+from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 from unicodedata import combining, normalize
@@ -38,7 +40,7 @@ from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of,
 from volgraph.graph.translator import is_server
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
-from volgraph.volspec.reading import SCHEME, in_cluster, not_found
+from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec
 from volgraph.volspec.source import FILE_SIZE_MAX
 
 from ..errors import detail_of, origin_notes
@@ -70,7 +72,7 @@ class WithoutTraceback(logging.Formatter):
 def run(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
     """Run a command's coroutine on asyncio, with uvloop if it is installed.
 
-    SIGTERM and SIGHUP cancel the coroutine, so volumes are still closed and temporary files removed.
+    SIGTERM, SIGHUP and Ctrl-Break cancel the coroutine, so volumes are still closed and temporary files removed.
     """
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(WithoutTraceback())
@@ -86,12 +88,38 @@ async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> A
 
     loop = asyncio.get_running_loop()
     loop.call_later(startup.SHORT_SECONDS, startup.resume)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # keep SIGHUP ignored under nohup
-            loop.add_signal_handler(number, end, number)
-    with scope:
+    # Keep SIGHUP ignored under nohup.
+    numbers = [each for each in host.signals("TERM", "HUP", "BREAK") if signal.getsignal(each) is signal.SIG_DFL]
+    with _handling(numbers, end), scope:
         return await work(*args)
     raise EndedBySignal(received[0])
+
+
+@contextmanager
+def _handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
+    """Call `handler` on the event loop for each of these signals, at least until the block ends."""
+    loop = asyncio.get_running_loop()
+    with ExitStack() as restore:
+        for number in numbers:
+            try:
+                loop.add_signal_handler(number, handler, number)
+            except NotImplementedError:  # Windows
+                before = signal.signal(number, lambda received, _: loop.call_soon_threadsafe(handler, received))
+                restore.callback(signal.signal, number, before)
+        yield
+
+
+@contextmanager
+def stop_requests() -> Iterator[Callable[[], Awaitable[object]]]:
+    """Catch the signals that stop a service in order. Yield a function that waits for one."""
+    numbers = host.signals("TERM", "INT", "BREAK")
+    if host.IS_WINDOWS:
+        received = asyncio.Queue[int]()
+        with _handling(numbers, received.put_nowait):
+            yield received.get
+    else:
+        with anyio.open_signal_receiver(*numbers) as signals:
+            yield partial(anext, signals)
 
 
 WAIT_SECONDS = 10.0
@@ -122,7 +150,7 @@ class VolumePath:
         return f"{self.spec}:{self.path}"
 
     def join(self, name: str) -> VolumePath:
-        return VolumePath(self.spec, os.path.join(self.path, name))
+        return VolumePath(self.spec, posixpath.join(self.path, name))
 
 
 def any_path(text: str) -> VolumePath | str:
@@ -134,9 +162,7 @@ def any_path(text: str) -> VolumePath | str:
     """
     if text.endswith(":") and not os.path.lexists(text) and any_path(f"{text}/") == VolumePath(text[:-1], "/"):
         return VolumePath(text[:-1], "/")
-    scheme = SCHEME if text.startswith(SCHEME) else ""
-    spec, divider, path = text.removeprefix(scheme).partition(":/")
-    spec = scheme + spec
+    spec, divider, path = partition_spec(text)
     is_local = text.startswith("./") and (not os.path.isfile(spec) or os.path.lexists(f"{spec}:"))
     if not divider or not spec or is_local:
         return text
@@ -170,7 +196,8 @@ def with_slash(text: str) -> str:
 
     Return "" unless `photos.vol` is a file and nothing exists under the whole text.
     """
-    spec, colon, path = text.partition(":")
+    spec, colon, path = partition_spec(text, ":")
+    path = path.replace(os.sep, "/").removeprefix("/")
     return f"{spec}:/{path}" if colon and os.path.isfile(spec) and not os.path.lexists(text) else ""
 
 
@@ -204,8 +231,8 @@ def full_path(text: str) -> VolumePath:
 
 def require_spec_first(command: str, spec: str, other: str) -> None:
     """Raise `UsageError` for swapped arguments, as in `eject b photos.vol`."""
-    names_volume = spec.startswith(SCHEME) or os.path.isfile(spec.partition(":/")[0]) or os.path.isfile(spec)
-    if os.path.isfile(other.partition(":/")[0]) and not names_volume:
+    names_volume = spec.startswith(SCHEME) or os.path.isfile(partition_spec(spec)[0]) or os.path.isfile(spec)
+    if os.path.isfile(partition_spec(other)[0]) and not names_volume:
         raise UsageError(f"{command}: the spec comes first", f"run: volgraph {command} {quoted(other)} {quoted(spec)}")
 
 
@@ -640,14 +667,14 @@ class DirectoryCounts:
         self._counts = Counter[tuple[str, str]]()
 
     def add(self, path: str, about: str) -> None:
-        self._counts[os.path.dirname(path) or "/", about] += 1
+        self._counts[posixpath.dirname(path) or "/", about] += 1
 
     def lines(self) -> Iterator[str]:
         counts = self._counts
         while len(counts) > DIRECTORIES_SHOWN and (deepest := max(directory.count("/") for directory, _ in counts)) > 1:
             above = Counter[tuple[str, str]]()
             for (directory, about), count in counts.items():
-                above[os.path.dirname(directory) if directory.count("/") == deepest else directory, about] += count
+                above[posixpath.dirname(directory) if directory.count("/") == deepest else directory, about] += count
             counts = above
         for (directory, about), count in sorted(counts.items()):
             yield printable(f"{self._title:11}  {count:,} more in {directory}{about}")
@@ -688,7 +715,7 @@ async def suggest_mkdir(volume: Volume, new: VolumePath, error: OSError) -> None
     path = new.path.rstrip("/")
     if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
         error.strerror = NOT_MADE
-    elif error.errno == errno.ENOENT and not await volume.exists(os.path.dirname(path)):
+    elif error.errno == errno.ENOENT and not await volume.exists(posixpath.dirname(path)):
         error.strerror = NOT_MADE_ABOVE
 
 
@@ -696,10 +723,10 @@ async def _meant(volume: Volume, path: str) -> str:
     """Return an existing path that differs in one component, or ""."""
     here, names = "/", [host.fsdecode(name) for name in components(host.fsencode(path))]
     for depth, name in enumerate(names, 1):
-        below = os.path.join(here, name)
+        below = posixpath.join(here, name)
         if not await _is_there(volume, below):
             like = _like(name, await volume.listdir(here))
-            found = os.path.join(here, like, *names[depth:])
+            found = posixpath.join(here, like, *names[depth:])
             return found if like and await _is_there(volume, found) else ""
         here = below
     return ""

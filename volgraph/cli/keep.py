@@ -6,7 +6,6 @@ import argparse
 import math
 import shlex
 import shutil
-import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from volgraph.graph import Graph, Types
+from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
@@ -31,6 +31,7 @@ from .common import (
     linked,
     plugins,
     spec_options_of,
+    stop_requests,
 )
 from .reload import run_service
 
@@ -104,11 +105,10 @@ async def keep(args: argparse.Namespace) -> int:
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
     warn_of_options(graph)
-    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with stop_requests() as signalled:
         if args.until_idle is None and _describes_server(graph, Types(plugins(args))):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
         async with monitored(_plan(args), graph.seams) as monitor:
-            signalled = partial(anext, signals)
             if args.until_idle is None:
                 acquired = await _first(partial(_acquire, args, graph, monitor), signalled)
                 if not isinstance(acquired, Graph):
@@ -223,13 +223,17 @@ def _plan(args: argparse.Namespace) -> Plan:
 
 def _command(text: str) -> list[str]:
     """Split a command into argv without a shell, and check that the program exists."""
+    lexer = shlex.shlex(text, posix=True)
+    lexer.whitespace_split, lexer.commenters = True, ""
+    if IS_WINDOWS:  # a backslash separates directories
+        lexer.escape = ""
     try:
-        words = shlex.split(text)
+        words = list(lexer)
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text!r}: {error}: a closing quote is missing") from None
-    if not words or shutil.which(words[0]) is None:
+    if not words or (program := shutil.which(words[0])) is None:
         raise argparse.ArgumentTypeError(f"{text!r}: no such program")
-    return words
+    return [program, *words[1:]] if IS_WINDOWS else words  # Windows itself would find only an .exe
 
 
 def _time(text: str) -> float:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import textwrap
 from typing import Any
-
-import anyio
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Listening, Remote, find_all
@@ -16,7 +13,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.redaction import redacted
 
 from ..opening import made_reloadable
-from .common import UsageError, add_command, add_spec_options, linked, spec_options_of
+from .common import UsageError, add_command, add_spec_options, linked, spec_options_of, stop_requests
 from .keep import add_daemon_options, keeping
 from .reload import run_service
 
@@ -50,7 +47,7 @@ async def serve(args: argparse.Namespace) -> int:
         args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
         for server in servers.values():
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
-    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with stop_requests() as signalled:
         async with keeping(args, made_reloadable(graph)):
             for warning in unlogged_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))
@@ -58,8 +55,7 @@ async def serve(args: argparse.Namespace) -> int:
                 exports = ", ".join(child.name for child in node.children)
                 # Write the line and its newline together, or servers that share an output would interleave.
                 print(f"serving {exports} on {server.address}\n", end="", flush=True)
-            async for _ in signals:
-                break
+            await signalled()
     return 0
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import sys
 import threading
 from concurrent.futures import Future
@@ -14,7 +13,7 @@ from typing import Any
 from volgraph.graph import host
 
 from ..opening import volume_on
-from ..text import quoted
+from ..text import quoted, raw_writer
 from ..volume import WATCHED_ENTRIES_MAX
 from .common import (
     UsageError,
@@ -78,14 +77,14 @@ def _formatted(paths: list[str], style: str) -> str:
 
 async def _write(text: str) -> None:
     """Write to stdout in a daemon thread. A full pipe must block neither the exit nor the clients of our bricks."""
-    written, fd = Future[None](), sys.stdout.fileno()
+    written, write_some = Future[None](), raw_writer(sys.stdout)
     written.set_running_or_notify_cancel()
 
     def write() -> None:
         data = host.fsencode(text)
         try:
             while data:
-                data = data[os.write(fd, data) :]
+                data = data[write_some(data) :]
         except OSError as error:
             written.set_exception(error)
         else:

@@ -22,12 +22,14 @@ from __future__ import annotations
 
 import logging
 import os
+import posixpath
 import select
 import sys
+import threading
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 
 import anyio
@@ -37,7 +39,7 @@ from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
-from volgraph.graph.host import fsdecode
+from volgraph.graph.host import IS_WINDOWS, fsdecode
 from volgraph.graph.logs import best_effort, get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.walk import WalkBudget, fill_heal_paths
@@ -45,6 +47,7 @@ from volgraph.graph.walk import WalkBudget, fill_heal_paths
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
 from ..admin.pools import unknown_to_unify
 from ..admin.report import mirrors_up
+from ..text import raw_writer
 
 log = get_logger()
 
@@ -146,6 +149,29 @@ class _DroppingHandler(logging.Handler):
             return True
 
 
+class _ThreadedDroppingHandler(_DroppingHandler):
+    """For Windows, which can poll only sockets. A console there blocks while text is selected in it."""
+
+    _writer: threading.Thread | None = None
+
+    def _write(self, text: str) -> bool:
+        if self._writer is not None and self._writer.is_alive():
+            return False
+        self._writer = threading.Thread(target=self._write_all, args=(text,), daemon=True)
+        self._writer.start()
+        self._writer.join(STALL_SECONDS)
+        return True
+
+    def _write_all(self, text: str) -> None:
+        if not hasattr(self._stream, "buffer"):  # a stream in memory
+            self._stream.write(text)
+            return
+        data, write = text.encode(self._stream.encoding, "backslashreplace"), raw_writer(self._stream)
+        with suppress(BrokenPipeError):
+            while data:
+                data = data[write(data) :]
+
+
 class _DuplicateFilter(logging.Filter):
     """Drops a brick's warning of the outage that its mirror has just reported.
 
@@ -184,7 +210,8 @@ def events_sent_to(handler: logging.Handler) -> AbstractContextManager[None]:
 
 def logging_to_stderr(level: str = "info", *, may_block: bool = True) -> AbstractContextManager[None]:
     """Log to stderr, with timestamps. Other libraries keep their levels: their debug output may have credentials."""
-    handler = logging.StreamHandler() if may_block else _DroppingHandler()
+    dropping = _ThreadedDroppingHandler if IS_WINDOWS else _DroppingHandler
+    handler = logging.StreamHandler() if may_block else dropping()
     handler.setLevel(level.upper())
     handler.setFormatter(_TimestampFormatter())
     handler.addFilter(_DuplicateFilter())
@@ -280,7 +307,7 @@ class OpenConflict:
     @property
     def path(self) -> str:
         above = path_of(self.item)
-        return os.path.join(above, fsdecode(self.conflict.name)) if self.conflict.name else above
+        return posixpath.join(above, fsdecode(self.conflict.name)) if self.conflict.name else above
 
 
 @define
@@ -442,7 +469,7 @@ class HealReporter:
         lacked. A directory is omitted if one of its entries was healed too.
         """
         items = list(items)
-        above = {os.path.dirname(item.path.rstrip(b"/")) for item in items if item.path not in (None, b"/")}
+        above = {posixpath.dirname(item.path.rstrip(b"/")) for item in items if item.path not in (None, b"/")}
         groups: dict[tuple[str, ...], list[HealItem]] = {}
         for item in items:
             if item.path not in above:
