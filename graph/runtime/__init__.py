@@ -5,5 +5,6 @@ tasks        the background tasks of a graph
 concurrency  bounded concurrency, for jobs that handle many objects or blocks
 seams        the clock, randomness, the thread pool and the network, replaceable in simulations
 syscalls     the system calls of bricks
+local_files  a client's files on its own host: the runtime directory, markers, fsync
 mounts       queries of the mount table
 """

@@ -1,4 +1,4 @@
-"""System calls: the `Disk` seam of bricks, C library fallbacks, and the per-user runtime directory.
+"""System calls: the `Disk` seam of bricks, and C library fallbacks.
 
 Tests replace `Disk` with an object that records calls or injects failures.
 """
@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 import struct
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -219,22 +218,3 @@ class Disk:
             return self.pread(fd, 64, 0).decode().strip()
         finally:
             self.close(fd)
-
-
-# --- per-user runtime directory ---------------------------------------------------------------------------------------
-# The processes of one user share their control sockets, and records of hung servers, in a directory under /tmp.
-
-
-def runtime_dir_of(uid: int) -> str:
-    return f"/tmp/volgraph-{uid}"
-
-
-def runtime_dir() -> str:
-    """Return this user's runtime directory, creating it if needed. Raise EPERM if another user created it first."""
-    directory = runtime_dir_of(os.geteuid())
-    with suppress(FileExistsError):
-        os.mkdir(directory, 0o700)
-    there = os.lstat(directory)
-    if not stat.S_ISDIR(there.st_mode) or there.st_uid != os.geteuid():
-        raise PermissionError(errno.EPERM, "the directory belongs to another user", directory)
-    return directory

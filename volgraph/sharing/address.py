@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from volgraph.graph.admin import STATE_DIRECTORY
+from volgraph.graph.runtime.local_files import runtime_dir_of
 from volgraph.graph.runtime.mounts import may_hang
-from volgraph.graph.runtime.syscalls import Disk, runtime_dir_of
+from volgraph.graph.runtime.syscalls import Disk
 
 SOCKET_NAME = "volgraph.sock"
 

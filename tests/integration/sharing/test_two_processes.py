@@ -23,7 +23,7 @@ from tests.support.sharing.client_processes import AS_OTHER_USER, SPEC, ClientPr
 from tests.support.status import findings
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import until, wait_until
-from volgraph.graph.runtime.syscalls import runtime_dir_of
+from volgraph.graph.runtime.local_files import runtime_dir_of
 from volgraph.sharing import acquire, address, client
 from volgraph.sharing.fingerprint import described
 from volgraph.translators import Posix

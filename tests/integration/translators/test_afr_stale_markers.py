@@ -1,5 +1,6 @@
 """The marker files through which a client warns other local clients of a stale replica."""
 
+import fcntl
 import os
 import signal
 import subprocess
@@ -7,23 +8,23 @@ from pathlib import Path
 
 import pytest
 
+from volgraph.graph.runtime import local_files
 from volgraph.translators.cluster.afr.mirror.membership import clients
 
 DISK = bytes(range(16))
 
 
 def test_stale_marker_is_visible_only_once_written_and_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clients, "runtime_dir", lambda: str(tmp_path))
-    monkeypatch.setattr(clients, "runtime_dir_of", lambda uid: str(tmp_path))
+    monkeypatch.setattr(local_files, "runtime_path", lambda: str(tmp_path))
     seen: list[list[list[str]]] = []
-    real = clients.fcntl.flock
+    real = fcntl.flock
 
     def flock(file: int, how: int) -> None:
-        if how == clients.fcntl.LOCK_EX:  # another client reads just before the lock is taken
+        if how == fcntl.LOCK_EX:  # another client reads just before the lock is taken
             seen.append(list(clients._read_markers(DISK)))
         real(file, how)
 
-    monkeypatch.setattr(clients.fcntl, "flock", flock)
+    monkeypatch.setattr(fcntl, "flock", flock)
     marker, _ = clients._create_marker(DISK, ["trusted.afr.a"])
 
     assert (seen, marker.exists()) == ([[]], True)
@@ -32,8 +33,7 @@ def test_stale_marker_is_visible_only_once_written_and_locked(tmp_path: Path, mo
 
 @pytest.mark.parametrize(("ending", "counts"), [(clients.ENDING, True), (clients.EARLY_ENDING, False)])
 def test_early_marker_of_stopped_process_is_ignored(tmp_path, monkeypatch, ending, counts):
-    monkeypatch.setattr(clients, "runtime_dir", lambda: str(tmp_path))
-    monkeypatch.setattr(clients, "runtime_dir_of", lambda uid: str(tmp_path))
+    monkeypatch.setattr(local_files, "runtime_path", lambda: str(tmp_path))
     marker, lock = clients._create_marker(DISK, ["trusted.afr.a"], ending)
     with subprocess.Popen(["sleep", "60"]) as writer:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
@@ -11,12 +12,12 @@ import anyio
 
 from volgraph.graph import ProtocolError, State, fail
 from volgraph.graph._attrs import frozen
-from volgraph.graph.host import geteuid, strerror
+from volgraph.graph.host import IS_WINDOWS, strerror
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
+from volgraph.graph.runtime.local_files import is_own, runtime_dir, runtime_path
 from volgraph.graph.runtime.seams import Clock, Seams
-from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
 from volgraph.graph.status import Remedy, cause_of, refusal, with_remedies
 
 from ..wire import codecs, handshake, rpc
@@ -305,7 +306,7 @@ def is_silent(client: Client) -> bool:
     except OSError:
         return False
     age = client.seams.clock.time_ns() / 1e9 - found.st_mtime
-    return found.st_uid == geteuid() and 0 <= age < NOTED_SECONDS
+    return is_own(found) and 0 <= age < NOTED_SECONDS
 
 
 def note_silence(client: Client, silent: bool) -> None:
@@ -318,7 +319,7 @@ def note_silence(client: Client, silent: bool) -> None:
     with best_effort(log):
         if silent:
             runtime_dir()
-            with open(_marker_path(client), "w"):  # updates the mtime if the file exists
+            with open(_marker_path(client), "wb"):  # updates the mtime if the file exists
                 pass
         else:
             os.unlink(_marker_path(client))
@@ -331,4 +332,7 @@ def _is_simulated(client: Client) -> bool:
 
 def _marker_path(client: Client) -> str:
     endpoint = client.endpoint
-    return f"{runtime_dir_of(geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"
+    name = f"{endpoint.host.replace('/', '%')}:{endpoint.port or ''}"
+    if IS_WINDOWS:  # a colon would name a stream, and "aux.example.org" a device
+        name = re.sub(r"[^\w-]", "%", name)
+    return os.path.join(runtime_path(), f"{name}.silent")

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.runtime.syscalls import Disk, runtime_dir
+from volgraph.graph.runtime.local_files import runtime_dir
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .health import FILE_NAME, lacks_check

@@ -16,13 +16,12 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first, host
+from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
-from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.asyncio import Sockets
-from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
+from volgraph.graph.runtime import local_files
 from volgraph.graph.status import Code, Remedy, one_line, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
@@ -34,9 +33,6 @@ from ..lock_types import InodeLock
 from ..query import query
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity
-
-if IS_LINUX:
-    import fcntl
 
 # --- replica registration ---------------------------------------------------------------------------------------------
 # Registration protects two operations from clients whose specs list different replicas:
@@ -254,7 +250,8 @@ def _domain(afr: ReplicaSet, replica: int) -> str:
 #
 # The writer holds a lock on its marker, so the marker of an exited process does not count. An early marker, for a
 # replica that is still offline, also does not count while its writer is stopped, because the writer could not withdraw
-# it if another client healed the replica.
+# it if another client healed the replica. Other systems than Linux do not report a stopped writer, so there the replica
+# is refused until the writer resumes or exits.
 #
 # Local disks need no markers, since one process owns the volume and the others go through it.
 
@@ -305,10 +302,8 @@ class StaleMarkers:
                     self._disks[child], [keys[other] for other in newer], ending
                 )
         for outdated in self._own.keys() - wanted:
-            marker, lock = self._own.pop(outdated)
             with best_effort(log):
-                marker.unlink()
-            os.close(lock)
+                local_files.remove_marker(*self._own.pop(outdated))
 
     def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
         """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
@@ -321,43 +316,16 @@ class StaleMarkers:
 
 
 def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
-    """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes.
-
-    The marker gets its final name only once it is written and locked. Other clients would delete an unlocked one and
-    take an empty one for complete.
-    """
-    marker = Path(runtime_dir(), f"{disk.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
-    begun = marker.with_suffix(".begun")
-    file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        with open(file, "wb", closefd=False) as writing:
-            writing.write("\n".join(newer).encode("utf-8", "surrogateescape"))
-        begun.rename(marker)
-    except OSError:
-        os.close(file)
-        begun.unlink(missing_ok=True)
-        raise
-    return marker, file
+    """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes."""
+    marker = Path(local_files.runtime_dir(), f"{disk.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
+    return marker, local_files.create_marker(marker, "\n".join(newer).encode("utf-8", "surrogateescape"))
 
 
 def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
-    for marker in Path(runtime_dir_of(host.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
-        with ignoring(log, errno.ENOENT, errno.EACCES), marker.open("rb") as file:
-            if os.fstat(file.fileno()).st_uid != host.geteuid():
-                continue
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                marker.unlink()
-            except BlockingIOError:
-                if not marker.name.endswith(EARLY_ENDING) or _writer_runs(marker):
-                    yield file.read().decode("utf-8", "surrogateescape").split("\n")
-
-
-def _writer_runs(marker: Path) -> bool:
-    """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
-    pid = marker.name.split(".")[1].partition("-")[0]
-    with ignoring(log, errno.ENOENT, errno.ESRCH, errno.EACCES, errno.EPERM):
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
-    return False
+    for marker in Path(local_files.runtime_path()).glob(f"{disk.hex()}.*{ENDING}"):
+        with ignoring(log, errno.ENOENT, errno.EACCES):
+            contents = local_files.read_marker(marker)
+            writer = marker.name.split(".")[1].partition("-")[0]  # it may have left the lock to a forked process
+            if contents is not None and (not marker.name.endswith(EARLY_ENDING) or local_files.may_be_running(writer)):
+                yield contents.decode("utf-8", "surrogateescape").split("\n")

@@ -1,0 +1,174 @@
+"""A client's files on its own host: the per-user runtime directory, markers that end with their process, and fsync.
+
+The user is always that of the operating system, whatever uid the client states to a volume.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import sys
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from ..host import IS_LINUX
+from ..logs import get_logger
+
+log = get_logger()
+
+# --- ownership --------------------------------------------------------------------------------------------------------
+
+
+def is_own(status: os.stat_result) -> bool:
+    """Return whether a file in one of this user's directories belongs to the user.
+
+    Windows reports no owner. There, those directories are in the user's profile, to which others cannot write.
+    """
+    return sys.platform == "win32" or status.st_uid == os.geteuid()
+
+
+# --- runtime directory ------------------------------------------------------------------------------------------------
+# The processes of one user share their control sockets, stale markers and records of hung servers in one directory. It
+# does not depend on TMPDIR or TEMP, which differ between the sessions of a user.
+
+
+def runtime_dir_of(uid: int) -> str:
+    # macOS removes the files in /tmp after three days, even if they are locked.
+    return f"/tmp/volgraph-{uid}" if IS_LINUX else f"/var/tmp/volgraph-{uid}"
+
+
+def runtime_path() -> str:
+    """Return this user's runtime directory, which may not exist. Check what you find there with `is_own`."""
+    return _windows_runtime_path() if sys.platform == "win32" else runtime_dir_of(os.geteuid())
+
+
+@cache
+def _windows_runtime_path() -> str:
+    if local := os.environ.get("LOCALAPPDATA"):
+        return os.path.join(local, "Temp", "volgraph")  # outside Temp, each app from the Store sees its own files
+    import tempfile
+
+    log.warning("LOCALAPPDATA is not set, so this process and the user's others cannot share which replicas are stale")
+    return os.path.join(tempfile.gettempdir(), "volgraph")
+
+
+def runtime_dir() -> str:
+    """Return this user's runtime directory, creating it if needed. Raise EPERM if another user created it first."""
+    directory = runtime_path()
+    with suppress(FileExistsError):
+        if sys.platform == "win32":
+            os.makedirs(directory)  # with mode 700, an elevated process would lock the user's other processes out
+        else:
+            os.mkdir(directory, 0o700)
+    there = os.lstat(directory)
+    if not stat.S_ISDIR(there.st_mode) or not is_own(there):
+        raise PermissionError(errno.EPERM, "the directory belongs to another user", directory)
+    return directory
+
+
+# --- markers ----------------------------------------------------------------------------------------------------------
+# A marker is a small file that counts only while its creator holds it, so it has no effect after a kill or a reboot.
+#
+# create_marker  returns the descriptor that holds the marker. No reader sees a part of the contents.
+# read_marker    returns the contents, or None if the marker does not count. It removes one that is not held.
+# remove_marker  closes the descriptor, even if it fails to remove the file.
+
+if sys.platform == "win32":
+    # An open file cannot be removed, which serves as the lock. Nor can it be renamed, so a final byte completes it.
+    _END = b"\0"
+
+    def create_marker(path: Path, contents: bytes) -> int:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_BINARY)
+        try:
+            with open(fd, "wb", closefd=False) as file:
+                file.write(contents + _END)
+        except OSError:
+            remove_marker(path, fd)
+            raise
+        return fd
+
+    def read_marker(path: Path) -> bytes | None:
+        with suppress(PermissionError):
+            path.unlink()
+            return None
+        contents = path.read_bytes()
+        return contents.removesuffix(_END) if contents.endswith(_END) else None
+
+    def remove_marker(path: Path, fd: int) -> None:
+        try:
+            os.ftruncate(fd, 0)  # a reader or a virus scanner that has it open would seem to hold it
+        finally:
+            os.close(fd)
+        path.unlink(missing_ok=True)
+
+else:
+
+    def create_marker(path: Path, contents: bytes) -> int:
+        import fcntl  # deferred, here and below: WebAssembly lacks it
+
+        begun = path.with_suffix(".begun")  # a reader would remove it before it is locked
+        fd = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            with open(fd, "wb", closefd=False) as file:
+                file.write(contents)
+            begun.rename(path)
+        except OSError:
+            remove_marker(begun, fd)
+            raise
+        return fd
+
+    def read_marker(path: Path) -> bytes | None:
+        import fcntl
+
+        with path.open("rb") as file:
+            if is_own(os.fstat(file.fileno())):
+                try:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    return file.read()
+                path.unlink()
+        return None
+
+    def remove_marker(path: Path, fd: int) -> None:
+        try:
+            path.unlink(missing_ok=True)
+        finally:
+            os.close(fd)
+
+
+def may_be_running(pid: str) -> bool:
+    """Return False if a process of this user is known to be stopped or to have exited. Only Linux reports that."""
+    if not IS_LINUX:
+        return True
+    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
+    return False
+
+
+# --- durability -------------------------------------------------------------------------------------------------------
+
+
+def sync_file(fd: int) -> None:
+    """Make a file that is open for writing survive a power loss. On macOS, fsync leaves it in the drive's cache."""
+    os.fsync(fd)
+    if sys.platform == "darwin":
+        import fcntl
+
+        try:
+            fcntl.fcntl(fd, getattr(fcntl, "F_FULLFSYNC", 51))
+        except OSError as error:  # network file systems have only fsync
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
+                raise
+
+
+def sync_directory(path: str | bytes | os.PathLike[str]) -> None:
+    """Make a directory's entries survive a power loss. Windows has no such call: `sync_file` covers the file's name."""
+    if sys.platform != "win32":
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(fd)
+        finally:
+            os.close(fd)
