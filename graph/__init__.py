@@ -17,7 +17,7 @@ In reading order:
     class_checks, reply_checks  diagnostics for plugin authors
     profile, meter              calls and latency of each node; the wrappers that count them
     render, redaction           diagrams; hiding secrets
-    host                        errnos, flags and other names that differ between operating systems
+    host, linux_errnos          errnos, flags and other names that differ between operating systems
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     compat, in_full             released names and import paths
     _attrs                      attrs classes that are cheap to import

@@ -15,6 +15,8 @@ class ProtocolError(Exception):
 
 def fail(code: int, subject: object = None) -> OSError:
     """Return the OSError for an errno: `raise fail(errno.ENOENT, name)`."""
+    if code in host.SYNONYMS:
+        code = host.SYNONYMS[code]
     if subject is None:
         return OSError(code, host.strerror(code))
     return OSError(code, host.strerror(code), subject)
@@ -71,7 +73,19 @@ def with_errno(error: OSError) -> OSError:
         text = str(error)
         error.errno = errno_of(error)
         error.strerror = text or host.strerror(error.errno)
+    elif not host.IS_LINUX:
+        normalize_errno(error)
     return error
+
+
+def normalize_errno(error: Exception) -> None:
+    """Replace a synonym such as ENOTSUP with the errno that callers test for, and the host's message with Linux's."""
+    if host.IS_LINUX or not isinstance(error, OSError) or error.errno is None or error.errno not in host.errorcode:
+        return
+    if error.strerror == host.native_strerror(error.errno):
+        error.strerror = host.strerror(error.errno)
+    if error.errno in host.SYNONYMS:
+        error.errno = host.SYNONYMS[error.errno]
 
 
 class ReplicasDiffer(OSError):

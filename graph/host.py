@@ -33,26 +33,36 @@ def require_linux(feature: str, alternative: str) -> None:
 
 # --- errnos -----------------------------------------------------------------------------------------------------------
 
+if not hasattr(errno, "ENODATA"):  # the BSDs call a missing xattr ENOATTR
+    vars(errno)["ENODATA"] = vars(errno)["ENOATTR"]
+
 LINUX_ERRNOS = {name: number for number, (name, _) in TABLE.items()}
-_SYNONYMS = {"EWOULDBLOCK": "EAGAIN", "EDEADLOCK": "EDEADLK", "ENOTSUP": "EOPNOTSUPP", "ENOATTR": "ENODATA"}
-"""Pairs that are one errno on Linux, and may be two elsewhere."""
 _MISSING = 0 if IS_LINUX else 20_000
 """Added to Linux's number for an errno that the host lacks."""
+_ALIASES = {"EWOULDBLOCK": "EAGAIN", "EDEADLOCK": "EDEADLK", "ENOTSUP": "EOPNOTSUPP"}
 
 ERRNOS = {name: getattr(errno, name, _MISSING + number) for name, number in LINUX_ERRNOS.items()}
 """The value that each of Linux's errnos has in this process."""
+ERRNOS |= {alias: ERRNOS[name] for alias, name in _ALIASES.items()}
 EBADFD, EKEYREJECTED, ENOKEY, ENOMEDIUM, EREMOTEIO, EUCLEAN = (
     ERRNOS[name] for name in ("EBADFD", "EKEYREJECTED", "ENOKEY", "ENOMEDIUM", "EREMOTEIO", "EUCLEAN")
 )
+SYNONYMS: dict[int, int] = {
+    code: ERRNOS[name]
+    for alias, name in (_ALIASES | {"ENOATTR": "ENODATA"} | {f"WSA{name}": name for name in ERRNOS}).items()
+    if (code := getattr(errno, alias, ERRNOS[name])) != ERRNOS[name]
+}
+"""Where the host has two values for one errno of Linux, such as ENOTSUP and EOPNOTSUPP: the one that fops report."""
+
 _FROM_LINUX = {number: ERRNOS[name] for name, number in LINUX_ERRNOS.items()}
-_TO_LINUX = {getattr(errno, other): LINUX_ERRNOS[name] for other, name in _SYNONYMS.items() if hasattr(errno, other)}
-_TO_LINUX |= {code: number for number, code in _FROM_LINUX.items()}
+_TO_LINUX = {code: number for number, code in _FROM_LINUX.items()}
+_TO_LINUX |= {synonym: _TO_LINUX[code] for synonym, code in SYNONYMS.items()}
 
 errorcode = dict(errno.errorcode)
 """The names that Python gives errnos on Linux, so that a trace or a history reads the same on every host."""
 if not IS_LINUX:
-    errorcode |= {code: name for name, code in ERRNOS.items()}
-    errorcode |= {errno.EOPNOTSUPP: "ENOTSUP", errno.EDEADLK: "EDEADLOCK"}
+    errorcode |= {code: name for name, code in ERRNOS.items() if name != "EWOULDBLOCK"}
+    errorcode |= {synonym: errorcode[code] for synonym, code in SYNONYMS.items()}
 
 
 def errno_to_linux(code: int) -> int:
@@ -71,17 +81,20 @@ def _strerror(code: int) -> str:
 
 
 strerror: Callable[[int], str] = os.strerror if IS_LINUX else _strerror
+native_strerror = os.strerror
 
 # --- flags ------------------------------------------------------------------------------------------------------------
 
 O_ACCMODE = 3
-O_DSYNC: int = getattr(os, "O_DSYNC", 1 << 20)
-O_SYNC: int = getattr(os, "O_SYNC", 1 << 21 | O_DSYNC)
-O_DIRECTORY: int = getattr(os, "O_DIRECTORY", 1 << 22)
+O_DIRECTORY: int = getattr(os, "O_DIRECTORY", 1 << 22)  # only Windows lacks these four, and its flags are lower
 O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 1 << 23)
 O_NONBLOCK: int = getattr(os, "O_NONBLOCK", 1 << 24)
 O_NOCTTY: int = getattr(os, "O_NOCTTY", 1 << 25)
-O_NOATIME: int = getattr(os, "O_NOATIME", 1 << 32)
+O_NOATIME: int = getattr(os, "O_NOATIME", 1 << 32)  # no host has a flag beyond a C int
+O_DIRECT: int = getattr(os, "O_DIRECT", 1 << 33)
+O_DSYNC: int = getattr(os, "O_DSYNC", 1 << 34)
+O_SYNC: int = getattr(os, "O_SYNC", 1 << 35) | O_DSYNC
+"""Includes `O_DSYNC` as on Linux, so `flags & O_SYNC` tests for either. On macOS, `os.O_SYNC` does not."""
 XATTR_CREATE, XATTR_REPLACE = 1, 2
 SEEK_DATA: int = getattr(os, "SEEK_DATA", 3)
 SEEK_HOLE: int = getattr(os, "SEEK_HOLE", 4)

@@ -20,6 +20,7 @@ import attrs
 
 from . import replies
 from .class_checks import is_plugin, plugin_classes
+from .errors import normalize_errno
 from .fops import FOPS, Fops
 from .logs import get_logger, log_ignored
 from .runtime.futures import ReadyReply
@@ -149,6 +150,7 @@ async def _check_async(node: Translator, name: str, method: Fop, /, *args: Any, 
     try:
         reply = await method(*args, **kwargs)
     except Exception as error:
+        normalize_errno(error)
         if may_leave_lock(name, error):
             await _unlock_and_raise(error, node, name, method, args, kwargs)
         raise
@@ -160,6 +162,7 @@ def _check_sync(node: Translator, name: str, method: Fop, /, *args: Any, **kwarg
     try:
         answer = method(*args, **kwargs)
     except Exception as error:
+        normalize_errno(error)
         if may_leave_lock(name, error):
             return _unlock_and_raise(error, node, name, method, args, kwargs)
         raise
@@ -177,6 +180,7 @@ async def _check_awaited(
     try:
         return _checked_reply(node, name, await answer)
     except Exception as error:
+        normalize_errno(error)
         if may_leave_lock(name, error):
             await _unlock_and_raise(error, node, name, method, args, kwargs)
         raise

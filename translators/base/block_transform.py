@@ -355,7 +355,7 @@ class BlockTransform(Translator):
             start = file.size if flags & os.O_APPEND else offset
             xdata = {APPEND_KEY: 1} if start == file.size and call.asked(APPEND_KEY) is not None else {}
             if len(data):
-                await file.write(data, start, flags & (host.O_SYNC | host.O_DSYNC))
+                await file.write(data, start, flags & host.O_SYNC)
             xdata |= {key: value for key, value in file.xdata.items() if key != APPEND_KEY}
             return Written(len(data), file.pre, await file.post(), xdata or None)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -19,15 +18,13 @@ P = ParamSpec("P")
 SHORT_WRITE = "short-write"
 SHORT_WRITE_IN_GLUSTERFS = "GF_ERROR_SHORT_WRITE"
 
-ERRNOS: dict[str, int] = {name: getattr(errno, name) for name in dir(errno) if name.startswith("E")}
-
 
 def _error_name(value: str) -> str:
     if value in (SHORT_WRITE, SHORT_WRITE_IN_GLUSTERFS):
         return SHORT_WRITE
     name = value.upper()
-    if name not in ERRNOS:
-        raise unknown("errno", value, nearest(name, list(ERRNOS)) or nearest(value.lower(), [SHORT_WRITE]))
+    if name not in host.ERRNOS:
+        raise unknown("errno", value, nearest(name, sorted(host.ERRNOS)) or nearest(value.lower(), [SHORT_WRITE]))
     return name
 
 
@@ -35,7 +32,7 @@ def _checked(value: Any) -> str:
     """Return the name of an errno that a Python caller gave as a number, such as `errno.EIO`."""
     if value not in host.errorcode:
         raise ValueError(f"{value!r} is not an errno")
-    return host.errorcode[value]
+    return _error_name(host.errorcode[value])
 
 
 error_name = OptionType(f"errno name | {SHORT_WRITE}", _error_name, _checked)
@@ -82,7 +79,7 @@ class ErrorGen(Translator):
 
     def __attrs_post_init__(self) -> None:
         self._rates = rates(self.enable, self.failure)
-        self._errno = None if self.error_no == SHORT_WRITE else ERRNOS[str(self.error_no)]
+        self._errno = None if self.error_no == SHORT_WRITE else host.ERRNOS[str(self.error_no)]
         if self._errno is None:
             self._rates = {name: rate for name, rate in self._rates.items() if name == "writev"}
 

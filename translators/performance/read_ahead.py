@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Any
@@ -33,6 +32,7 @@ from volgraph.graph import (
     ReplyFuture,
     option,
 )
+from volgraph.graph.host import O_DIRECT
 from volgraph.graph.options import Converted, size
 
 from .pass_through import UNLESS_ACTIVE, OptIn
@@ -40,7 +40,6 @@ from .pass_through import UNLESS_ACTIVE, OptIn
 PAGE_BYTES = 256 * 1024
 STREAMS_MAX = 8
 """The number of open files that are tracked. The one that was read least recently is dropped first."""
-UNCACHED = getattr(os, "O_DIRECT", 0)
 INVALIDATING_FOPS = frozenset(
     ("open", "setattr", "fsetattr", *(name for name, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.LOCK)))
 )
@@ -101,7 +100,7 @@ class ReadAhead(OptIn):
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
-        if (flags | fd.flags) & UNCACHED or call.xdata or call.internal or size <= 0 or offset < 0:
+        if (flags | fd.flags) & O_DIRECT or call.xdata or call.internal or size <= 0 or offset < 0:
             return await self.child.readv(call, fd, size, offset, flags)
         stream = self._streams.pop(fd, None)
         if stream is None or not (offset == stream.position or _page_of(offset) in stream.pages):

@@ -46,7 +46,7 @@ IN_FLIGHT_MAX = 16
 PENDING_MAX = 256
 """The number of pending writes per node, however small they are."""
 OFFSET_MAX = (1 << 63) - 1
-SYNCHRONOUS = os.O_APPEND | host.O_SYNC | host.O_DSYNC | getattr(os, "O_DIRECT", 0)
+SYNCHRONOUS = os.O_APPEND | host.O_SYNC | host.O_DIRECT
 """The flags of writes that are never deferred. An append needs the offset that only the child knows."""
 INDEPENDENT_FOPS = frozenset(("getxattr", "fgetxattr", "access", "readlink", "statfs", "opendir", "readdir"))
 """The fops that neither see nor affect a pending write."""

@@ -38,7 +38,8 @@ def _item_as_json(item: HealItem, with_codes: bool) -> Any:
     names = [[[each.copy, host.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
     metadata = [number for number, each in enumerate(item.conflicts) if each.metadata]
     files = [{replica: [*map(host.fsdecode, part)] for replica, part in each.files.items()} for each in item.conflicts]
-    codes = {"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata, "files": files}
+    errors = tuple((replica, host.errno_to_linux(code)) for replica, code in item.errors)
+    codes = {"code": item.code, "errors": errors, "damaged": item.damaged, "metadata": metadata, "files": files}
     fields: list[Any] = [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names]
     return [*fields, codes] if with_codes else fields
 
@@ -80,7 +81,7 @@ def _item_from_json(value: Any) -> HealItem:
         came_back,
         tuple(map(str, codes.get("damaged", ()))),
         next((code for code in HealCode if code == codes.get("code")), HealCode.NONE),
-        tuple((str(replica), int(number)) for replica, number in codes.get("errors", ())),
+        tuple((str(replica), host.errno_from_linux(int(number))) for replica, number in codes.get("errors", ())),
     )
 
 

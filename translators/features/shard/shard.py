@@ -720,7 +720,7 @@ class Shard(Translator, Placed, ChangeSource):
             written = await self._overwrite(call, fd, file.block_size, data, offset, flags)
         if written is None:
             written = await self._run_shielded(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
-        if (opened | flags) & host.O_DSYNC:  # the other blocks, their names and the size must be durable too
+        if (opened | flags) & host.O_SYNC:  # the other blocks, their names and the size must be durable too
             await self.fsync(call.with_xdata(None), fd)
         return written
 

@@ -27,7 +27,7 @@ class _Counts(NamedTuple):
 def _needs_sync(fop: str, call: Call, args: Sequence[Any]) -> bool:
     """Return whether a call changes a file's data without making it durable."""
     if fop == "writev":
-        return not (args[0].flags | args[3]) & host.O_DSYNC
+        return not (args[0].flags | args[3]) & host.O_SYNC
     if fop in ("setattr", "fsetattr"):
         return args[1].size is not None
     if fop == "mknod":

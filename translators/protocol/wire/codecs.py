@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from volgraph.graph import NOW_NS, NULL_GFID, Gfid, Iatt, NewAttributes, ProtocolError, Xdata
+from volgraph.graph import NOW_NS, NULL_GFID, Gfid, Iatt, NewAttributes, ProtocolError, Xdata, host
 
 from .xdr import PADDING, WORD, Reader, from_text, opaque, text
 
@@ -20,8 +20,8 @@ ZEROS = bytes(IATT_BYTES)
 FLAGS = 0x17FF
 """The mask of valid fields: all except btime."""
 
-USED = Struct(">40x3Q16x3q8x3I4x5I")
-"""The fields of `FORM` that `WireStat` keeps."""
+USED = Struct(">40x3Q16x3q8x3I4x4I2xH")
+"""The fields of `FORM` that `WireStat` keeps. A mode has 16 bits: `stat.S_ISDIR` rejects more, except on Linux."""
 
 SECOND = 1_000_000_000
 
@@ -31,8 +31,7 @@ def device_of(halves: int) -> int:
 
     `os.makedev` would reject some numbers that a peer can send.
     """
-    major, minor = halves >> 32, halves & 0xFFFF_FFFF
-    return (major & ~0xFFF) << 32 | (major & 0xFFF) << 8 | (minor & ~0xFF) << 12 | minor & 0xFF
+    return host.makedev(halves >> 32, halves & 0xFFFF_FFFF)
 
 
 def halves_of(device: int) -> int:

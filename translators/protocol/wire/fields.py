@@ -225,7 +225,6 @@ def _one_of(enum: type[IntEnum]) -> Callable[[int], IntEnum]:
 
 WIRE_SYNC = 0o10000
 FULL_SYNC = 0o4010000
-SAME_NUMBERS = host.IS_LINUX and host.O_DIRECTORY == 0o200000
 WIRE_FLAGS = (
     (os.O_CREAT, 0o100),
     (os.O_EXCL, 0o200),
@@ -234,12 +233,14 @@ WIRE_FLAGS = (
     (os.O_APPEND, 0o2000),
     (host.O_NONBLOCK, 0o4000),
     (host.O_SYNC, WIRE_SYNC),
-    (getattr(os, "O_DIRECT", 0), 0o40000),
+    (host.O_DIRECT, 0o40000),
     (host.O_DIRECTORY, 0o200000),
     (host.O_NOFOLLOW, 0o400000),
     (host.O_NOATIME, 0o1000000),
 )
 ACCESS_MODE = 0o3
+SAME_NUMBERS = host.IS_LINUX and all(ours in (theirs, FULL_SYNC) for ours, theirs in WIRE_FLAGS)
+"""If False, the flags that `WIRE_FLAGS` lacks are dropped. They concern one process, as O_CLOEXEC and O_BINARY do."""
 
 
 @lru_cache(maxsize=4096)
@@ -299,6 +300,7 @@ KINDS: dict[str, Kind] = {
     "u64": Kind(0, "Q"),
     "i64": Kind(0, "q"),
     "offset": Kind(0, "Q", None, _offset),
+    "mode": Kind(0, "I", None, None if host.IS_LINUX else lambda mode: mode & 0xFFFF),  # see `codecs.USED`
     "open-flags": Kind(0, "I", flags_to_wire, flags_from_wire),
     "gfid": Kind(NULL_GFID, "16s", None, Gfid),
     "iatt": Kind(None, "148s", iatts.pack, iatts.unpack),

@@ -137,7 +137,7 @@ def writev(self: MemoryNode, call: Call, fd: Fd, data: Buffer, offset: int, flag
             drop_set_id(self, call, inode)
         self.store.write(inode, offset, data)
         self._written(call, inode)
-        if flags & (host.O_SYNC | host.O_DSYNC):
+        if flags & host.O_SYNC:
             self.store.sync(inode)
     xdata = self._answers(call, inode)
     if offset == size and call.asked("glusterfs.write-is-append") is not None:

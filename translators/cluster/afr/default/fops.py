@@ -334,7 +334,7 @@ class DefaultFops(ProtocolFops):
         if slot.missing:
             await afr.files.reopen_or_fail(fd)
         opened = flags | slot.flags
-        stable = opened & host.O_DSYNC != 0
+        stable = opened & host.O_SYNC != 0
         if opened & os.O_APPEND:
             done = await self._data.append(call, fd, data, flags, stable)
         else:

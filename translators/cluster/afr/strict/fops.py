@@ -269,7 +269,7 @@ class StrictFops(ProtocolFops):
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Written:
         opened = flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags
-        appends, stable = opened & os.O_APPEND, opened & host.O_DSYNC != 0
+        appends, stable = opened & os.O_APPEND, opened & host.O_SYNC != 0
         await self._afr.files.reopen_or_fail(fd)
 
         async def operation(transaction: Transaction) -> Written:
