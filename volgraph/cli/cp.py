@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import posixpath
 import stat as mode_bits
 import sys
 import time
@@ -214,7 +215,7 @@ def _as_volume(text: str) -> str:
 
 
 def _is_spec(name: str) -> bool:
-    return not name.startswith("./") and name.lower().endswith((".vol", *YAML_SUFFIXES))
+    return not name.startswith(("./", f".{os.sep}")) and name.lower().endswith((".vol", *YAML_SUFFIXES))
 
 
 def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> str:
@@ -267,17 +268,17 @@ async def _target(
     directory.
     """
     tree: Tree
-    above = os.path.dirname(os.fspath(target).rstrip("/"))
     if isinstance(target, VolumePath):
         volume = await volume_of(target.spec)
         await warn_if_new(volume.graph, target.spec)
         tree = VolumeTree(volume)
         into = await is_directory(volume, target)
         is_there = into or await volume.exists(target)
-        is_above = is_there or await volume.exists(above)
+        is_above = is_there or await volume.exists(posixpath.dirname(os.fspath(target).rstrip("/")))
     else:
         tree = LocalTree()
-        into, is_there, is_above = os.path.isdir(target), os.path.exists(target), _may_be_there(above or ".")
+        into, is_there = os.path.isdir(target), os.path.exists(target)
+        is_above = is_there or _may_be_there(tree.parent(target.rstrip("/" + os.sep)))
     if not is_above:
         raise OSError(errno.ENOENT, NOT_MADE_ABOVE, str(target))
     if several and not into:
@@ -287,7 +288,9 @@ async def _target(
         if not into:
             return target
         name = last_name(source)
-        return target.join(name) if isinstance(target, VolumePath) else os.path.join(target, name)
+        goal = target.join(name) if isinstance(target, VolumePath) else tree.child(target, name)
+        tree.require_valid(name, os.fspath(goal))
+        return goal
 
     return tree, destination_of
 
@@ -312,7 +315,7 @@ async def _copy(
     if follow and not args.r and not mode_bits.S_ISREG(st.st_mode):
         code, kind = (errno.EISDIR, "Is a directory") if mode_bits.S_ISDIR(st.st_mode) else (errno.EINVAL, "Not a file")
         raise OSError(code, f"{kind} (use cp -r)", str(source))
-    if str(goal).endswith("/") and not mode_bits.S_ISDIR(st.st_mode):
+    if str(goal).endswith(("/", os.sep) if isinstance(goal, str) else "/") and not mode_bits.S_ISDIR(st.st_mode):
         raise OSError(errno.ENOENT, NOT_MADE, str(goal))
     size = await _total_bytes(here, path, st) if watched() else None
     with progress(f"{source} -> {goal}", size) as step:
@@ -328,7 +331,7 @@ async def _total_bytes(tree: Tree, path: str, st: os.stat_result) -> int:
             path, st = todo.pop()
             if mode_bits.S_ISDIR(st.st_mode):
                 with best_effort(log):  # the copy reports it
-                    todo += [(os.path.join(path, name), each) async for name, each in tree.entries(path)]
+                    todo += [(tree.child(path, name), each) async for name, each in tree.entries(path)]
                 await anyio.lowlevel.checkpoint()
             elif mode_bits.S_ISREG(st.st_mode) and identity_of(st) not in linked_files:
                 total += bytes_in(st)

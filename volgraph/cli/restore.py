@@ -110,10 +110,10 @@ async def restore(args: argparse.Namespace) -> int:
     where = path_or_root(args.spec)
     if args.path is not None and (where.path != "/" or not args.path):
         raise UsageError("restore takes one path", "write SPEC /path, or SPEC:/path")
-    path = os.path.normpath("/" + (args.path or where.path).lstrip("/"))
+    path = posixpath.normpath("/" + (args.path or where.path).lstrip("/"))
     _check_flags(args, path)
     if args.to is not None:
-        args.to = os.path.normpath("/" + args.to.removeprefix(f"{where.spec}:").lstrip("/"))
+        args.to = posixpath.normpath("/" + args.to.removeprefix(f"{where.spec}:").lstrip("/"))
     if args.out is not None:
         args.out = os.path.realpath(os.path.expanduser(args.out))
     spec = SpecWords(where.spec, spec_options_of(args))

@@ -25,6 +25,7 @@ from itertools import groupby
 import anyio
 import attrs
 
+from volgraph.graph import host
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, Budget, open_window, run_concurrently
@@ -63,7 +64,7 @@ INO_OF_GFID_MIN = 1 << 63
 SAME_TIME_SECONDS = 2
 """How much the mtime of a file may differ between its replicas."""
 
-NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV))
+NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EMLINK, errno.EXDEV, errno.EINVAL))
 """Errors that mean the target cannot create a hard link. The file is then copied again."""
 
 
@@ -94,6 +95,8 @@ class _Item:
     """Its path in the target."""
     st: os.stat_result
     """Its attributes in the source."""
+    name: str = ""
+    """Its name in the listing of its directory. Neither path may be used until both trees have accepted it."""
     is_top: bool = False
     """Whether this is the path that the caller gave. Only there may a symlink be followed."""
     only_new: bool = False
@@ -170,6 +173,8 @@ class Copy:
         """Copy one entry. Return what remains: the entries of a directory, or a file to retry on its own."""
         todo: list[_Item] = []
         try:
+            self.source.require_valid(item.name, item.here)
+            self.target.require_valid(item.name, item.there)
             if mode_bits.S_ISDIR(item.st.st_mode):
                 await self._directory(item, todo)
             elif item.only_new:
@@ -225,7 +230,7 @@ class Copy:
         """
 
         def depth(item: _Item) -> int:
-            return 0 if item.is_top else 1 + item.there.count("/")
+            return 0 if item.is_top else 1 + item.there.replace(os.sep, "/").count("/")
 
         async def finish(item: _Item) -> None:
             with best_effort(log):
@@ -263,9 +268,9 @@ class Copy:
         found: list[_Item] = []
         try:
             async for name, st in self.source.entries(item.here):
-                here = os.path.join(item.here, name)
+                here = self.source.child(item.here, name)
                 if self.choose is None or self.choose(here):
-                    found.append(_Item(here, os.path.join(item.there, name), st))
+                    found.append(_Item(here, self.target.child(item.there, name), st, name))
         finally:  # even if only part of the directory could be read
             found.sort(key=lambda each: each.here)
             if self._is_remote:
@@ -283,16 +288,22 @@ class Copy:
             self.count.files += 1
         elif mode_bits.S_ISLNK(mode):
             target = await self.source.readlink(item.here)
-            await self._replacing(item.there, lambda: self.target.symlink(target, item.there))
+            to_directory = host.IS_WINDOWS and await self._leads_to_directory(item)
+            await self._replacing(item.there, lambda: self.target.symlink(target, item.there, to_directory))
             await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
             self.count.symlinks += 1
         else:
-            await self._replacing(item.there, lambda: self.target.mknod(item.there, mode, st.st_rdev))
+            await self._replacing(item.there, lambda: self.target.mknod(item.there, mode, getattr(st, "st_rdev", 0)))
             await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
             self.count.specials += 1
         if st.st_nlink > 1:
             self._remember(item)
         self._report_progress(item)
+
+    async def _leads_to_directory(self, link: _Item) -> bool:
+        with ignoring(log, *NO_TARGET):
+            return mode_bits.S_ISDIR((await self.source.stat(link.here, True)).st_mode)
+        return False
 
     async def _replacing(self, path: str, make: Callable[[], Awaitable[None]]) -> None:
         """Create an entry. If the name is taken, replace the existing entry unless it is a directory."""
@@ -346,7 +357,7 @@ class Copy:
         """
         try:
             st, there = item.st, await self.target.stat(item.there, item.is_top)
-            is_alike = (there.st_mode, there.st_mtime_ns) == (st.st_mode, st.st_mtime_ns)
+            is_alike = self.target.stored_attributes(there) == self.target.stored_attributes(st)
             return is_alike and await self._has_same_bytes(item, reader)
         except OSError as error:
             log_ignored(log, error)
@@ -381,7 +392,7 @@ class Copy:
     async def _create_inline(self, item: _Item, reader: Reader) -> bool:
         """Create a small file atomically if the target supports that. Return whether it was created."""
         st, most = item.st, self.target.whole_max
-        if st.st_size > most or st.st_blocks * 512 < st.st_size:
+        if st.st_size > most or bytes_in(st) < st.st_size:
             return False
         contents = await reader.read(st.st_size + 1, 0)
         if len(contents) != st.st_size or await reader.read(1, len(contents)):  # it is being modified
@@ -397,7 +408,7 @@ class Copy:
         A file that already has the same data is not truncated: otherwise a repeated copy that is interrupted again
         would destroy a complete file. It is still overwritten, as only one of its replicas was compared.
         """
-        st, has_holes = item.st, item.st.st_blocks * 512 < item.st.st_size
+        st, has_holes = item.st, bytes_in(item.st) < item.st.st_size
         keeps = st.st_size > 0 and not (has_holes or item.only_new) and await self._has_same_bytes(item, reader)
         begun: list[Identity | None] = []
         try:
@@ -531,7 +542,7 @@ class Copy:
         here, there = top.here, top.there
         if mode_bits.S_ISLNK(top.st.st_mode):  # a symlink is copied as such, so check its directory, not its target
             await self._refuse_link_onto_itself(top)
-            here, there = os.path.dirname(here) or ".", os.path.dirname(there) or "."
+            here, there = self.source.parent(here), self.target.parent(there)
         elif self.source == self.target and await _is_inside(self.target, there, {identity_of(top.st)}):
             raise self._itself(top)
         await refuse_brick(self.target, there, self.source)
@@ -602,12 +613,12 @@ async def _is_inside(tree: Tree, path: str, places: Collection[Identity]) -> boo
     if st is not None and identity_of(st) in places:
         return True
     is_dir = st is not None and mode_bits.S_ISDIR(st.st_mode)
-    above = path if is_dir else os.path.dirname(path.rstrip("/")) or "."
+    above = path if is_dir else tree.parent(path.rstrip("/"))
     last: os.stat_result | None = None
     while (st := await _found(tree, above, True)) is not None:
         if identity_of(st) in places:
             return True
         if last is not None and identity_of(st) == identity_of(last):  # the root is its own `..`
             return False
-        last, above = st, os.path.join(above, "..")
+        last, above = st, tree.child(above, "..")
     return False

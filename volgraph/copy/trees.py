@@ -1,6 +1,6 @@
 """The sources and targets of a copy: the `Tree` interface, for the local file system and for volumes.
 
-Paths are str; names that are not text go through `os.fsdecode`.
+Paths are str; names that are not text go through `host.fsdecode`.
 
 A file is replaced by truncating and overwriting it in place, so that its hard links and open descriptors see the new
 contents. If the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If
@@ -12,16 +12,20 @@ from __future__ import annotations
 import errno
 import math
 import os
+import posixpath
+import re
+import shutil
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 import anyio
 
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State, host
-from volgraph.graph._attrs import define
+from volgraph.graph._attrs import define, field
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
+from volgraph.graph.local_names import LocalNames, require_storable
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
@@ -45,14 +49,18 @@ PLACED_BYTES_MIN = 1 << 20
 """Files of at least this size are announced to a pool. Smaller ones are cheap to move if their disk fills up."""
 
 
+def _allocated(st: os.stat_result) -> int:
+    return st.st_blocks * BLOCK_BYTES if hasattr(st, "st_blocks") else st.st_size
+
+
 def bytes_in(st: os.stat_result) -> int:
     """Return the minimum space that a copy of this file needs. Holes need none."""
-    return min(st.st_size, st.st_blocks * BLOCK_BYTES)
+    return min(st.st_size, _allocated(st))
 
 
 def growth(old: os.stat_result, needs: int) -> int:
     """Return how many more bytes the new contents need than truncating `old` frees."""
-    return needs - old.st_blocks * BLOCK_BYTES
+    return needs - _allocated(old)
 
 
 def free_in_volume(space: Space) -> float:
@@ -60,8 +68,12 @@ def free_in_volume(space: Space) -> float:
     return (space.bfree if host.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
 
 
-def free_in(space: os.statvfs_result) -> float:
+def free_in(path: str) -> float:
     """Return the bytes available to this process. A file system that reports no size is unlimited."""
+    if not hasattr(os, "statvfs"):
+        usage = shutil.disk_usage(os.path.dirname(os.path.realpath(path)))
+        return usage.free if usage.total else math.inf
+    space = os.statvfs(path)
     blocks = space.f_bfree if host.geteuid() == 0 else space.f_bavail
     return blocks * space.f_frsize if space.f_blocks else math.inf
 
@@ -143,6 +155,17 @@ class Tree(Protocol):
         """Return `path` as it should appear in error messages."""
         ...
 
+    def child(self, path: str, name: str) -> str: ...
+    def parent(self, path: str) -> str: ...
+
+    def require_valid(self, name: str, path: str) -> None:
+        """Raise OSError if `path`, which `child` made from `name`, does not mean an entry of that name."""
+        ...
+
+    def stored_attributes(self, st: os.stat_result) -> tuple[int, int]:
+        """Return as much of a file's mode and mtime as this tree stores."""
+        ...
+
     def bricks(self) -> frozenset[Identity]:
         """Return the identities of the local directories in which a volume stores its data."""
         ...
@@ -181,7 +204,7 @@ class Tree(Protocol):
         ...
 
     async def mkdir(self, path: str) -> None: ...
-    async def symlink(self, target: str, path: str) -> None: ...
+    async def symlink(self, target: str, path: str, to_directory: bool = False) -> None: ...
     async def mknod(self, path: str, mode: int, device: int) -> None: ...
     async def link(self, old: str, new: str) -> None: ...
     async def unlink(self, path: str) -> None: ...
@@ -239,7 +262,8 @@ def mode_of(st: os.stat_result, owned: bool) -> int:
     user.
     """
     mode = mode_bits.S_IMODE(st.st_mode)
-    if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == (host.geteuid(), host.getegid()):
+    is_own = not host.IS_WINDOWS and (st.st_uid, st.st_gid) == (host.geteuid(), host.getegid())
+    if owned or is_own or mode_bits.S_ISDIR(st.st_mode):
         return mode
     return mode & ~(mode_bits.S_ISUID | mode_bits.S_ISGID)
 
@@ -256,6 +280,24 @@ def ignoring_refused_xattrs() -> Iterator[None]:
 
 # --- the local file system --------------------------------------------------------------------------------------------
 
+NAME_SURROGATE = 1 << 29
+"""Set in the reparse tag of whatever leads to another path on Windows, such as a symlink or a junction."""
+
+
+def local_stat(path: str, follow: bool) -> os.stat_result:
+    """Like `os.stat`. On Windows, a junction counts as a symlink, and only the owner has write permission."""
+    st = os.stat(path, follow_symlinks=follow)
+    if not host.IS_WINDOWS:
+        return st
+    if not follow and getattr(st, "st_reparse_tag", 0) & NAME_SURROGATE:
+        mode = mode_bits.S_IFLNK | 0o777
+    elif mode_bits.S_ISDIR(st.st_mode):  # its read-only flag forbids nothing
+        mode = mode_bits.S_IFDIR | 0o755
+    else:
+        mode = st.st_mode & ~0o022
+    times = {name: getattr(st, name) for name in ("st_atime_ns", "st_mtime_ns", "st_ctime_ns")}
+    return os.stat_result((mode, *st[1:]), times)
+
 
 @define
 class LocalReader:
@@ -265,12 +307,16 @@ class LocalReader:
 
     async def read(self, size: int, offset: int) -> Buffer:
         with naming(self.path):
-            return os.pread(self.fd, size, offset)
+            if hasattr(os, "pread"):
+                return os.pread(self.fd, size, offset)
+            os.lseek(self.fd, offset, os.SEEK_SET)
+            return os.read(self.fd, size)
 
     async def data_after(self, offset: int) -> tuple[int, int] | None:
         try:
-            start = os.lseek(self.fd, offset, host.SEEK_DATA)
-            return start, os.lseek(self.fd, start, host.SEEK_HOLE)
+            if host.IS_LINUX:  # macOS may report data as a hole
+                start = os.lseek(self.fd, offset, host.SEEK_DATA)
+                return start, os.lseek(self.fd, start, host.SEEK_HOLE)
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return None
@@ -288,6 +334,8 @@ class LocalWriter:
     path: str
     fd: int
     _offset: int = 0
+    deferred: os.stat_result | None = None
+    """The attributes to set once the file is closed. Windows sets them only by path."""
 
     @property
     def write_size(self) -> int:
@@ -310,11 +358,12 @@ class LocalWriter:
             if size is not None:
                 os.ftruncate(self.fd, size)
             owned = _chown(self.fd, st)
-            for name, value in kept(xattrs).items():
-                with ignoring_refused_xattrs():
-                    os.setxattr(self.fd, name, value)
-            os.fchmod(self.fd, mode_of(st, owned))
-            os.utime(self.fd, ns=(st.st_atime_ns, st.st_mtime_ns))
+            _set_xattrs(self.fd, xattrs)
+            if hasattr(os, "fchmod") and not host.IS_WINDOWS:
+                os.fchmod(self.fd, mode_of(st, owned))
+                os.utime(self.fd, ns=(st.st_atime_ns, st.st_mtime_ns))
+            else:
+                self.deferred = st
 
 
 @define
@@ -324,10 +373,28 @@ class LocalTree:
     As a target: the names come from a volume, and a server may send forged ones. Following a symlink could redirect a
     write outside the target. As a source: a file may be replaced by a symlink during the copy. A fifo that replaces a
     file does not block the copy either.
+
+    Use one instance for one copy: it remembers the names in the target's directories.
     """
+
+    _names: LocalNames = field(init=False, factory=LocalNames, eq=False)
 
     def named(self, path: str) -> str:
         return path
+
+    def child(self, path: str, name: str) -> str:
+        return os.path.join(path, "") + name
+
+    def parent(self, path: str) -> str:
+        return os.path.dirname(path) or "."
+
+    def require_valid(self, name: str, path: str) -> None:
+        require_storable(name, path)
+
+    def stored_attributes(self, st: os.stat_result) -> tuple[int, int]:
+        if host.IS_WINDOWS:
+            return st.st_mode & mode_bits.S_IWUSR, st.st_mtime_ns // 100
+        return st.st_mode, st.st_mtime_ns
 
     def bricks(self) -> frozenset[Identity]:
         return frozenset()
@@ -337,16 +404,24 @@ class LocalTree:
         return False
 
     async def stat(self, path: str, follow: bool) -> os.stat_result:
-        return os.stat(path, follow_symlinks=follow)
+        return local_stat(path, follow)
 
     async def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]:
         with os.scandir(path) as listed:
             for entry in listed:
-                with suppress(FileNotFoundError):  # removed during the copy
-                    yield entry.name, os.lstat(entry.path)
+                try:
+                    st = local_stat(entry.path, False)
+                except FileNotFoundError:
+                    if not host.IS_WINDOWS:  # removed during the copy
+                        continue
+                    st = entry.stat(follow_symlinks=False)  # its path may be too long; the copy reports that
+                yield entry.name, st
 
     async def readlink(self, path: str) -> str:
-        return os.readlink(path)
+        target = os.readlink(path)
+        if host.IS_WINDOWS:
+            return target.replace(os.sep, "/").replace("//?/UNC/", "//").removeprefix("//?/")
+        return target
 
     async def xattrs(self, path: str, follow: bool) -> Mapping[str, bytes]:
         return _xattrs(path, follow)
@@ -366,7 +441,8 @@ class LocalTree:
         with ExitStack() as stack:
             made: Identity | None = None
             try:
-                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow))
+                creating = opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow)
+                fd = self._names.create(path, lambda: stack.enter_context(creating))
                 made = identity_of(os.fstat(fd))
             except FileExistsError:
                 if only_new:
@@ -374,7 +450,10 @@ class LocalTree:
                 require_free_space(path, follow, needs)
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | (0 if keeps else os.O_TRUNC), follow))
             begun(made)
-            yield LocalWriter(path, fd)
+            writer = LocalWriter(path, fd)
+            yield writer
+        if writer.deferred is not None:
+            await self.finish(path, writer.deferred, {})
 
     @property
     def whole_max(self) -> int:
@@ -386,39 +465,77 @@ class LocalTree:
         return False
 
     async def mkdir(self, path: str) -> None:
-        os.mkdir(path, 0o700)
+        mode = 0o777 if host.IS_WINDOWS else 0o700  # there, 0o700 sets an ACL that no chmod removes
+        self._names.create(path, lambda: os.mkdir(path, mode))
 
-    async def symlink(self, target: str, path: str) -> None:
-        os.symlink(target, path)
+    async def symlink(self, target: str, path: str, to_directory: bool = False) -> None:
+        if host.IS_WINDOWS:
+            self._names.create(path, lambda: _windows_symlink(target, path, to_directory))
+        else:
+            self._names.create(path, lambda: os.symlink(target, path))
 
     async def mknod(self, path: str, mode: int, device: int) -> None:
-        os.mknod(path, mode, device)
+        if host.IS_LINUX and hasattr(os, "mknod"):  # a device number means another device elsewhere
+            self._names.create(path, lambda: os.mknod(path, mode, device))
+        elif mode_bits.S_ISFIFO(mode) and hasattr(os, "mkfifo"):
+            self._names.create(path, lambda: os.mkfifo(path, PRIVATE))
+        else:
+            raise OSError(errno.EOPNOTSUPP, "This system cannot store such a special file", path)
 
     async def link(self, old: str, new: str) -> None:
-        os.link(old, new, follow_symlinks=False)
+        if not host.IS_WINDOWS:
+            return self._names.create(new, lambda: os.link(old, new, follow_symlinks=False))
+        try:
+            self._names.create(new, lambda: os.link(old, new))
+        except FileExistsError:  # a repeated copy could not remove a read-only link, and does not need to
+            st = os.lstat(old)
+            if not (st.st_ino and os.path.samestat(st, os.lstat(new))):
+                raise
 
     async def unlink(self, path: str) -> None:
         os.unlink(path)
+        self._names.record_removal(path)
 
     async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
         follow = mode_bits.S_ISDIR(st.st_mode)
+        if host.IS_WINDOWS:  # it stores the times, except of a symlink, and whether a file is read-only
+            if not mode_bits.S_ISLNK(st.st_mode):
+                os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns))
+            if mode_bits.S_ISREG(st.st_mode):
+                os.chmod(path, mode_of(st, False))
+            return
         owned = _chown(path, st, follow)
         try:
-            for name, value in kept(xattrs).items():
-                with ignoring_refused_xattrs():
-                    os.setxattr(path, name, value, follow_symlinks=follow)
+            _set_xattrs(path, xattrs, follow)
         finally:  # even if there is no space for the xattrs
             if not mode_bits.S_ISLNK(st.st_mode):
                 os.chmod(path, mode_of(st, owned))
             os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=follow)
 
 
+def _windows_symlink(target: str, path: str, to_directory: bool) -> None:
+    """Create a symlink, unless Windows would read its target as a drive, a device or another machine."""
+    for name in target.split("/"):
+        require_storable(name, f"{path} -> {target}")
+    os.symlink(re.sub("/+", r"\\", target), path, to_directory)
+    if not os.path.islink(path):  # Wine reports success and does nothing
+        raise OSError(errno.EOPNOTSUPP, "This system cannot store a symlink", path)
+
+
 @contextmanager
 def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
     """Open a file and yield its descriptor. Opening never blocks: a fifo without a reader raises ENXIO."""
-    fd = os.open(path, flags | host.O_NONBLOCK | host.O_NOCTTY | (0 if follow else host.O_NOFOLLOW), PRIVATE)
+    if host.IS_WINDOWS:
+        with ignoring(log, errno.ENOENT):
+            if not follow and mode_bits.S_ISLNK(local_stat(path, False).st_mode):
+                raise OSError(errno.ELOOP, host.strerror(errno.ELOOP), path)
+        flags |= getattr(os, "O_BINARY", 0)
+    else:
+        flags |= host.O_NONBLOCK | host.O_NOCTTY | (0 if follow else host.O_NOFOLLOW)
+    fd = os.open(path, flags, PRIVATE)
     try:
-        os.set_blocking(fd, True)
+        if flags & host.O_NONBLOCK and hasattr(os, "set_blocking"):
+            os.set_blocking(fd, True)
         yield fd
     finally:
         os.close(fd)
@@ -428,7 +545,7 @@ def require_free_space(path: str, follow: bool, needs: int) -> None:
     """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
     try:
         old = os.stat(path, follow_symlinks=follow)
-        lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0
+        lacking = growth(old, needs) - free_in(path) if mode_bits.S_ISREG(old.st_mode) else 0
     except OSError as error:
         if error.errno not in NO_TARGET | NO_STATFS:
             raise
@@ -440,7 +557,7 @@ def require_free_space(path: str, follow: bool, needs: int) -> None:
 def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
     """Give a copy the owner of its source. Return False if the copy still belongs to this process."""
     owner = owner_of(st)
-    if owner is None:
+    if owner is None or not (hasattr(os, "chown") and hasattr(os, "fchown")):
         return False
     try:
         if isinstance(where, int):
@@ -452,7 +569,16 @@ def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
     return True
 
 
+def _set_xattrs(where: str | int, xattrs: Mapping[str, bytes], follow: bool = True) -> None:
+    if hasattr(os, "setxattr"):
+        for name, value in kept(xattrs).items():
+            with ignoring_refused_xattrs():
+                os.setxattr(where, name, value, follow_symlinks=follow)
+
+
 def _xattrs(where: str | int, follow: bool = True) -> dict[str, bytes]:
+    if not (hasattr(os, "listxattr") and hasattr(os, "getxattr")):
+        return {}
     found = {}
     with ignoring_refused_xattrs():
         for name in os.listxattr(where, follow_symlinks=follow):
@@ -530,6 +656,18 @@ class VolumeTree:
 
     def named(self, path: str) -> str:
         return host.fsdecode(self.volume._caller.named(path))
+
+    def child(self, path: str, name: str) -> str:
+        return posixpath.join(path, name)
+
+    def parent(self, path: str) -> str:
+        return posixpath.dirname(path) or "."
+
+    def require_valid(self, name: str, path: str) -> None:
+        pass
+
+    def stored_attributes(self, st: os.stat_result) -> tuple[int, int]:
+        return st.st_mode, st.st_mtime_ns
 
     def bricks(self) -> frozenset[Identity]:
         found = set()
@@ -686,7 +824,7 @@ class VolumeTree:
                     await making
             raise
 
-    async def symlink(self, target: str, path: str) -> None:
+    async def symlink(self, target: str, path: str, to_directory: bool = False) -> None:
         await self.volume.symlink(target, path)
 
     async def mknod(self, path: str, mode: int, device: int) -> None:

@@ -11,11 +11,12 @@ import re
 import shutil
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from types import TracebackType
 from typing import Any, BinaryIO, Protocol
 
 from volgraph.graph import host
+from volgraph.graph.local_names import LocalNames, require_storable
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..copy.trees import require_free_space
@@ -260,27 +261,68 @@ class StreamedFile:
             await self.close()
 
 
-@contextmanager
-def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
-    """Open a local copy target, creating it and its parents or truncating it.
+def named_after(source: str, target: str) -> list[str]:
+    """Return those of a local path and its ancestors whose names come from a volume path, outermost first.
 
-    If the copy fails, a newly created file is removed, since a partial file looks complete. If `size` bytes cannot fit,
-    raise ENOSPC and leave an existing file untouched.
+    fsspec passes only the two paths, so these are the names that both end with. Raise OSError if one cannot be stored.
     """
-    os.makedirs(os.path.dirname(os.path.abspath(path)), exist_ok=True)
-    try:
-        file, is_new = open(path, "xb"), True  # noqa: SIM115 (closed below)
-    except FileExistsError:
-        require_free_space(path, True, size)
-        file, is_new = open(path, "wb"), False  # noqa: SIM115
-    made = os.fstat(file.fileno())
-    try:
-        with file:
-            yield file
-    except BaseException as error:
-        if not is_new:
-            error.add_note(f"{path} is left incomplete")
-        with best_effort(log):
-            if is_new and os.path.samestat(made, os.lstat(path)):  # not replaced meanwhile
-                os.unlink(path)
-        raise
+    found: list[str] = []
+    for name in reversed(source.strip("/").split("/")):
+        if (
+            not name
+            or not f"/{target}".endswith((f"/{name}", os.sep + name))
+            or os.path.splitdrive(target)[0] == target
+        ):
+            break
+        require_storable(name, target)
+        found.insert(0, target)
+        target = target[: -len(name) - 1]
+    return found
+
+
+class Download:
+    """The local side of one `get`. `copied` is the result of `named_after` for the path."""
+
+    def __init__(self) -> None:
+        self._names = LocalNames()
+        self._directories: set[str] = set()
+        """The copied directories that are known to exist under their own names."""
+
+    def make_directories(self, path: str, copied: list[str]) -> None:
+        if not copied or copied[0] not in self._directories:
+            os.makedirs((os.path.dirname(copied[0]) if copied else path) or ".", exist_ok=True)
+        for each in copied:
+            if each in self._directories:
+                continue
+            try:
+                self._names.create(each, partial(os.mkdir, each))
+            except FileExistsError:
+                if not os.path.isdir(each):
+                    raise
+            self._directories.add(each)
+
+    @contextmanager
+    def copying_to(self, path: str, copied: list[str], size: int) -> Iterator[BinaryIO]:
+        """Open a local copy target, creating it and its parents or truncating it.
+
+        If the copy fails, a newly created file is removed, since a partial file looks complete. If `size` bytes cannot
+        fit, raise ENOSPC and leave an existing file untouched.
+        """
+        self.make_directories(os.path.dirname(path), copied[:-1])
+        try:
+            file, is_new = self._names.create(path, lambda: open(path, "xb")), True  # noqa: SIM115 (closed below)
+        except FileExistsError:
+            require_free_space(path, True, size)
+            file, is_new = open(path, "wb"), False  # noqa: SIM115
+        made = os.fstat(file.fileno())
+        try:
+            with file:
+                yield file
+        except BaseException as error:
+            if not is_new:
+                error.add_note(f"{path} is left incomplete")
+            with best_effort(log):
+                if is_new and os.path.samestat(made, os.lstat(path)):  # not replaced meanwhile
+                    os.unlink(path)
+                    self._names.record_removal(path)
+            raise

@@ -40,13 +40,14 @@ from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.resolver import SYMLINKS_MAX
 from ..volume import Volume
 from .files import (
+    Download,
     PendingWrite,
     Reader,
     StreamedFile,
     Uncommitted,
     closing_below,
-    copying_to,
     create_or_clean_up,
+    named_after,
     remove_if_same,
 )
 from .names import CopyQueue, NamespaceOps, blocking_method, on_volume_loop, with_blocking_methods
@@ -536,20 +537,25 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
                     callback.relative_update(len(data))
 
     @on_volume_loop
-    async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **kwargs: Any) -> None:
+    async def _get_file(
+        self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, _download: Download | None = None, **kwargs: Any
+    ) -> None:
+        lpath = lpath if isfilelike(lpath) else host.fsdecode(os.fspath(lpath))
         async with self._copies.turn(("local", id(lpath) if isfilelike(lpath) else os.path.abspath(lpath))):
-            await self._copy_out(self._seen(self._strip_protocol(rpath)), lpath, callback)
+            await self._copy_out(self._strip_protocol(rpath), lpath, callback, _download or Download())
 
-    async def _copy_out(self, rpath: str, lpath: Any, callback: Any) -> None:
+    async def _copy_out(self, rpath: str, lpath: Any, callback: Any, download: Download) -> None:
+        copied = [] if isfilelike(lpath) else named_after(rpath, lpath)
+        rpath = self._seen(rpath)
         data = await self._small(rpath)
         if data is None:
-            os.makedirs(lpath, exist_ok=True)
+            download.make_directories(lpath, copied)
             return
         if not isfilelike(lpath):
-            await refuse_brick(LocalTree(), host.fsdecode(lpath), VolumeTree(self._vol))
+            await refuse_brick(LocalTree(), lpath, VolumeTree(self._vol))
         if data:
             callback.set_size(len(data))
-            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, len(data)) as target:
+            with nullcontext(lpath) if isfilelike(lpath) else download.copying_to(lpath, copied, len(data)) as target:
                 target.write(data)
             callback.relative_update(len(data))
             return
@@ -557,9 +563,9 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
             st = await source.stat()
             size = st.st_size
             if not isfilelike(lpath):
-                await refuse_aliased_source(st, rpath, LocalTree(), host.fsdecode(lpath))
+                await refuse_aliased_source(st, rpath, LocalTree(), lpath)
             callback.set_size(size)
-            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
+            with nullcontext(lpath) if isfilelike(lpath) else download.copying_to(lpath, copied, size) as target:
                 while data := await source.read(IO_BYTES_MAX):
                     target.write(data)
                     callback.relative_update(len(data))

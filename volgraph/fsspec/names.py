@@ -22,17 +22,19 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from fsspec import AbstractFileSystem
-from fsspec.asyn import AsyncFileSystem
+from fsspec.asyn import AsyncFileSystem, _run_coros_in_chunks
+from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from volgraph.graph import host
+from volgraph.graph.local_names import NO_SUCH_NAME
 from volgraph.graph.runtime.futures import running_loop
 
 from ..sync.volume import VolumeSync
 from ..vfs.portal import await_on
 from ..volume import Volume, refuse_link_onto_its_file
-from .files import HIDDEN
+from .files import HIDDEN, Download
 from .transaction import around, current_blocks
 from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
 from .volumes import SharedVolume
@@ -349,21 +351,60 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         await super()._copy(path1, path2, recursive=recursive, **kwargs)
 
     async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, **kwargs: Any) -> None:
+        lpath = lpath.replace(os.sep, "/") if isinstance(lpath, str) else lpath
         if isinstance(lpath, list) and not isinstance(rpath, list):
             lpath = [escape(each) if looks_like_a_pattern(each) and os.path.exists(each) else each for each in lpath]
         elif looks_like_a_pattern(lpath) and (os.path.exists if recursive else os.path.isfile)(lpath):
-            top, into = os.path.abspath(lpath), _goes_into(lpath, rpath, await self._isdir(rpath))
+            top, into = make_path_posix(os.path.abspath(lpath)), _goes_into(lpath, rpath, await self._isdir(rpath))
             lpath = LocalFileSystem().find(top, kwargs.get("maxdepth"), withdirs=True)
             rpath = copied_to(top, lpath, self._strip_protocol(rpath), into)
         elif looks_like_a_pattern(lpath):
             lpath = next((escaped for above, escaped in with_named_directory(lpath) if os.path.isdir(above)), lpath)
         await super()._put(lpath, rpath, recursive=recursive, **kwargs)
 
-    async def _get(self, rpath: Any, lpath: Any, recursive: bool = False, **kwargs: Any) -> None:
-        if isinstance(lpath, str | os.PathLike) and (sources := await self._named(rpath, recursive, kwargs)):
-            into, target = _goes_into(rpath, os.fspath(lpath), os.path.isdir(lpath)), make_path_posix(os.fspath(lpath))
-            rpath, lpath = sources, copied_to(self._strip_protocol(rpath), sources, target, into)
-        await super()._get(rpath, lpath, recursive=recursive, **kwargs)
+    async def _get(
+        self, rpath: Any, lpath: Any, recursive: bool = False, callback: Any = DEFAULT_CALLBACK, **kwargs: Any
+    ) -> None:
+        """Copy to local paths. The error for a name that cannot be created is raised once the other files are copied.
+
+        fsspec's own `_get` creates all directories first, whatever their names mean on this host.
+        """
+        sources, targets = await self._downloaded(rpath, lpath, recursive, kwargs.pop("maxdepth", None))
+        batch_size, errors = kwargs.pop("batch_size", self.batch_size), list[OSError]()
+        get_file = callback.branch_coro(functools.partial(self._get_file, _download=Download()))
+
+        async def get(source: str, target: str) -> None:
+            try:
+                await get_file(source, target, **kwargs)
+            except OSError as error:
+                if error.errno != errno.EEXIST and error.errno not in NO_SUCH_NAME:
+                    raise
+                errors.append(error)
+
+        callback.set_size(len(targets))
+        await _run_coros_in_chunks(list(map(get, sources, targets)), batch_size=batch_size, callback=callback)
+        if errors:
+            for other in dict.fromkeys(map(str, errors[1:])):
+                errors[0].add_note(f"also not copied: {other}")
+            raise errors[0]
+
+    async def _downloaded(
+        self, rpath: Any, lpath: Any, recursive: bool, maxdepth: int | None
+    ) -> tuple[list[str], list[str]]:
+        """Return the source paths of a `get`, and the destination of each, by fsspec's conventions."""
+        if isinstance(rpath, list) and isinstance(lpath, list):
+            return rpath, lpath
+        top, target = self._strip_protocol(rpath), make_path_posix(lpath)
+        is_one = isinstance(rpath, str)
+        into = is_one and isinstance(target, str) and _goes_into(rpath, target, os.path.isdir(target))
+        if isinstance(target, str) and (sources := await self._named(rpath, recursive, {"maxdepth": maxdepth})):
+            return sources, copied_to(top, sources, target, into)
+        sources = await self._expand_path(top, recursive, maxdepth)
+        if is_one and not (recursive and maxdepth is None):
+            sources = [each for each in sources if not await self._isdir(each)]
+        if is_one and has_magic(top):
+            into = len(sources) == 1
+        return sources, sources and other_paths(sources, target, exists=into, flatten=not is_one)
 
     async def _named(self, path: Any, recursive: bool, options: Mapping[str, Any]) -> list[str]:
         """Return the paths to copy if `path` looks like a pattern but exists literally. Otherwise return `[]`."""

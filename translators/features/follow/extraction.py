@@ -1,7 +1,7 @@
 """Extraction: a restore into an ordinary local directory, while the volume is lost or open in another process.
 
 It is the usual `Restore`, with `OutputDirectory` in place of the volume. No path is resolved through a symlink, neither
-there nor on a local target.
+there nor on a local target. That relies on O_PATH and /proc, so it needs Linux.
 """
 
 from __future__ import annotations
@@ -39,11 +39,13 @@ from volgraph.graph import (
     Written,
     Xattrs,
     fail,
+    host,
     replies,
 )
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.following import RestoreProgress, RestoreRequest
 from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.local_names import LocalNames
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.types import Buffer
@@ -76,6 +78,10 @@ def _opened(root: str, path: bytes, flags: int) -> Iterator[int]:
         os.close(fd)
 
 
+def _path_of(fd: int) -> str:
+    return f"/proc/self/fd/{fd}"
+
+
 class Extraction(Restore):
     """One extraction. Its report has local paths."""
 
@@ -99,8 +105,8 @@ class Extraction(Restore):
 class OutputDirectory(Translator):
     """The fops that a restore needs, on a local directory. This is no brick: it stores nothing of its own.
 
-    A gfid stands for a path. Lookups and renames do not yield, so a restore's own files cannot replace each other
-    unnoticed on a file system that ignores case.
+    A gfid stands for a path. A restore gives a final name only by `mkdir` and `rename`, so these and `lookup` apply
+    the rule of `LocalNames`.
     """
 
     children_allowed = (0, 0)
@@ -109,6 +115,7 @@ class OutputDirectory(Translator):
     bricks: Collection[str] = attrs.field(kw_only=True)
     """The brick directories of the spec, which may be empty or missing. Like `root`, they are real paths."""
     _paths: dict[Gfid, bytes] = attrs.field(init=False, factory=lambda: {ROOT_GFID: b""})
+    _names: LocalNames = attrs.field(init=False, factory=LocalNames)
 
     async def start(self) -> None:
         for each in (self.root, *PurePath(self.root).parents):
@@ -136,10 +143,10 @@ class OutputDirectory(Translator):
         return os.path.join(self.root, os.fsdecode(self._path(loc)))
 
     @contextmanager
-    def _object(self, loc: Loc) -> Iterator[bytes]:
+    def _object(self, loc: Loc) -> Iterator[str]:
         """Yield a path that leads to this very object, even if it is a symlink."""
         with _opened(self.root, self._path(loc), os.O_PATH) as fd:
-            yield b"/proc/self/fd/%d" % fd
+            yield _path_of(fd)
 
     @contextmanager
     def _entry(self, loc: Loc) -> Iterator[tuple[int, bytes]]:
@@ -160,11 +167,15 @@ class OutputDirectory(Translator):
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         """A restore looks every name up before it uses it, so this keeps it out of the bricks below the root."""
         self._refuse_brick(self._absolute(loc))
-        return LookedUp(self._iatt(loc))
+        iatt = self._iatt(loc)
+        if loc.name:
+            with self._entry(loc) as (parent, _):
+                self._names.refuse_collision(self._absolute(loc), _path_of(parent))
+        return LookedUp(iatt)
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:
         with self._entry(loc) as (parent, name):
-            os.mkdir(name, mode, dir_fd=parent)
+            self._names.create(self._absolute(loc), lambda: os.mkdir(name, mode, dir_fd=parent), _path_of(parent))
         return Made(self._iatt(loc))
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
@@ -187,6 +198,7 @@ class OutputDirectory(Translator):
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         with self._entry(loc) as (parent, name):
             os.unlink(name, dir_fd=parent)
+        self._names.record_removal(self._absolute(loc))
         return Removed()
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
@@ -195,7 +207,10 @@ class OutputDirectory(Translator):
                 self._refuse_brick(brick)
         iatt = self._iatt(old)
         with self._entry(old) as (old_parent, old_name), self._entry(new) as (parent, name):
-            os.rename(old_name, name, src_dir_fd=old_parent, dst_dir_fd=parent)
+            path, via = self._absolute(new), _path_of(parent)
+            self._names.refuse_collision(path, via)
+            self._names.create(path, lambda: os.rename(old_name, name, src_dir_fd=old_parent, dst_dir_fd=parent), via)
+        self._names.record_removal(self._absolute(old))
         self._paths[iatt.gfid] = self._path(new)
         return Renamed(iatt)
 
@@ -285,6 +300,7 @@ class DirectoryTarget(Target):
     concurrency = 1
 
     def __init__(self, root: str) -> None:
+        host.require_linux("an off-site copy on a local brick", "read it on a Linux machine")
         self._root = root
 
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:

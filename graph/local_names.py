@@ -1,0 +1,142 @@
+"""The rule for giving a volume's names to local files, which every way of copying out follows.
+
+A volume tells any two byte strings apart. A local directory may ignore case, Unicode form or trailing dots, or have
+8.3 aliases. A name is used only if the directory stores it as a name of its own.
+
+No table of equivalent names decides that. A name *collides* if it leads to an entry, but the directory does not list
+it. So it does not matter who created the entry, or when.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import unicodedata
+from collections.abc import Callable
+from typing import TypeVar
+
+from . import host
+
+T = TypeVar("T")
+
+NO_SUCH_NAME = frozenset((errno.ENOENT, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ))
+"""How file systems reject a name that they cannot store."""
+
+_NOT_ON_WINDOWS = re.compile(
+    r'[\x00-\x1f\\:*?"<>|]|[. ]\Z|\A(?:CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(?:COM|LPT)[1-9¹²³]) *(?:\.|\Z)', re.IGNORECASE
+)
+_WINDOWS_NAME_BYTES_MAX = 2 * 255
+_DROPPED_ENDINGS = (".", " ")
+_NOT_NAMES = ("", ".", "..")
+
+
+class NameCollision(OSError):
+    """EEXIST for a name that leads to another entry. It is no `FileExistsError`, on which a copy replaces the entry."""
+
+
+def require_storable(name: str, path: str) -> None:
+    """Refuse a name that Windows would read as a path, a stream or a device. Call this before any use of its path."""
+    if not host.IS_WINDOWS or name in _NOT_NAMES:
+        return
+    try:
+        size = len(name.encode("utf-16-le"))
+    except UnicodeEncodeError:
+        raise OSError(errno.EILSEQ, "Windows cannot store a name that is not UTF-8", path) from None
+    if size > _WINDOWS_NAME_BYTES_MAX:
+        raise OSError(errno.ENAMETOOLONG, host.strerror(errno.ENAMETOOLONG), path)
+    if _NOT_ON_WINDOWS.search(name):
+        raise OSError(errno.EINVAL, "Windows cannot store this name", path)
+
+
+class LocalNames:
+    """Applies the rule during one copy, which must report each entry that it creates or removes.
+
+    A directory is listed at most once, and only if a name in it is taken. No method yields, so the concurrent files of
+    a copy cannot pass the same check.
+
+    With `via`, the file system is queried through that path to the parent directory, such as that of a descriptor.
+    """
+
+    def __init__(self) -> None:
+        self._listings: dict[str, set[str]] = {}
+
+    def create(self, path: str, make: Callable[[], T], via: str = "") -> T:
+        """Call `make`, which creates `path` exclusively. `FileExistsError` then means that this very name exists."""
+        if host.IS_WINDOWS:  # there, an exclusive open follows a dangling symlink, and fails with EACCES on a directory
+            self.refuse_collision(path, via)
+        elif path.endswith(_DROPPED_ENDINGS):
+            _refuse_shortened(path, via)
+        try:
+            made = make()
+        except FileExistsError:
+            self.refuse_collision(path, via)
+            raise
+        if self._listings:
+            directory, name = _split(path)
+            self._listings.get(directory, set()).add(name)
+        return made
+
+    def record_removal(self, path: str) -> None:
+        directory, name = _split(path)
+        self._listings.get(directory, set()).discard(name)
+
+    def refuse_collision(self, path: str, via: str = "") -> None:
+        """Raise `NameCollision` if `path` leads to an entry with another name."""
+        directory, name = _split(path)
+        require_storable(name, path)
+        via = via or directory
+        if name in _NOT_NAMES or not (_may_be_alias(via, name) and _exists(via, name)):
+            return
+        if directory not in self._listings:
+            self._listings[directory] = set(os.listdir(via))
+        if name not in self._listings[directory]:
+            raise NameCollision(errno.EEXIST, "Collides with a name that is spelled differently", path) from None
+
+
+def _split(path: str) -> tuple[str, str]:
+    """Return the directory and the name. `out/./a`, of `cp -r FROM/. out`, is in the same directory as `out/a`."""
+    directory, name = os.path.split(path)
+    return directory.replace(f"{os.sep}.{os.sep}", os.sep).removesuffix(f"{os.sep}.") or directory or ".", name
+
+
+def _exists(directory: str, name: str) -> bool:
+    try:
+        os.lstat(os.path.join(directory, name))
+    except OSError as error:
+        if error.errno not in NO_SUCH_NAME:
+            raise
+        return False
+    return True
+
+
+def _may_be_alias(directory: str, name: str) -> bool:
+    """Return False if no other spelling of a name leads anywhere, which spares Linux's own file systems the listing."""
+    if not host.IS_LINUX:
+        return True
+    letter = min((each for each in name if each != each.swapcase()), default="")  # some fold only ASCII
+    spellings = {name.replace(letter, letter.swapcase()), name.rstrip(". ")}
+    spellings.update(unicodedata.normalize(form, name) for form in ("NFC", "NFD"))
+    spellings -= {name, ""}
+    if not spellings:
+        return "~" in name or not name.isascii()
+    try:
+        return any(_exists(directory, each) for each in spellings)
+    except UnicodeEncodeError:  # the locale lacks that spelling
+        return True
+
+
+def _refuse_shortened(path: str, via: str) -> None:
+    """Raise EINVAL if the directory would drop the trailing dots or spaces of a new name, as vfat does."""
+    directory, name = _split(path)
+    via = via or directory
+    if _exists(via, name):
+        return
+    free = [each for each in {name.rstrip("."), name.rstrip(". ")} - {name} if not _exists(via, each)]
+    trial = os.path.join(via, name)
+    os.close(os.open(trial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    try:
+        if any(_exists(via, each) for each in free):
+            raise OSError(errno.EINVAL, "The file system cannot store this name", path)
+    finally:
+        os.unlink(trial)
