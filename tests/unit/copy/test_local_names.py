@@ -1,0 +1,171 @@
+"""A name that the destination cannot store, or that collides there, fails alone and overwrites nothing."""
+
+import errno
+import os
+import posixpath
+
+import pytest
+
+from tests.support.folding import files_in, fold_names
+from volgraph.copy import Copy, LocalTree, VolumeTree
+from volgraph.fsspec import VolumeFileSystem
+from volgraph.graph import host
+from volgraph.graph.local_names import LocalNames, NameCollision
+
+NOT_ON_WINDOWS = (
+    *("a\\b", "..\\up", "C:x", "good:stream", "NUL", "con.txt", "Com1 .a", "good.", "good ", "...", "\udcff", "a\n"),
+    *(f"a{each}" for each in '*?"<>|'),
+)
+
+
+class RemoteTree(VolumeTree):
+    is_remote = True
+
+
+@pytest.fixture
+def fs(tmp_path_factory):
+    spec = tmp_path_factory.mktemp("spec") / "m.vol"
+    spec.write_text("volume m\n type storage/memory\nend-volume\n")
+    fs = VolumeFileSystem(spec=str(spec))
+    yield fs
+    fs.close()
+
+
+@pytest.fixture
+def out(tmp_path):
+    (tmp_path / "out").mkdir()
+    return tmp_path / "out"
+
+
+@pytest.fixture
+def folding(out, monkeypatch):
+    fold_names(monkeypatch, out)
+    return out
+
+
+@pytest.fixture(params=["copy_out", "concurrent", "get", "get_file"])
+def copy(request, fs, out):
+    """Return a function that writes files, copies them all to `out`, and returns the errnos."""
+
+    def copy(*paths):
+        errors = []
+        for path in paths:
+            fs.volume.makedirs(posixpath.dirname(f"/t/{path}"), exist_ok=True)
+            fs.volume.write_bytes(f"/t/{path}", host.fsencode(path))
+        if request.param == "copy_out":
+            fs.volume.copy_out("/t", out, on_error=errors.append)
+        elif request.param == "concurrent":
+            copying = Copy(RemoteTree(fs.volume._wrapped), LocalTree(), on_error=errors.append)
+            fs.volume._wait(lambda: copying.run("/t", str(out)))
+        else:
+            for path in [""] if request.param == "get" else paths:
+                try:
+                    getattr(fs, request.param)(f"/t/{path}", f"{out}/{path}", recursive=True)
+                except OSError as error:
+                    errors.append(error)
+        return {error.errno for error in errors}
+
+    return copy
+
+
+@pytest.mark.parametrize(
+    "pair",
+    [
+        ("A", "a"),
+        ("D/one", "d/two"),
+        ("D/f", "d/f"),
+        ("D/f", "d"),
+        ("D", "d/f"),
+        ("É", "é"),
+        pytest.param(("\u304b\u3099", "\u304c"), marks=pytest.mark.linux),
+        pytest.param(("1", "1."), marks=pytest.mark.linux),
+    ],
+    ids=ascii,
+)
+def test_one_of_two_colliding_names_is_copied_on_every_run(copy, folding, pair):
+    assert copy(*pair, "z") == {errno.EEXIST}
+    first = files_in(folding)
+    assert first in [{name: name, "z": "z"} for name in pair]
+    assert (copy(*pair, "z"), files_in(folding)) == ({errno.EEXIST}, first)
+
+
+def test_existing_file_is_replaced_only_under_its_own_spelling(copy, folding):
+    for name in ("MINE", "same"):
+        (folding / name).write_text("old")
+
+    assert copy("mine", "same") == {errno.EEXIST}
+    assert files_in(folding) == {"MINE": "old", "same": "same"}
+
+
+def test_links_replace_no_colliding_file(fs, folding):
+    fs.pipe({"/t/HARD": b"1", "/t/SOFT": b"2", "/t/first": b"3"})
+    fs.volume.link("/t/first", "/t/hard")
+    fs.volume.symlink("first", "/t/soft")
+    errors = []
+    fs.volume.copy_out("/t", folding, on_error=errors.append)
+
+    assert [error.errno for error in errors] == [errno.EEXIST] * 2
+    assert files_in(folding) == {"HARD": "1", "SOFT": "2", "first": "3"}
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("path", ["dot.", "dot./f"])
+def test_name_that_would_be_shortened_is_refused(copy, folding, path):
+    assert (copy(path, "z"), os.listdir(folding)) == ({errno.EINVAL}, ["z"])
+
+
+@pytest.mark.parametrize("below", ["", "/f"], ids=["files", "directories"])
+def test_names_that_windows_cannot_store_are_refused(copy, out, monkeypatch, below):
+    monkeypatch.setattr(host, "IS_WINDOWS", True)
+    errnos = copy("good", "console", *(name + below for name in NOT_ON_WINDOWS))
+
+    assert errnos - {errno.EILSEQ} == {errno.EINVAL}
+    assert (os.listdir(out.parent), sorted(os.listdir(out))) == (["out"], ["console", "good"])
+    assert (out / "good").read_text() == "good"
+
+
+@pytest.mark.linux
+def test_ordinary_file_system_takes_every_name(copy, out):
+    names = ("A", "a", "e\u0301", "é", "good", *NOT_ON_WINDOWS)
+
+    assert copy(*names) == copy(*names) == set()
+    assert {each.name: os.fsdecode(each.read_bytes()) for each in out.iterdir()} == {name: name for name in names}
+
+
+@pytest.mark.skipif(not host.IS_WINDOWS, reason="only Windows has 8.3 aliases")
+def test_short_alias_does_not_replace_its_file(copy, out):
+    import ctypes
+
+    (out / "a long name.text").write_text("old")
+    short = ctypes.create_unicode_buffer(1000)
+    ctypes.windll.kernel32.GetShortPathNameW(str(out / "a long name.text"), short, len(short))
+    if "~" not in (alias := os.path.basename(short.value)):
+        pytest.skip("this drive has no 8.3 aliases")
+
+    assert (copy(alias), files_in(out)) == ({errno.EEXIST}, {"a long name.text": "old"})
+
+
+@pytest.mark.parametrize("folds", [True, pytest.param(False, marks=pytest.mark.linux)])
+def test_directory_is_listed_once_and_only_if_it_folds(fs, out, monkeypatch, folds):
+    fs.pipe({f"/t/{number}{letter}": b"x" for number in range(10) for letter in ("aA" if folds else "ab")})
+    if folds:
+        fold_names(monkeypatch, out)
+    listed, listdir = [], os.listdir
+    monkeypatch.setattr(os, "listdir", lambda path: listed.append(path) or listdir(path))
+
+    for _ in range(2):
+        assert fs.volume.copy_out("/t", out, on_error=lambda error: None).failed == 10 * folds
+    assert listed.count(str(out)) == 2 * folds
+
+
+def test_removed_name_collides_with_its_successor(folding):
+    names, upper, lower = LocalNames(), str(folding / "A"), str(folding / "a")
+    os.mkdir(upper)
+    names.refuse_collision(upper)
+    os.rmdir(upper)
+    names.record_removal(upper)
+    names.create(lower, lambda: os.mkdir(lower))
+
+    names.refuse_collision(lower)
+    with pytest.raises(NameCollision):
+        names.refuse_collision(upper)
