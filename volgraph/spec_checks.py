@@ -18,8 +18,10 @@ import anyio
 
 from volgraph.graph import Assumption, Graph, Translator, children_first
 from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
+from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.placement import placement_of
 from volgraph.graph.registry import also_declared, is_overridden
+from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.secret_files import all_secrets, secrets_of
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import implementation_of, is_server
@@ -58,7 +60,10 @@ def _exposed_secrets(top: Translator) -> Iterator[str]:
     for name, secrets in secrets_of(top).items():
         for secret in secrets:
             try:
-                if os.stat(secret.path).st_mode & stat.S_IROTH:
+                mode = os.stat(secret.path).st_mode
+                if warning := privacy_warning(secret.path):
+                    yield f"volume {name}: {warning}"
+                elif mode & stat.S_IROTH and not IS_WINDOWS:
                     fix = shlex.join(("chmod", "o-rwx", secret.path))
                     yield f"volume {name}: its secret is world-readable; run: {fix}"
             except OSError as error:  # the spec may be meant for another machine or user

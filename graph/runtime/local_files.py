@@ -1,4 +1,4 @@
-"""A client's files on its own host: the per-user runtime directory, markers that end with their process, and fsync.
+"""A client's files on its own host: privacy, the runtime directory, markers that end with their process, and fsync.
 
 The user is always that of the operating system, whatever uid the client states to a volume.
 """
@@ -27,6 +27,25 @@ def is_own(status: os.stat_result) -> bool:
     Windows reports no owner. There, those directories are in the user's profile, to which others cannot write.
     """
     return sys.platform == "win32" or status.st_uid == os.geteuid()
+
+
+def is_private(path: str | os.PathLike[str], status: os.stat_result) -> bool:
+    """Return whether a file belongs to this user, and gives others no access."""
+    if sys.platform == "win32":
+        return not privacy_warning(path)
+    return is_own(status) and not status.st_mode & 0o077
+
+
+def privacy_warning(path: str | os.PathLike[str]) -> str:
+    """Return a warning if a file with a secret may be open to other users even with mode 600. Otherwise return "".
+
+    Windows ignores modes. A file inherits the ACL of its directory, which by default is private only in the profile.
+    """
+    if sys.platform == "win32":
+        profile = os.environ.get("USERPROFILE")
+        if not profile or not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(profile)):
+            return f"other users may have access to {path}; move it below %USERPROFILE%, or check it with icacls"
+    return ""
 
 
 # --- runtime directory ------------------------------------------------------------------------------------------------

@@ -94,7 +94,7 @@ class Pool:
 
     def _work(self) -> None:
         assert self._wake is not None
-        if hasattr(signal, "pthread_sigmask"):
+        if hasattr(signal, "pthread_sigmask") and hasattr(signal, "SIG_BLOCK"):
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
         for future, call, args in iter(self._todo.get, None):
             try:
@@ -133,12 +133,34 @@ _VERSION_4 = 0x4 << 76 | 0x2 << 62
 """The mask and value of a UUID's version and variant bits."""
 
 
+class DistinctReadings:
+    """Makes the readings of a coarse clock differ, so that they order the events of a process, as they do on Linux.
+
+    The wall clock advances every 15.6 ms on Windows before Python 3.13, and every microsecond on macOS.
+    """
+
+    STEP_NS = 1000  # still distinct as a float of seconds
+    LEAD_NS_MAX = 100_000_000  # beyond this, the clock has been set back
+
+    def __init__(self) -> None:
+        self._next = 0
+
+    def __call__(self, time_ns: int) -> int:
+        if 0 < self._next - time_ns < self.LEAD_NS_MAX:
+            time_ns = self._next
+        self._next = time_ns + self.STEP_NS
+        return time_ns
+
+
+_distinct = None if host.IS_LINUX else DistinctReadings()
+
+
 class Clock:
     """The time source. Sleeping uses the event loop's clock, which a simulation controls."""
 
     def time_ns(self) -> int:
         """Return the wall-clock time in nanoseconds since the epoch."""
-        return time.time_ns()
+        return time.time_ns() if _distinct is None else _distinct(time.time_ns())
 
     def monotonic(self) -> float:
         """Return monotonic seconds. A thread without an event loop has a different reference point."""
@@ -151,7 +173,11 @@ class Clock:
             return time.monotonic()
 
     async def sleep(self, seconds: float) -> None:
+        """Wait at least `seconds`. On Windows, a busy asyncio loop runs its timers up to two clock ticks early."""
+        until = time.perf_counter() + seconds if host.IS_WINDOWS and _runs_in_real_time() else None
         await anyio.sleep(seconds)
+        while until is not None and (left := until - time.perf_counter()) > 0:  # noqa: ASYNC110
+            await anyio.sleep(left)
 
     async def within(self, seconds: float, news: ReplyFuture[Any]) -> bool:
         """Wait at most `seconds`, which may be infinite, for `news`. Return whether it is settled."""
@@ -179,8 +205,10 @@ def boottime_here(clock: Clock) -> Callable[[], float]:
 
     Its values cannot be compared with those of `clock.monotonic`.
     """
-    if type(clock) is Clock and hasattr(time, "CLOCK_BOOTTIME") and _runs_in_real_time():
-        return partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+    # On Windows, `time.monotonic` includes a suspend. On macOS it does not, but CLOCK_MONOTONIC does.
+    clock_id = getattr(time, "CLOCK_BOOTTIME" if host.IS_LINUX else "CLOCK_MONOTONIC", None)
+    if type(clock) is Clock and clock_id is not None and hasattr(time, "clock_gettime") and _runs_in_real_time():
+        return partial(time.clock_gettime, clock_id)
     return monotonic_here(clock)
 
 

@@ -114,6 +114,7 @@ def _rewound(fd: int) -> int:
 class Disk:
     """The system calls of a brick. Most are plain attributes, so they cost only one lookup more than `os`."""
 
+    stat = staticmethod(os.stat)  # also for the trigger files of the debug translators, on any system
     if IS_LINUX:
         open = staticmethod(os.open)
         close = staticmethod(os.close)
@@ -129,7 +130,6 @@ class Disk:
             getattr(os, "copy_file_range", copy_file_range)
         )
         lseek = staticmethod(os.lseek)
-        stat = staticmethod(os.stat)
         fstat = staticmethod(os.fstat)
         fstatvfs = staticmethod(os.fstatvfs)
         mkdir = staticmethod(os.mkdir)

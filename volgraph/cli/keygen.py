@@ -5,9 +5,10 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import sys
 from typing import Any
 
-from volgraph.graph import host
+from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
 from volgraph.translators.common.encryption import new_key_file
 
 from .common import add_command, run
@@ -27,6 +28,8 @@ def register(commands: Any) -> None:
 async def keygen(args: argparse.Namespace) -> None:
     create_key_file(args.file)
     print(f"created {args.file}\nKeep a copy in another place: without this key the data cannot be read.")
+    if warning := privacy_warning(args.file):
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def create_key_file(path: str) -> None:
@@ -37,15 +40,12 @@ def create_key_file(path: str) -> None:
         raise OSError(errno.EEXIST, f"{path} exists, and a key is never overwritten") from None
     try:
         with open(descriptor, "wb") as file:
-            os.fchmod(descriptor, 0o600)  # whatever the umask
+            if hasattr(os, "fchmod"):
+                os.fchmod(descriptor, 0o600)  # whatever the umask
             file.write(new_key_file())
             file.flush()
-            os.fsync(descriptor)
+            sync_file(descriptor)
     except BaseException:
         os.unlink(path)
         raise
-    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | host.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(os.path.dirname(path) or ".")

@@ -21,8 +21,9 @@ from typing import IO, Any
 
 import attrs
 
-from volgraph.graph import Seams, fail, host
+from volgraph.graph import Seams, fail
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.local_files import is_own, is_private
 from volgraph.graph.runtime.seams import Blocking, Pool
 from volgraph.translators.common.encryption import Key
 
@@ -112,9 +113,9 @@ class _File:
         return b"%b%b%d\n" % (MAGIC, self._salt, self._frames)
 
     def _open(self) -> IO[bytes]:
-        _require_private(self._path.parent.lstat(), stat.S_IFDIR)
+        _require_private(self._path.parent, self._path.parent.lstat(), stat.S_IFDIR)
         self._stream = stream = open(self._path, "rb", opener=_open_entry)  # noqa: SIM115
-        _require_private(os.fstat(stream.fileno()), stat.S_IFREG)
+        _require_private(self._path, os.fstat(stream.fileno()), stat.S_IFREG)
         if stream.read(len(MAGIC)) != MAGIC:
             raise Unusable("it has another format")
         self._salt = stream.read(SALT_BYTES)
@@ -134,7 +135,7 @@ class _File:
     def create(self) -> None:
         directory = self._path.parent
         _make_directory(directory)
-        _require_private(directory.lstat(), stat.S_IFDIR)
+        _require_private(directory, directory.lstat(), stat.S_IFDIR)
         for path in directory.glob(f"{self._path.stem}.*.tmp"):  # its writer has crashed, or will fail to publish it
             path.unlink(missing_ok=True)
         descriptor, self._staged = tempfile.mkstemp(".tmp", f"{self._path.stem}.", directory)
@@ -174,20 +175,20 @@ class _File:
 
 def _open_entry(path: str, flags: int) -> int:
     """Open without following a symlink, or waiting for the writer of a FIFO."""
-    return os.open(path, flags | host.O_NOFOLLOW | host.O_NONBLOCK)
+    return os.open(path, flags | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0))
 
 
-def _require_private(status: os.stat_result, kind: int) -> None:
-    if stat.S_IFMT(status.st_mode) != kind or status.st_uid != host.geteuid() or status.st_mode & 0o077:
-        raise OSError(errno.EPERM, "the cache has the wrong type, owner or mode")
+def _require_private(path: Path, status: os.stat_result, kind: int) -> None:
+    if stat.S_IFMT(status.st_mode) != kind or not is_private(path, status):
+        raise OSError(errno.EPERM, "the cache has the wrong type, or is not private")
 
 
 def _make_directory(path: Path) -> None:
     """Create a directory and its parents, but not in another user's home, which `sudo` may leave in $HOME."""
-    if not path.exists():
+    if not path.exists() and path != path.parent:  # on Windows, even the drive may be missing
         _make_directory(path.parent)
         path.mkdir(0o700, exist_ok=True)
-    elif path.stat().st_uid not in (host.geteuid(), 0):
+    elif (status := path.stat()).st_uid != 0 and not is_own(status):
         raise OSError(errno.EPERM, f"{path} belongs to another user")
 
 

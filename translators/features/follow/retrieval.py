@@ -22,7 +22,7 @@ from volgraph.graph.following import (
     RestoreReport,
     RestoreRequest,
 )
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.placement import placement_of
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Remedy, refusal, with_remedies
@@ -331,8 +331,10 @@ def _ambiguous(store: Store, path: bytes, states: list[State], as_of: int) -> OS
     remedies = []
     for state in sorted(sorted(states, key=distance)[:CANDIDATES_MAX]):
         date = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=-(-state.label // SPACING_NS))
+        with ignoring(log, errno.EINVAL):  # Windows may have no local time for 1970
+            date = date.astimezone()
         number = states.index(state) + 1
-        options = ("--as-of", date.astimezone().isoformat(" ", "milliseconds"), "--to", f"/candidate-{number}")
+        options = ("--as-of", date.isoformat(" ", "milliseconds"), "--to", f"/candidate-{number}")
         command = ("volgraph", "restore", *options, f"{SPEC}:/{host.fsdecode(path)}")
         remedies.append(Remedy(f"to restore candidate {number:,} of {len(states):,}", command))
     message = f"that time is ambiguous on {store.location}, because a clock is or was wrong"
