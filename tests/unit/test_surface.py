@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from volgraph import NodeStatus, Volume
+from volgraph.graph import host
 from volgraph.sync.volume import FileSync, VolumeSync
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.vfs.file import File
@@ -128,8 +129,8 @@ async def contents(do: Do, vol: Any, file: Any, hold: Callable[..., Awaitable[An
         bytes(buffer),
         await do(file.pwrite, b"ab", 1),
         await do(file.pread, 4, 0),
-        await do(file.seek, 1, os.SEEK_DATA),
-        await do(file.seek, 1, os.SEEK_HOLE),
+        await do(file.seek, 1, host.SEEK_DATA),
+        await do(file.seek, 1, host.SEEK_HOLE),
         await do(file.truncate, 6),
         await do(file.allocate, 0, 8),
         (await do(file.stat)).st_size,
@@ -219,7 +220,7 @@ async def try_lock(do: Do, vol: Any) -> str:
         lock = other.lock(0, 1, wait=False)
         await lock.__aenter__() if hasattr(lock, "__aenter__") else lock.__enter__()
     except BlockingIOError as error:
-        return errno.errorcode[error.errno or 0]
+        return host.errorcode[error.errno or 0]
     finally:
         await do(other.close)
     return "both hold it"

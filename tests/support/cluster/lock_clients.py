@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.proofs.mutants.clients import MirrorClient
-from volgraph.graph import Fd, Flock, LockCommand, LockType, NewAttributes, ReplyFuture
+from volgraph.graph import Fd, Flock, LockCommand, LockType, NewAttributes, ReplyFuture, host
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 SET, WAIT, GET = LockCommand.SET, LockCommand.WAIT, LockCommand.GET
@@ -83,8 +83,8 @@ async def is_lost(client: MirrorClient, fd: Fd) -> bool:
         lambda: afr.lk(call.owned_by(b"another"), fd, SET, UNLOCK),
     ]
     errnos = {await errno_of(fop()) for fop in fops}
-    assert errnos in ({0}, {errno.EBADFD})
-    return errnos == {errno.EBADFD}
+    assert errnos in ({0}, {host.EBADFD})
+    return errnos == {host.EBADFD}
 
 
 def start_blocking_lock(client: MirrorClient, fd: Fd, flock: Flock = WHOLE_FILE) -> ReplyFuture[int]:

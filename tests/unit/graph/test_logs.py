@@ -2,10 +2,10 @@
 
 import errno
 import logging
-import os
 
 import pytest
 
+from volgraph.graph import host
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored, warn_lines
 
 log = get_logger("example")
@@ -16,7 +16,7 @@ log = get_logger("example")
     [(b"a\nINFO b", r"a\nINFO b"), (b"\x1b[2J%s", r"\x1b[2J%s"), (b"\xff", r"\xff"), ("é 日".encode(), "é 日")],
 )
 def test_logger_escapes_unprintable_characters_for_every_handler(caplog, name, logged):
-    log.warning("removing %s", os.fsdecode(name))
+    log.warning("removing %s", host.fsdecode(name))
     assert caplog.record_tuples == [("volgraph.example", logging.WARNING, f"removing {logged}")]
 
 

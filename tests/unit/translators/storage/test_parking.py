@@ -39,6 +39,7 @@ from volgraph.graph import (
     NewAttributes,
     State,
     Translator,
+    host,
 )
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators import Memory, Posix
@@ -199,7 +200,7 @@ async def test_user_creates_reads_and_parks_with_record(brick: Translator) -> No
     await brick.unlink(call, at(b"b", A))
     await brick.rmdir(call, at(b"c", A))
     assert {entry.gfid for entry in await entries(brick)} == {B, C}
-    if os.geteuid() == 0:
+    if host.geteuid() == 0:
         with fails(errno.EACCES):
             await brick.rmdir(call, at(b"a"))
 

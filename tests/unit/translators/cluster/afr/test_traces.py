@@ -11,6 +11,7 @@ replica:name=pre-image, where the name `.` stands for a file's contents.
 
 import difflib
 import os
+import posixpath
 import struct
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
@@ -80,7 +81,7 @@ class Trace:
 
     def _target(self, target):
         if isinstance(target, Loc) and target.name:
-            return os.path.join(self.names.get(target.parent, "?"), target.name.decode()[:18])
+            return posixpath.join(self.names.get(target.parent, "?"), target.name.decode()[:18])
         return self.names.get(target.gfid, "?")
 
     def _pre_image(self, pre_image):

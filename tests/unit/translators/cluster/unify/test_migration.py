@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, clients, error_of, placement_violations, unified
-from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
+from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes, host
 from volgraph.graph.admin import Unmoved
 from volgraph.translators.cluster.unify.maintenance.migrate import ON_TWO_DISKS, Copy, have_same_bytes
 from volgraph.translators.features.shard.sizes import SIZE_KEY
@@ -205,7 +205,7 @@ async def test_drain_picks_disk_with_space_or_reports_enospc() -> None:
         await bench.top.undo_drain("c0")
         leave_free(bench, 0, 2)
         moved = await bench.top.drain("c2")
-        assert [(each.path, each.why) for each in moved.left] == [(b"/big", os.strerror(errno.ENOSPC))]
+        assert [(each.path, each.why) for each in moved.left] == [(b"/big", host.strerror(errno.ENOSPC))]
         assert await bench.tree() == {"big": b"x" * 5 * PAGE}
     assert placement_violations(bench.disks) == []
 
@@ -310,7 +310,7 @@ async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
 
 async def test_migration_releases_source_fd_if_target_open_fails() -> None:
     def refuse(*args: object) -> None:
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        raise OSError(errno.EMFILE, host.strerror(errno.EMFILE))
 
     async with unified() as bench:
         await bench.write("f", b"data")

@@ -23,6 +23,7 @@ from volgraph.graph import (
     State,
     Translator,
     XattropKind,
+    host,
 )
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.testing.conformance.harness import FopBench, at
@@ -127,9 +128,9 @@ async def test_fd_that_lost_lock_in_crash_fails_with_ebadfd() -> None:
         assert_fails(errno.ENOTCONN, memory.lk, Call(lk_owner=b"a"), locked, LockCommand.GET, Flock())
         memory.restart()
 
-        assert_fails(errno.EBADFD, memory.writev, Call(), locked, b"x", 0)
-        assert_fails(errno.EBADFD, memory.lk, Call(lk_owner=b"a"), locked, LockCommand.GET, Flock())
-        assert_fails(errno.EBADFD, memory.flush, Call(lk_owner=b"a"), locked)
+        assert_fails(host.EBADFD, memory.writev, Call(), locked, b"x", 0)
+        assert_fails(host.EBADFD, memory.lk, Call(lk_owner=b"a"), locked, LockCommand.GET, Flock())
+        assert_fails(host.EBADFD, memory.flush, Call(lk_owner=b"a"), locked)
         await memory.writev(Call(), unlocked, b"y", 0)
         memory.release(locked)
         await memory.open(Call(), Loc(gfid), os.O_RDWR, locked)
@@ -187,9 +188,9 @@ async def test_fsync_makes_contents_size_and_xattrs_durable() -> None:
 
 async def test_o_sync_write_survives_power_loss() -> None:
     async with open_brick() as (memory, bench):
-        fd = await bench.created(b"f", os.O_RDWR | os.O_SYNC)
+        fd = await bench.created(b"f", os.O_RDWR | host.O_SYNC)
         await sync_directory(bench)
-        await bench.top.writev(bench.call(), fd, b"SYNCED", 0, os.O_SYNC)
+        await bench.top.writev(bench.call(), fd, b"SYNCED", 0, host.O_SYNC)
         memory.crash("synced")
         memory.restart()
 

@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph import VolumeSync
-from volgraph.graph import Call, Written, fail
+from volgraph.graph import Call, Written, fail, host
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 
@@ -75,7 +75,7 @@ async def test_heal_report_names_the_full_sink() -> None:
         bench.links[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         report = await afr_of(bench).heal()
 
-        assert [item.reason for item in report.failed] == [f"not healed on b1: {os.strerror(errno.ENOSPC)}"]
+        assert [item.reason for item in report.failed] == [f"not healed on b1: {host.strerror(errno.ENOSPC)}"]
 
 
 async def test_short_write_on_sink_is_reported_as_enospc(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,7 +108,7 @@ def mirror_of(directories: list[Path]) -> AbstractContextManager[VolumeSync]:
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="capabilities are for root")
+@pytest.mark.skipif(host.geteuid() != 0, reason="capabilities are for root")
 @pytest.mark.parametrize("missed", [(1, 0, 0), (0, 1, 0), (1, 1, 0)], ids=["data", "metadata", "both"])
 def test_heal_preserves_capabilities_and_setuid_bits(tmp_path: Path, missed: tuple[int, int, int]) -> None:
     """Both a write and a chown clear them, so data heal and metadata heal must restore them."""

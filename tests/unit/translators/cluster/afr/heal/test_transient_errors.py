@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.support.cluster.bench import afr_of, heal_and_check, mirror
-from volgraph.graph import ROOT_GFID, Call, Loc, fail
+from volgraph.graph import ROOT_GFID, Call, Loc, fail, host
 from volgraph.graph.status import Code
 from volgraph.graph.status.diagnosis import investigate
 from volgraph.graph.status.probe import probe
@@ -81,7 +81,7 @@ async def test_status_counts_conflict_copies_despite_unreadable_last_use():
             assert (await probe([afr]))[afr.name].conflict_copies == 1
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN, errno.EUCLEAN, errno.EACCES], ids=errno.errorcode.get)
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN, host.EUCLEAN, errno.EACCES], ids=host.errorcode.get)
 async def test_unreadable_directory_neither_blocks_heal_nor_hides_backup(code):
     async with mirror(quorum_type="none") as bench:
         unreadable = await bench.mkdir("bad")
@@ -98,7 +98,7 @@ async def test_unreadable_directory_neither_blocks_heal_nor_hides_backup(code):
         assert [await bench.read("d/s/f"), await bench.read("d/s/backup")] == [b"new", b"old"]
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=host.errorcode.get)
 async def test_status_reports_failed_comparison_as_unchecked(code):
     async with mirror() as bench:
         with failing(bench, lambda fop, args: fop == "opendir", code):

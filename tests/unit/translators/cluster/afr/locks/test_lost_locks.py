@@ -26,7 +26,7 @@ from tests.support.cluster.lock_clients import (
     reconnect,
     start_blocking_lock,
 )
-from volgraph.graph import Fd, Flock, LockType
+from volgraph.graph import Fd, Flock, LockType, host
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 
@@ -41,7 +41,7 @@ def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, bac
             left = {0, 1, 2} - {first_back}
             for child in left:
                 await disconnect(child, one)
-            assert await errno_of(one.afr.writev(one.call, fd, b"x", 0)) in (errno.ENOTCONN, errno.EBADFD)
+            assert await errno_of(one.afr.writev(one.call, fd, b"x", 0)) in (errno.ENOTCONN, host.EBADFD)
             for child in left:
                 await reconnect(child, one)
 
@@ -49,7 +49,7 @@ def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, bac
             assert not await is_lost(one, plain)
             assert one.locks == 0, "the remaining replica must release the lost lock"
             assert await lock(two, theirs) == 0
-            assert await errno_of(one.afr.flush(one.call, fd)) == errno.EBADFD
+            assert await errno_of(one.afr.flush(one.call, fd)) == host.EBADFD
             one.afr.release(fd)
             assert locks_held_by(two, theirs) == [1, 1, 1]
             again = await one.open(b"f")

@@ -25,6 +25,7 @@ from volgraph.graph import (
     NewAttributes,
     ReplyFuture,
     fail,
+    host,
 )
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -71,7 +72,7 @@ async def test_reopen_keeps_flags_except_creation_truncation_and_append() -> Non
     async with mirror() as bench:
         with bench.offline(0):
             fd, loc = Fd(flags=os.O_RDWR), await bench.loc("f")
-            flags = os.O_RDWR | os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | dropped_flags
+            flags = os.O_RDWR | host.O_DSYNC | host.O_DIRECT | host.O_NOATIME | dropped_flags
             made = await bench.top.create(bench.call_with_gfid(), loc, flags, 0o644, 0, fd)
             fd.gfid = made.iatt.gfid
             await bench.top.writev(bench.call, fd, b"one ", 0)
@@ -80,8 +81,8 @@ async def test_reopen_keeps_flags_except_creation_truncation_and_append() -> Non
         await bench.top.flush(bench.call, fd)
 
         assert [brick.image()["/f"].content for brick in bench.bricks] == [b"one two"] * 2
-        assert flags_at(bench, 0, fd) & (os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | dropped_flags) == (
-            os.O_DSYNC | os.O_DIRECT | os.O_NOATIME
+        assert flags_at(bench, 0, fd) & (host.O_DSYNC | host.O_DIRECT | host.O_NOATIME | dropped_flags) == (
+            host.O_DSYNC | host.O_DIRECT | host.O_NOATIME
         )
 
 
@@ -110,7 +111,7 @@ async def test_read_only_fd_is_reopened_read_only() -> None:
 
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"0123456789"
 
-        assert flags_at(bench, 1, fd) & os.O_ACCMODE == os.O_RDONLY
+        assert flags_at(bench, 1, fd) & host.O_ACCMODE == os.O_RDONLY
         with pytest.raises(OSError) as caught:
             await bench.top.writev(bench.call, fd, b"x", 0)
         assert caught.value.errno == errno.EBADF

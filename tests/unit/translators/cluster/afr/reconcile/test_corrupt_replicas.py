@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.cluster.served_tree import empty_tree
 from volgraph import Translator, fail
+from volgraph.graph import host
 from volgraph.graph.xdata import CONTENT_KEY
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
@@ -31,7 +32,7 @@ class Corrupting(Translator):
 
 @pytest.mark.parametrize("found_by", ["verify", "read"])
 @pytest.mark.parametrize("damaged_header", [False, True])
-@pytest.mark.parametrize("code", [errno.EBADMSG, errno.EUCLEAN])
+@pytest.mark.parametrize("code", [errno.EBADMSG, host.EUCLEAN])
 @pytest.mark.parametrize("served", [False, True])
 def test_corrupt_replica_is_rewritten_from_good_one(served, code, damaged_header, found_by):
     async def main():

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.support.cluster.strict_healing import leave_only_partial_copies, populate, strict_volume
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.admin import Membership, find
 from volgraph.translators.common.parking import RECORD_KEY
 
@@ -65,7 +65,7 @@ async def test_scrub_restores_file_removed_from_a_brick(name):
 async def test_scrub_reports_unreadable_copy():
     async with strict_volume() as s:
         await s.vol.write_bytes("/f", b"data")
-        s.refuse("a", "rchecksum", errno.EUCLEAN)
+        s.refuse("a", "rchecksum", host.EUCLEAN)
         (item,) = (await s.vol.heal(verify=True)).failed
         assert (item.path, item.damaged) == ("/f", ("a",))
 

@@ -1,7 +1,6 @@
 """Faults that affect one replica or one client, while the others continue."""
 
 import errno
-import os
 
 import anyio
 import pytest
@@ -9,7 +8,7 @@ import pytest
 import volgraph
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import new_stores, strict_volume
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, host
 from volgraph.testing import LATE, OK, FaultInjector, failing, short
 from volgraph.translators import Afr, Posix
 from volgraph.translators.common.parking import RECORD_KEY
@@ -153,7 +152,7 @@ async def test_listing_skips_nothing_after_its_replica_has_reconnected(tmp_path)
         call, fd, offset = afr.replicas.own_call(), Fd(ROOT_GFID, is_dir=True), 0
         await afr.opendir(call, ROOT_LOC, fd)
         while entries := (await afr.readdir(call, fd, 1, offset)).entries:
-            await vol.unlink("/" + os.fsdecode(entries[0].name))
+            await vol.unlink("/" + host.fsdecode(entries[0].name))
             offset = entries[0].offset
             await afr.rest()
             links[0].go_down()

@@ -7,7 +7,7 @@ import os
 import pytest
 
 import volgraph
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, failing
 from volgraph.translators import Afr, Memory, Posix
@@ -32,7 +32,7 @@ async def test_rolled_back_creation_is_logged(caplog):
     afr = faulty_mirror({"mknod": failing(errno.EOPNOTSUPP)})
     async with volgraph.open(afr):
         call = Call(xdata={"gfid-req": afr.seams.new_gfid(), CONTENTS_KEY: b"secret"})
-        with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
+        with pytest.raises(OSError, match=host.strerror(errno.EOPNOTSUPP)):
             await afr.mknod(call, FILE, 0o100644, 0, 0)
         await afr.heal_log.flush()
 

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import FaultyLink, afr_of, clients, create_open_file, lock_count, mirror
-from volgraph.graph import Translator, fail
+from volgraph.graph import Translator, fail, host
 from volgraph.translators.cluster.afr.default.txn import eager_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -52,7 +52,7 @@ async def test_post_op_does_not_repeat_callers_fsync() -> None:
 @pytest.mark.parametrize("reason", ["appended", "O_DSYNC", "durability off"])
 async def test_post_op_skips_fsync_for_appends_dsync_or_disabled_durability(reason: str) -> None:
     async with mirror(post_op_delay=FOREVER, ensure_durability=reason != "durability off") as bench:
-        fd = await create_open_file(bench, flags=os.O_RDWR | (os.O_DSYNC if reason == "O_DSYNC" else 0))
+        fd = await create_open_file(bench, flags=os.O_RDWR | (host.O_DSYNC if reason == "O_DSYNC" else 0))
         began = bench.fop_counts()
         await bench.top.writev(bench.call, fd, b"A", 10 if reason == "appended" else 0)
         await bench.top.flush(bench.call, fd)
