@@ -8,8 +8,7 @@ import ipaddress
 import re
 import socket
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -28,9 +27,9 @@ from .base import (
     Listener,
     Peer,
     Receiver,
-    peer_of,
 )
-from .sockopts import drop_on_fork, is_path, keep_alive, listening, unregister_socket
+from .sockopts import drop_on_fork, is_path, keep_alive, unregister_socket
+from .unix import listening, peer_of, require_unix_sockets
 
 NEXT_ADDRESS_SECONDS = 0.25
 """How long a connection attempt runs before that to the host's next address begins (RFC 8305). trio does the same."""
@@ -47,7 +46,7 @@ def _errno_of(error: OSError) -> int | None:
     tried = error.__cause__
     while isinstance(tried, BaseExceptionGroup):
         tried = tried.exceptions[0]
-    found = re.search(r"\[Errno (\d+)\]", f"{error} {tried}")
+    found = re.search(r"\[(?:Errno|WinError) (\d+)\]", f"{error} {tried}")
     return int(found[1]) if found else None
 
 
@@ -59,17 +58,29 @@ def _is_numeric(host: str) -> bool:
     return True
 
 
-async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket:
+def _is_proactor(loop: asyncio.AbstractEventLoop) -> bool:
+    return isinstance(loop, getattr(asyncio, "ProactorEventLoop", ()))
+
+
+async def _addresses(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[tuple[Any, ...]]:
+    if _is_numeric(host):  # needs no thread
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+async def _connect_to_any(
+    addresses: Sequence[tuple[Any, ...]], connect: Callable[[socket.socket, Any], Awaitable[None]]
+) -> socket.socket:
     """Return a socket that is connected to the first result of `getaddrinfo` to accept. Close all others.
 
     asyncio can do this too, but uvloop cannot.
     """
-    connected, errors = list[socket.socket](), list[OSError]()
+    sockets, connected, errors = list[socket.socket](), list[socket.socket](), list[OSError]()
 
     async def attempt(family: int, address: Any, failed: anyio.Event) -> None:
         try:
-            each = sockets.enter_context(socket.socket(family, socket.SOCK_STREAM))
-            await _connect_socket(each, address)
+            sockets.append(each := socket.socket(family, socket.SOCK_STREAM))
+            await connect(each, address)
         except OSError as error:
             errors.append(error)
             failed.set()
@@ -77,14 +88,18 @@ async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket
             connected.append(each)
             attempts.cancel_scope.cancel()
 
-    with ExitStack() as sockets:
+    try:
         async with anyio.create_task_group() as attempts:
             for family, *_, address in addresses:
                 attempts.start_soon(attempt, family, address, failed := anyio.Event())
                 with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
                     await failed.wait()
         if connected:
-            return socket.socket(fileno=connected[0].detach())
+            sockets.remove(connected[0])
+            return connected[0]
+    finally:
+        for each in sockets:
+            each.close()
     # A refusal shows that the host is reachable, which says more than the lack of a route to another of its addresses.
     raise max(errors, key=lambda error: error.errno == errno.ECONNREFUSED, default=fail(errno.EHOSTUNREACH))
 
@@ -103,6 +118,8 @@ class Sockets:
     """The `Network` used in production."""
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
+        if is_path(host):
+            require_unix_sockets()
         loop = running_loop()
         try:
             if loop is None:
@@ -115,10 +132,15 @@ class Sockets:
 
             if is_path(host):
                 _, connection = await loop.create_unix_connection(made, host)
+            elif _is_proactor(loop):
+                from . import proactor
+
+                winner = await _connect_to_any(await _addresses(loop, host, port), proactor.connect_socket)
+                proactor.ProactorTransport(loop, winner, connection := made())
             elif _is_numeric(host):
                 _, connection = await loop.create_connection(made, host, port)
             else:
-                winner = await _connect_to_any(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+                winner = await _connect_to_any(await _addresses(loop, host, port), _connect_socket)
                 try:
                     _, connection = await loop.create_connection(made, sock=winner)
                 finally:
@@ -140,7 +162,12 @@ class Sockets:
             from . import trio
 
             return await trio.listen(host, port, accept)
-        server = await loop.create_server(partial(LoopConnection, loop, None, accept), host, port)
+        made = partial(LoopConnection, loop, None, accept)
+        if _is_proactor(loop):
+            from . import proactor
+
+            return proactor.ProactorListener(loop, await _addresses(loop, host, port), made)
+        server = await loop.create_server(made, host, port)
         return LoopListener(server, server.sockets[0].getsockname()[1])
 
     async def accept_on(self, bound: socket.socket, accept: Callable[[Connection], Receiver]) -> Listener:

@@ -6,28 +6,15 @@ frame be answered within the call that delivered it.
 
 from __future__ import annotations
 
-import errno
-import socket
 from collections.abc import Callable, Sequence
-from struct import Struct
 from typing import Protocol, runtime_checkable
 
 from .._attrs import frozen
 from ..host import account
-from ..logs import get_logger, ignoring
 from ..types import Buffer
-
-log = get_logger("network")
 
 # --- peer credentials -------------------------------------------------------------------------------------------------
 # The kernel reports who is at the other end of a unix socket, so a process cannot claim to be another user.
-
-SO_PEERGROUPS = 59
-"""A Linux socket option for which Python has no constant."""
-CREDENTIALS = Struct("iII")
-GROUP_BYTES = 4
-GROUPS_BYTES_MAX = 1024
-"""The largest result of Python's `getsockopt`."""
 
 
 @frozen
@@ -38,27 +25,6 @@ class Peer:
     uid: int
     gid: int
     groups: tuple[int, ...] = ()
-
-
-class HasOptions(Protocol):
-    @property
-    def family(self) -> int: ...
-    def getsockopt(self, level: int, option: int, length: int, /) -> bytes: ...
-
-
-def peer_of(connection: HasOptions) -> Peer | None:
-    """Return the credentials of a unix socket's peer, or None for a network peer, which could claim anything.
-
-    A user with more than 256 groups gets only the primary group, which errs towards fewer permissions.
-    """
-    if connection.family != getattr(socket, "AF_UNIX", None):
-        return None
-    pid, uid, gid = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
-    groups = b""
-    # ERANGE means too many groups. The others mean that the kernel lacks the option, as before Linux 4.13.
-    with ignoring(log, errno.ERANGE, errno.ENOPROTOOPT, errno.EOPNOTSUPP, errno.EINVAL, errno.ENODATA):
-        groups = connection.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, GROUPS_BYTES_MAX)
-    return Peer(pid, uid, gid, Struct(f"{len(groups) // GROUP_BYTES}I").unpack(groups))
 
 
 def name_of_user(uid: int) -> str:

@@ -1,7 +1,8 @@
-"""Socket setup for both event loops: keepalive, self-connection detection, fork safety and unix listeners.
+"""Socket setup for both event loops: keepalive, self-connection detection and fork safety.
 
 Keepalive detects dead peers, whose locks and fds would otherwise be held forever. The timings are those of GlusterFS:
-after 20 s of silence, 9 probes 2 s apart. Data left unacknowledged for 42 s ends the connection.
+after 20 s of silence, 9 probes 2 s apart. Data left unacknowledged for 42 s ends the connection. Only Linux has
+that last option, and no guarantee needs it: a client has its ping timeout, and a server has leases.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import socket
 import struct
 from typing import Any, Protocol
 
-from ..host import register_at_fork
+from ..host import IS_WINDOWS, register_at_fork
 from ..logs import best_effort, get_logger
 
 log = get_logger("network")
@@ -20,6 +21,7 @@ USER_TIMEOUT_SECONDS = 42
 OPTIONS = (
     (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
     (socket.IPPROTO_TCP, "TCP_KEEPIDLE", 20),
+    (socket.IPPROTO_TCP, "TCP_KEEPALIVE", 20),  # its name on macOS
     (socket.IPPROTO_TCP, "TCP_KEEPINTVL", 2),
     (socket.IPPROTO_TCP, "TCP_KEEPCNT", 9),
     (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", USER_TIMEOUT_SECONDS * 1000),
@@ -58,7 +60,7 @@ def reset_if_self_connected(connection: HasAddresses) -> bool:
             return False
     except OSError:  # the peer has closed already
         return False
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if IS_WINDOWS else "ii", 1, 0))
     return True
 
 
@@ -106,32 +108,7 @@ register_at_fork(after_in_child=_in_forked_child)
 
 # --- unix sockets -----------------------------------------------------------------------------------------------------
 
-BACKLOG = 128
-
 
 def is_path(host: str) -> bool:
     """Return whether `host` is the path of a unix socket rather than a host name or address."""
     return host.startswith("/")
-
-
-def listen_at(unbound: socket.socket, path: str) -> None:
-    """Like `listening`, for an existing socket. This writes to the file system, and may run on any thread."""
-    unbound.setblocking(False)
-    os.fchmod(unbound.fileno(), 0o600)  # before `bind`, so that it is never open to others
-    unbound.bind(path)
-    unbound.listen(BACKLOG)
-
-
-def listening(path: str) -> socket.socket:
-    """Return a listening socket at `path` that only this user can reach. Raise EADDRINUSE if the path exists.
-
-    The caller removes the file. Closing a listener must not: by then a path below /proc/self/fd may name another file,
-    and in a forked child the file belongs to the parent.
-    """
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        listen_at(made, path)
-    except BaseException:
-        made.close()
-        raise
-    return made

@@ -21,9 +21,9 @@ from .base import (
     Listener,
     Peer,
     Receiver,
-    peer_of,
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
+from .unix import peer_of
 
 log = get_logger("network")
 

@@ -21,7 +21,7 @@ from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Connection, Listener, Receiver
-from volgraph.graph.net.sockopts import listen_at
+from volgraph.graph.net.unix import listen_at
 from volgraph.graph.runtime.local_files import runtime_dir
 
 from .address import SOCKET_NAME, fallback_socket_path, socket_of

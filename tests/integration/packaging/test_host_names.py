@@ -8,8 +8,11 @@ from tests.support.paths import ROOT
 
 NOT_PORTABLE = (
     "graph/host.py",
+    "graph/net/unix.py",
+    "graph/runtime/local_files.py",
     "graph/runtime/mounts.py",
     "graph/runtime/syscalls.py",
+    "translators/common/descriptors.py",
     "translators/common/mountpoints.py",
     "translators/storage/posix/",
     "volgraph/cli/demo/gluster.py",
@@ -55,7 +58,7 @@ PORTABLE = {
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals getsignal raise_signal set_wakeup_fd signal valid_signals",
     "socket": """
         AF_INET AF_INET6 IPPROTO_TCP SOCK_DGRAM SOCK_STREAM SOL_SOCKET SO_ERROR SO_LINGER SO_REUSEADDR gaierror
-        getaddrinfo gethostname socket socketpair
+        SHUT_WR create_server getaddrinfo gethostname socket socketpair
     """,
     "time": "gmtime localtime monotonic perf_counter perf_counter_ns sleep strftime time time_ns",
 }
