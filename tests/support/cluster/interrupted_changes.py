@@ -8,7 +8,8 @@ import anyio
 
 import volgraph
 from volgraph import testing
-from volgraph.graph import Graph, host
+from volgraph.graph import Graph
+from volgraph.graph.host import errorcode
 from volgraph.translators import Afr, Client, Memory, Server
 
 
@@ -18,7 +19,7 @@ async def try_step(vol, step):
     try:
         await getattr(vol, name)(*[f"/{path}" for path in paths], *[b"new"] * (name == "write_bytes"))
     except OSError as error:
-        return host.errorcode[error.errno] if error.errno in (errno.EIO, errno.ENOTCONN, errno.ESTALE) else False
+        return errorcode[error.errno] if error.errno in (errno.EIO, errno.ENOTCONN, errno.ESTALE) else False
     return True
 
 
