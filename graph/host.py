@@ -11,8 +11,10 @@ import errno
 import os
 import signal
 import sys
+import threading
 from collections import namedtuple
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from .linux_errnos import TABLE
@@ -127,6 +129,23 @@ geteuid: Callable[[], int] = getattr(os, "geteuid", _id_from("VOLGRAPH_UID"))
 getegid: Callable[[], int] = getattr(os, "getegid", _id_from("VOLGRAPH_GID"))
 getgroups: Callable[[], list[int]] = getattr(os, "getgroups", list)
 register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
+
+
+_umask_lock = threading.Lock()
+
+
+def umask() -> int:
+    """Return the process's umask. That of Windows is 0, which would let every user of a volume change new files."""
+    if IS_WINDOWS:
+        return 0o022
+    with suppress(OSError, ValueError), open("/proc/self/status", "rb") as status:
+        for line in status:
+            if line.startswith(b"Umask:"):
+                return int(line.split()[1], 8)
+    with _umask_lock:  # the last resort, because other threads create files with 0o077 meanwhile
+        mask = os.umask(0o077)
+        os.umask(mask)
+    return mask
 
 
 def signals(*names: str) -> tuple[signal.Signals, ...]:

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
 import attrs
 
+from . import host
 from ._attrs import define, field
 from .class_checks import (
     reject_shadowing_fields,
@@ -87,6 +88,12 @@ class OpenOptions:
     """The command-line options with which the spec was read, such as `--top a`. Suggested commands repeat them."""
     disabled_features: frozenset[str] = field(factory=lambda: fast_paths(os.environ.get(DISABLE_FEATURES, "")))
     """The fast paths that no node offers. See `fast_paths`."""
+    user: tuple[int, int] | None = None
+    """The uid and gid that the application has chosen in place of the process's. Never set on Linux."""
+
+    def credentials(self) -> tuple[int, int, tuple[int, ...]]:
+        """Return the uid, gid and supplementary groups of the application's calls."""
+        return (host.geteuid(), host.getegid(), tuple(host.getgroups())) if self.user is None else (*self.user, ())
 
 
 class GraphServices(Protocol):

@@ -28,7 +28,7 @@ from volgraph.graph.render import options_set
 from volgraph.graph.runtime.futures import running_loop
 
 from .errors import CLOSED
-from .opening import Source, Types, linked, seconds, started
+from .opening import Source, Types, chosen_user, linked, seconds, started
 from .sharing.plugins import Setting, settings_of, warn_of_uncompared
 from .sync.volume import VolumeSync
 from .vfs.file_ops import VolumeFiles
@@ -183,9 +183,12 @@ class Keeper:
             self._ended.reject(failed)
 
 
-def graph_in_use(source: Source) -> Graph | None:
+def graph_in_use(source: Source, user: tuple[int, int] | None) -> Graph | None:
     """Return the open graph whose top is this very translator, if any. It cannot be linked again."""
-    return next((keeper.graph for keeper in list(_graph_holders) if keeper.graph.top is source), None)
+    graph = next((keeper.graph for keeper in list(_graph_holders) if keeper.graph.top is source), None)
+    if graph is not None and graph.options.user != user:
+        raise OSError(errno.EBUSY, f"{graph.top.name} is already open with another uid or gid")
+    return graph
 
 
 def stop_threads() -> None:
@@ -240,6 +243,8 @@ async def connect(
     seams: Seams | None = None,
     *,
     reloadable: bool = False,
+    uid: int | None = None,
+    gid: int | None = None,
 ) -> Volume:
     """Open a volume without a context manager: `vol = await volgraph.connect("mirror.vol")`.
 
@@ -249,10 +254,11 @@ async def connect(
 
     The arguments and errors are those of `open`.
     """
+    user = chosen_user(uid, gid)
     unused = None  # kept while another graph closes, since translators cannot be linked twice
     while True:
-        graph = unused or graph_in_use(source)
-        graph = graph or await linked(source, top, wait, params, types, dialect, seams, reloadable)
+        graph = unused or graph_in_use(source, user)
+        graph = graph or await linked(source, top, wait, params, types, dialect, seams, reloadable, user)
         keeper = Keeper.of(graph, seconds(wait), shared=seams is None)
         volume = await keeper.volume()
         if volume is not None:
@@ -270,6 +276,8 @@ def connect_sync(
     seams: Seams | None = None,
     *,
     reloadable: bool = False,
+    uid: int | None = None,
+    gid: int | None = None,
 ) -> VolumeSync:
     """Open a volume for blocking use: `vol = volgraph.connect_sync("mirror.vol")`.
 
@@ -279,12 +287,13 @@ def connect_sync(
 
     The arguments and errors are those of `open`.
     """
+    user = chosen_user(uid, gid)
     unused = None
     while True:
         thread, keeper = LoopThread(), None
         try:
-            graph = unused or graph_in_use(source)
-            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams, reloadable)
+            graph = unused or graph_in_use(source, user)
+            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams, reloadable, user)
             keeper = Keeper.of(graph, seconds(wait), shared=seams is None, thread=thread)
             assert keeper.thread is not None
             volume = keeper.thread.wait(keeper.volume)
@@ -327,12 +336,16 @@ def open_sync(
     seams: Seams | None = None,
     *,
     reloadable: bool = False,
+    uid: int | None = None,
+    gid: int | None = None,
 ) -> OpenedSync:
     """Open a volume for blocking use, as a context manager: `with volgraph.open_sync("mirror.vol") as vol`.
 
     The event loop runs in its own thread. The arguments and errors are those of `open`.
     """
-    return OpenedSync(lambda: connect_sync(source, top, wait, params, types, dialect, seams, reloadable=reloadable))
+    return OpenedSync(
+        lambda: connect_sync(source, top, wait, params, types, dialect, seams, reloadable=reloadable, uid=uid, gid=gid)
+    )
 
 
 _volumes: WeakSet[VolumeSync] = WeakSet()

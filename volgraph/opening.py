@@ -12,7 +12,7 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import NoReturn, ParamSpec, TypeAlias
 
-from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
+from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, host, link
 from volgraph.graph.graph import Origin
 from volgraph.graph.link import check, used_nodes
 from volgraph.graph.logs import get_logger, warn_lines
@@ -62,9 +62,9 @@ async def fetched(
     """
     from volgraph.translators.protocol import add_watch, fetch_spec, refuse_local_types
 
-    host, port, key = address_of(url)
+    server, port, key = address_of(url)
     try:
-        reply = await fetch_spec((seams or Seams()).network, host, key, port, wait)
+        reply = await fetch_spec((seams or Seams()).network, server, key, port, wait)
     except OSError as error:
         if error.errno is None:  # a failed name lookup has no errno
             error = fail(errno.EHOSTUNREACH)
@@ -77,7 +77,7 @@ async def fetched(
         raise all_that_is_wrong(error, types) from None
     refuse_local_types(spec, url)
     if reply.by_glusterd:
-        add_watch(spec, host, port, key)
+        add_watch(spec, server, port, key)
     return spec
 
 
@@ -172,6 +172,8 @@ async def open(
     label: str = "",
     *,
     reloadable: bool = False,
+    uid: int | None = None,
+    gid: int | None = None,
 ) -> AsyncIterator[Volume]:
     """Open a volume, as an async context manager: `async with volgraph.open("mirror.vol") as vol`.
 
@@ -188,17 +190,31 @@ async def open(
     - `seams`: replacements for the clock, randomness, blocking calls and network, for tests.
     - `label`: if set, errors name paths as `label:path`.
     - `reloadable`: allow `Volume.reconfigure`, and reloads by the processes that use the volume through this one.
+    - `uid`, `gid`: the user and group to act as on macOS or Windows. On Windows they default to the variables
+      `VOLGRAPH_UID` and `VOLGRAPH_GID`, or else to 65534 (nobody).
 
     Errors are raised on entering the block:
 
     - `SpecError` if the spec is invalid, and `OSError` if it cannot be read or fetched.
     - ENOTCONN if the top is not up in time. The message names the nodes that are down, and why.
     - EBUSY if the local bricks are in use and cannot be shared, for example because the specs differ.
+    - EINVAL if a uid or gid is invalid, or on Linux differs from the process's.
     - TypeError if `source` or `wait` has the wrong type, or `top`, `params` or `reloadable` comes with a translator.
     """
-    graph = await linked(source, top, wait, params, types, dialect, seams, reloadable)
+    graph = await linked(source, top, wait, params, types, dialect, seams, reloadable, chosen_user(uid, gid))
     async with volume_on(graph, seconds(wait), label) as volume:
         yield volume
+
+
+def chosen_user(uid: int | None, gid: int | None) -> tuple[int, int] | None:
+    """Return `OpenOptions.user` for the arguments of `open`."""
+    own = host.geteuid(), host.getegid()
+    user = own[0] if uid is None else host.parse_id("uid", uid), own[1] if gid is None else host.parse_id("gid", gid)
+    if user == own:
+        return None
+    if host.IS_LINUX:  # local bricks, and the processes that share them, rely on the kernel's credentials
+        raise OSError(errno.EINVAL, "on Linux a volume has the uid and gid of its process; run it as that user")
+    return user
 
 
 def seconds(wait: float | None) -> float:
@@ -234,6 +250,7 @@ async def linked(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
     reloadable: bool = False,
+    user: tuple[int, int] | None = None,
 ) -> Graph:
     """Return a source's graph, not started. A spec on a server is fetched first, within `wait` seconds."""
     if isinstance(source, str) and source.startswith(SCHEME):
@@ -241,6 +258,7 @@ async def linked(
         source = await fetch(source, seconds(wait), params, types, dialect, seams)
     graph = graph_of(source, top, params, types, dialect, seams)
     graph.options.wait_for_servers = wait is not None
+    graph.options.user = user
     return made_reloadable(graph) if reloadable else graph
 
 
@@ -318,7 +336,7 @@ def _spec_of(source: StrPath | Spec, params: Params | None, types: Types | None,
     try:
         if isinstance(source, str) and SPEC_TEXT.search(source):
             return parse(source, params=params, dialect=dialect, format="yaml" if YAML.search(source) else "vol")
-        return load(os.fsdecode(source), params=params, dialect=dialect)
+        return load(os.fspath(source), params=params, dialect=dialect)
     except SpecError as error:
         raise all_that_is_wrong(error, types) from None
 

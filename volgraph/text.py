@@ -1,6 +1,7 @@
 """Text helpers: file contents, human-readable sizes and suggested command lines.
 
-The text of whole files is encoded and decoded as the builtin `open` does. Command lines are quoted for a shell.
+The text of whole files is encoded and decoded as the builtin `open` does on Linux. Command lines are quoted for a
+shell.
 """
 
 from __future__ import annotations
@@ -21,11 +22,23 @@ if TYPE_CHECKING:
     from volgraph.graph import Graph
 
 
+def text_defaults(mode: str, encoding: str | None, newline: str | None) -> tuple[str | None, str | None]:
+    """Return the encoding and newline of a text file, so that Windows writes what a volume's Linux clients do.
+
+    `io` cannot translate line endings only on input, so a file that is also writable returns them as stored.
+    """
+    if not host.IS_WINDOWS:
+        return encoding, newline
+    writes = not set(mode).isdisjoint("wax+")
+    return encoding or "utf-8", "" if newline is None and writes else newline
+
+
 def encoded(text: str, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> bytes:
     """Return the bytes of a file with this text. Raise TypeError, LookupError or ValueError for bad arguments."""
     if not isinstance(text, str):
         raise TypeError(f"text is needed here, not {type(text).__name__}: for bytes there is write_bytes")
     codecs.lookup_error(errors or "strict")
+    encoding, newline = text_defaults("w", encoding, newline)
     data = io.BytesIO()
     with io.TextIOWrapper(data, encoding, errors, newline) as file:
         file.write(text)
@@ -34,6 +47,7 @@ def encoded(text: str, encoding: str | None = None, errors: str | None = None, n
 
 
 def decoded(data: bytes, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
+    encoding, newline = text_defaults("r", encoding, newline)
     with io.TextIOWrapper(io.BytesIO(data), encoding, errors, newline) as file:
         return file.read()
 

@@ -347,7 +347,7 @@ async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
 def _credentials(own: Call, uid: int, gid: int) -> Call:
     """Return a call as a user with their present groups, or with only `gid` if this machine does not know the user."""
     account = host.account(uid)
-    if account is None:
+    if account is None or not hasattr(os, "getgrouplist"):
         return attrs.evolve(own, uid=uid, gid=gid, groups=())
     groups = tuple(os.getgrouplist(account.pw_name, account.pw_gid))
     return attrs.evolve(own, uid=uid, gid=account.pw_gid, groups=groups)

@@ -39,6 +39,7 @@ _PIECE = rf"""(?xs)
 """
 """Compiled on first use and cached by `re`, because few specs contain such words."""
 _YAML_PARAMETER = rf"(\\*)\$\{{({_NAME}\}})?"
+_WINDOWS_PATH = re.compile(r"[A-Za-z]:\\|\\\\\w")
 
 _NO_COMMANDS = (
     r'write it as "\`" in a string; to run commands (never unasked), pass command_runner= to parse() or load()'
@@ -58,11 +59,17 @@ def texts_of(params: Params) -> dict[str, str]:
     if not isinstance(params, Mapping):
         raise TypeError(f"params has values by their names: write {{'dir': '/srv'}}, not {params!r:.80}")
     try:
-        return {
-            name: str(value) if isinstance(value, int | float) else os.fsdecode(value) for name, value in params.items()
-        }
+        return {name: _text_of(value) for name, value in params.items()}
     except TypeError:
         raise TypeError(f"params has texts, paths and numbers: write {{'dir': '/srv'}}, not {params!r:.80}") from None
+
+
+def _text_of(value: str | float | os.PathLike[str]) -> str:
+    if isinstance(value, int | float):
+        return str(value)
+    text = os.fsdecode(value)
+    is_for_any_host = isinstance(value, os.PathLike) and not os.path.splitdrive(text)[0]
+    return text.replace(os.sep, "/") if is_for_any_host else text  # `Path("/srv/a")` may name a server's directory
 
 
 class Filler:
@@ -117,6 +124,8 @@ class Filler:
                     parts.append(text[1:])
                 case "escape":
                     hint = r'write the word in quotes, with each backslash doubled: "a\\b"'
+                    if _WINDOWS_PATH.match(raw):
+                        hint += "; a Windows path may also have forward slashes: C:/dir/file"
                     raise Flaw("a backslash outside a string", offset, hint)
                 case "parameter":
                     parts.append(self._parameter(text[2:-1], offset))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import re
@@ -163,11 +164,13 @@ def load(
     try:
         with open(filename, "rb") as file:
             text = file.read(FILE_SIZE_MAX + 1)
-    except FileNotFoundError as error:
-        error.strerror = not_found(filename)
-        raise
-    except IsADirectoryError as error:
-        error.strerror = f"Is a directory, and a spec is wanted: a text file, such as {EXAMPLE}"
+    except OSError as error:
+        if os.path.isdir(filename):  # Windows reports EACCES
+            message = f"Is a directory, and a spec is wanted: a text file, such as {EXAMPLE}"
+            raise OSError(errno.EISDIR, message, filename) from None
+        is_invalid_name = error.errno == errno.EINVAL and not os.path.lexists(filename)  # `a.vol:/path` on Windows
+        if error.errno == errno.ENOENT or is_invalid_name:
+            raise OSError(errno.ENOENT, not_found(filename), filename) from None
         raise
     format: Format = "yaml" if filename.lower().endswith(YAML_SUFFIXES) else "vol"
     # Resolve symlinks, so that relative paths in the spec mean the same under each of its names.

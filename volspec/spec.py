@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import attrs
 
@@ -61,27 +61,26 @@ class Spec:
         An existing file is replaced atomically. The new one has mode 0600, because a spec may contain passwords.
         Relative paths are written unchanged, so they then start in the new file's directory.
         """
-        import tempfile  # imported late: few processes save a spec
-
         filename = os.path.expanduser(os.fsdecode(path))
         text = self.to_yaml() if filename.lower().endswith(YAML_SUFFIXES) else self.to_vol()
         if os.path.exists(filename) and not os.path.isfile(filename):
             raise OSError(errno.EISDIR if os.path.isdir(filename) else errno.EINVAL, "Not a regular file", filename)
         target = os.path.realpath(filename)
-        try:
-            fd, temporary = tempfile.mkstemp(prefix=".spec-", dir=os.path.dirname(target))
-        except OSError as error:
-            error.filename = filename
-            raise
-        try:
-            with open(fd, "wb") as file:
-                file.write(text.encode(errors="surrogateescape"))
-                file.flush()
-                os.fsync(fd)
-            os.replace(temporary, target)
-        finally:
-            with suppress(FileNotFoundError):
-                os.unlink(temporary)
+        with ExitStack() as cleanup:
+            try:
+                fd, temporary = _private_file(os.path.dirname(target), cleanup)
+            except OSError as error:
+                error.filename = filename
+                raise
+            try:
+                with open(fd, "wb") as file:
+                    file.write(text.encode(errors="surrogateescape"))
+                    file.flush()
+                    os.fsync(fd)
+                os.replace(temporary, target)
+            finally:
+                with suppress(FileNotFoundError):
+                    os.unlink(temporary)
 
     def warnings(self) -> list[str]:
         """Return warnings about unused parameters, and about values that probably contain a stray character."""
@@ -112,3 +111,18 @@ class Spec:
         """Return a `Problem` at a word's position, for checks that need more than the text, such as those of `link`."""
         line = self.source.line(position) if self.source is not None else None
         return Problem(message, self.filename, position, volume, hint, line)
+
+
+def _private_file(directory: str, cleanup: ExitStack) -> tuple[int, str]:
+    """Create a temporary file that other users cannot read, and return its descriptor and path.
+
+    Windows ignores a file's mode. But since Python 3.11.10 and 3.12.4, a directory with mode 0700 gets a private ACL,
+    which a file inherits and keeps when it is renamed.
+    """
+    import tempfile  # imported late: few processes save a spec
+
+    if not hasattr(os, "geteuid"):
+        directory = os.path.join(directory, f".spec-{os.urandom(6).hex()}")
+        os.mkdir(directory, 0o700)
+        cleanup.callback(os.rmdir, directory)
+    return tempfile.mkstemp(prefix=".spec-", dir=directory)

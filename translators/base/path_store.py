@@ -754,6 +754,7 @@ class PathStore(Translator, Diagnosable):
                     await index.load()
                     self._storage = Storage(index, self.max_file_size)
                     self._memory.store = self._storage.tree
+                    self._memory.store.own_new_root(self.graph.options.user)
                 else:
                     await self._storage.index.verify()
                     self._storage.tree.write_back()

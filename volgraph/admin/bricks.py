@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -54,7 +53,7 @@ def owner_problems(bricks: Iterable[Brick], *, shared: bool = False) -> Iterator
 
     An ordinary user's own brick gives that user's files the right owner, so it counts only if the volume is `shared`.
     """
-    user = host.geteuid() if hasattr(os, "geteuid") else None
+    user = host.geteuid()
     for brick in bricks:
         uid = brick.status.uid
         is_own = uid != 0 and (uid == user or not brick.clients)

@@ -15,7 +15,7 @@ import posixpath
 import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from stat import S_ISDIR, S_ISLNK, S_ISREG
 from typing import Any, TypeAlias, TypeVar
 
@@ -25,7 +25,7 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
 from fsspec.config import apply_config, conf
 from fsspec.core import get_compression
-from fsspec.utils import isfilelike, stringify_path
+from fsspec.utils import isfilelike
 
 from volgraph.graph import host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
@@ -33,7 +33,7 @@ from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 from ..copy import LocalTree, VolumeTree
 from ..copy.copy import ONTO_ITSELF, refuse_aliased_source, refuse_brick
 from ..sync.volume import VolumeSync
-from ..text import encoded
+from ..text import encoded, text_defaults
 from ..vfs.dirs import stat_result
 from ..vfs.entry_ops import NO_OBJECT
 from ..vfs.file import IO_BYTES_MAX, File, octets
@@ -52,12 +52,13 @@ from .files import (
 )
 from .names import CopyQueue, NamespaceOps, blocking_method, on_volume_loop, with_blocking_methods
 from .transaction import Moved, Removed, VolumeTransaction, manual_transaction, transaction_of
-from .urls import OPTIONS, PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, usable, whole
+from .urls import OPTIONS, PROTOCOL, SpecOfUrl, divided, is_same, path_text, spec_of_chain, url_of, usable, whole
 from .volumes import SharedVolume
 from .workarounds import consistent_find, first_of_list, makes_parents, read_by_dask_write
 
 R = TypeVar("R")
 
+EPOCH = datetime.fromtimestamp(0, UTC)  # on Windows, `fromtimestamp` rejects earlier times
 BATCH_SIZE = 64
 """The default number of concurrent calls. fsspec's is 1,280, but each may hold files open on a server."""
 OPTIONS_OF_FSSPEC = frozenset(("batch_size", "loop", "listings_expiry_time", "max_paths", "use_listings_cache"))
@@ -100,8 +101,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     Each process opens the volume on first use, and closes it on `close` or at exit. If an edit changes the meaning of
     the spec file, the next call reopens the volume.
 
-    `spec` is the path or text of a spec, or `gluster://HOST/ID`. `top`, `params` and `wait` are as for `volgraph.open`.
-    With `auto_mkdir`, missing parent directories of a new file are created, as zarr and pyarrow expect.
+    `spec` is the path or text of a spec, or `gluster://HOST/ID`. `top`, `params`, `wait`, `uid` and `gid` are as for
+    `volgraph.open`. With `auto_mkdir`, missing parents of a new file are created, as zarr and pyarrow expect.
 
     The constructor raises ValueError without a spec, and TypeError for an unknown or ill-typed option. Operations raise
     the errors of `Volume`, and EXDEV for a URL of another volume. A missing spec raises `NoVolume`, an `OSError` with
@@ -121,6 +122,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         wait: float | None = None,
         auto_mkdir: bool = True,
         asynchronous: bool = False,
+        uid: int | None = None,
+        gid: int | None = None,
         **options: Any,
     ) -> None:
         if "target_protocol" in options:
@@ -143,7 +146,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         self.asynchronous = asynchronous
         self.spec = os.fspath(spec)
         self.auto_mkdir = auto_mkdir
-        self._how = (top, wait, tuple(sorted((params or {}).items())))
+        self._how = (top, wait, tuple(sorted((params or {}).items())), uid, gid)
         self._copies = CopyQueue()
         self._strip_protocol = self._path_here  # type: ignore[method-assign]
 
@@ -171,8 +174,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     @property
     def _shared(self) -> SharedVolume:
         key = os.getpid(), self.spec, self._how
-        top, wait, params = self._how
-        return _volumes.get(key) or _volumes.setdefault(key, SharedVolume(self.spec, top, wait, dict(params)))
+        top, wait, params, uid, gid = self._how
+        return _volumes.get(key) or _volumes.setdefault(key, SharedVolume(self.spec, top, wait, dict(params), uid, gid))
 
     @property
     def _vol(self) -> Volume:
@@ -183,7 +186,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
 
     def _which_volume(self) -> Hashable:
         """Return a key that is equal for all file systems of one volume."""
-        top, _, params = self._how
+        top, _, params, *_ = self._how
         return os.path.realpath(whole(self.spec)), top, params
 
     @property
@@ -280,7 +283,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        return "/" + divided(stringify_path(path))[1].strip("/")
+        return "/" + divided(path_text(path))[1].strip("/")
 
     def _path_here(self, path: Any) -> Any:
         """Like the class's `_strip_protocol`, but raise EXDEV for a URL of another volume.
@@ -288,7 +291,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         Otherwise `fs.rm(url)` would remove the file at that path in this volume.
         """
         for url in path if isinstance(path, list) else [path]:
-            spec, _ = divided(stringify_path(url))
+            spec, _ = divided(path_text(url))
             if spec is not None and not is_same(spec, self.spec):
                 raise OSError(errno.EXDEV, "URL of another volume: open it with fsspec.url_to_fs", url)
         return type(self)._strip_protocol(path)
@@ -301,7 +304,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
             return options
         first, given = first_of_list()
         if first is not None:
-            its_spec = spec_of_chain(stringify_path(first)) or apply_config(VolumeFileSystem, given).get("spec")
+            its_spec = spec_of_chain(path_text(first)) or apply_config(VolumeFileSystem, given).get("spec")
             if its_spec is not None and not is_same(spec, its_spec):
                 raise OSError(errno.EXDEV, ONE_VOLUME_A_LIST, path)
         return {"spec": SpecOfUrl(whole(spec)), **options}
@@ -404,10 +407,10 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
 
     def created(self, path: str) -> datetime:
         """Return the ctime, the time of the last attribute change. Creation times are not available."""
-        return datetime.fromtimestamp(self.info(path)["created"], UTC)
+        return EPOCH + timedelta(seconds=self.info(path)["created"])
 
     def modified(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+        return EPOCH + timedelta(seconds=self.info(path)["mtime"])
 
     # --- removals --------------------------------------------------------------------------------------------------
 
@@ -623,7 +626,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         """
         kind = get_compression(path, compression)
         if "b" not in mode:
-            encoded("", **{name: kwargs[name] for name in ("encoding", "errors", "newline") if name in kwargs})
+            kwargs["encoding"], kwargs["newline"] = text_defaults(mode, kwargs.get("encoding"), kwargs.get("newline"))
+            encoded("", kwargs["encoding"], kwargs.get("errors"), kwargs["newline"])
         elif kind is not None:
             file = self.open(path, mode, block_size, cache_options, **kwargs)
             return closing_below(compr[kind](file, mode=mode[0]), file)

@@ -25,7 +25,7 @@ from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem, _run_coros_in_chunks
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.implementations.local import LocalFileSystem, make_path_posix
-from fsspec.utils import other_paths, stringify_path
+from fsspec.utils import other_paths
 
 from volgraph.graph import host
 from volgraph.graph.local_names import NO_SUCH_NAME
@@ -36,7 +36,7 @@ from ..vfs.portal import await_on
 from ..volume import Volume, refuse_link_onto_its_file
 from .files import HIDDEN, Download
 from .transaction import around, current_blocks
-from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
+from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, path_text, refuse_loss, with_named_directory
 from .volumes import SharedVolume
 
 # --- dispatch to the volume's event loop ------------------------------------------------------------------------------
@@ -189,7 +189,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         - Neither a pattern nor `recursive` follows a symlink.
         - An empty path raises ENOENT instead of meaning the root, also in a list.
         """
-        path = stringify_path(path)
+        path = path_text(path)
         paths = [path] if isinstance(path, str) else list(path)
         if "" in paths:
             raise FileNotFoundError(errno.ENOENT, host.strerror(errno.ENOENT), "")
@@ -245,7 +245,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
 
     async def _moved(self, path1: Any, path2: Any) -> tuple[list[str], list[str]]:
         """Return the source paths of a move, and the destination of each."""
-        path1, path2 = stringify_path(path1), stringify_path(path2)
+        path1, path2 = path_text(path1), path_text(path2)
         if not isinstance(path2, str):
             return self._strip_protocol(list(path1)), self._strip_protocol(list(path2))
         sources, new = outermost(await self._expand_path(path1)), self._strip_protocol(path2)
@@ -263,7 +263,7 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         """
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
-        path = stringify_path(path)
+        path = path_text(path)
         found: set[str] = set()
         for each in self._strip_protocol([path] if isinstance(path, str) else list(path)):
             tops, depth = [each], maxdepth

@@ -7,8 +7,10 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from glob import escape, has_magic
-from pathlib import PurePosixPath
+from pathlib import PurePath, PurePosixPath
 from typing import Any
+
+from fsspec.utils import stringify_path
 
 from volgraph.graph import host
 from volgraph.graph.options import boolean
@@ -18,6 +20,11 @@ from volgraph.volspec.reading import partition_spec
 from ..opening import SCHEME, seconds
 
 PROTOCOL = "volgraph"
+
+
+def path_text(path: Any) -> Any:
+    """Like fsspec's `stringify_path`, for a volume path: a `Path` is joined with slashes on Windows too."""
+    return host.fspath(path) if isinstance(path, PurePath) else stringify_path(path)
 
 
 def divided(url: str) -> tuple[str | None, str]:
@@ -40,7 +47,7 @@ def divided(url: str) -> tuple[str | None, str]:
 
 def url_of(spec: str, path: str) -> str:
     """Build the URL of a path. A spec given as text is omitted."""
-    return f"{PROTOCOL}://{path}" if "\n" in spec else f"{PROTOCOL}://{spec}:{path}"
+    return f"{PROTOCOL}://{path}" if "\n" in spec else f"{PROTOCOL}://{spec.replace(os.sep, '/')}:{path}"
 
 
 def whole(spec: object) -> str:
@@ -155,6 +162,8 @@ _READERS: Mapping[str, Callable[[Any], object]] = {
     "wait": seconds,
     "auto_mkdir": lambda value: flag("auto_mkdir", value),
     "asynchronous": lambda value: flag("asynchronous", value),
+    "uid": lambda value: host.parse_id("uid", value),
+    "gid": lambda value: host.parse_id("gid", value),
 }
 OPTIONS = tuple(_READERS)
 """The option names, in the order of the constructor's parameters."""

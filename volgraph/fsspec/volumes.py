@@ -76,6 +76,8 @@ class SharedVolume:
     top: str | None
     wait: float | None
     params: Mapping[str, str | int]
+    uid: int | None
+    gid: int | None
     _opened: list[Opened] = field(init=False, factory=list)
     """Newest last. Earlier ones belong to previous versions of the spec and are still in use."""
     _opening: threading.Lock = field(init=False, factory=threading.Lock)
@@ -136,7 +138,7 @@ class SharedVolume:
                     return last
             self._opened = [each for each in self._opened if not each.is_closed(if_unused=True)]
             try:
-                volume = connect_sync(self.spec, self.top, self.wait, self.params)
+                volume = connect_sync(self.spec, self.top, self.wait, self.params, uid=self.uid, gid=self.gid)
             except OSError as error:
                 if error.errno == errno.EBUSY and self._opened:
                     uses = [use for each in self._opened for use in each.uses()]

@@ -21,6 +21,7 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.quorum_wait import QuorumWait
 
 from ..errors import StrPath, Unpicklable
+from ..text import text_defaults
 from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.portal import Blocking, blocking
 from ..vfs.refusals import note_possible_change
@@ -405,10 +406,11 @@ class Layers:
         size = (-1 if text else 0) if buffering is None else buffering
         if text:
             codecs.lookup_error(errors or "strict")
+            encoding, newline = text_defaults(mode, encoding or "utf-8", newline)
         layers = cls(
             mode.replace("t", "", 1),
             BUFFER_BYTES if size in (-1, 1) else size,
-            encoding or "utf-8" if text else None,
+            encoding,
             errors,
             newline,
             text and size == 1,

@@ -10,7 +10,7 @@ from operator import index
 from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail, host
 
 from ..errors import StrPath, at_path, retry_stale
-from .client import Caller, is_mode, process_umask
+from .client import Caller, is_mode
 from .dirs import stat_result
 from .refusals import reports_refusal
 from .resolver import PathResolver
@@ -33,7 +33,7 @@ class VolumeAttributes:
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         self.graph = graph
-        self._caller = Caller(graph, process_umask() if umask is None else umask, label)
+        self._caller = Caller(graph, host.umask() if umask is None else umask, label)
         self._paths = PathResolver(self._caller)
 
     @retry_stale

@@ -8,7 +8,6 @@ import os
 import warnings
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from threading import get_ident
 from typing import Any, ParamSpec, TypeVar
@@ -40,6 +39,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 NO_XDATA: Xdata = {}
+ACTS_AS_NOBODY = "this client acts as nobody: set VOLGRAPH_UID and VOLGRAPH_GID, or pass uid= and gid= in Python"
 FOPS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 500e-6
 
@@ -113,9 +113,7 @@ class Caller:
         self._stalls = StallGuard(self.top)
         self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
-        self.call = Call(
-            host.geteuid(), host.getegid(), tuple(host.getgroups()), os.getpid(), self.new_owner(), self.client
-        )
+        self.call = Call(*self.graph.options.credentials(), os.getpid(), self.new_owner(), self.client)
         self.call.attributes = False  # no method here needs pre-op or post-op attributes
 
     def inspect_graph(self) -> None:
@@ -149,6 +147,8 @@ class Caller:
             with_detail(error, attached.why_read_only)
         elif error.errno == errno.ENOTCONN:
             with_detail(error, down_reasons(self.graph))
+        elif error.errno in (errno.EACCES, errno.EPERM) and not host.HAS_UIDS and self.call.uid == host.NOBODY:
+            with_detail(error, ACTS_AS_NOBODY)
         return error
 
     @property
@@ -297,21 +297,6 @@ class Caller:
                 await self.top.flush(call, fd)
         finally:
             self.top.release(fd)
-
-
-def process_umask() -> int:
-    """Return the process's umask.
-
-    It is read from /proc if possible, because `os.umask` has to set another value, which other threads would use in the
-    meantime.
-    """
-    with best_effort(log), suppress(ValueError), open("/proc/self/status", "rb") as status:
-        for line in status:
-            if line.startswith(b"Umask:"):
-                return int(line.split()[1], 8)
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask
 
 
 def is_mode(mode: int) -> bool:

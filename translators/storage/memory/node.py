@@ -92,6 +92,7 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint, LossReporter):
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._crashed:
+            self.store.own_new_root(self.graph.options.user)
             self.rise(ChildUp(self))
 
     @property

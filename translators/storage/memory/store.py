@@ -425,6 +425,12 @@ class MemoryStore:
         """The destroyed objects that a power loss may bring back to the parking directory."""
         self._last_serial = 0
 
+    def own_new_root(self, user: tuple[int, int] | None) -> None:
+        """Give a root that has never been changed to `OpenOptions.user`, instead of the process's user."""
+        if user is not None and not self.root.st.st_ctime_ns:
+            self.root.restat(st_uid=user[0], st_gid=user[1])
+            self.root.pin()
+
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def add(self, parent: Inode, name: bytes, inode: Inode, now_ns: int) -> None:
