@@ -1,5 +1,7 @@
-"""Wine 8 aborts the process in the WMI queries of `platform`, which has a fallback."""
+"""Wine 8 aborts the process in two calls, for which `platform` and `shutil` have fallbacks."""
 
+import _winapi
 import sys
 
 sys.modules["_wmi"] = None
+del _winapi.CopyFile2
