@@ -89,7 +89,7 @@ class OpenOptions:
     disabled_features: frozenset[str] = field(factory=lambda: fast_paths(os.environ.get(DISABLE_FEATURES, "")))
     """The fast paths that no node offers. See `fast_paths`."""
     user: tuple[int, int] | None = None
-    """The uid and gid that the application has chosen in place of the process's. Never set on Linux."""
+    """The uid and gid to use in place of the process's, without groups. On Linux, only simulations set this."""
 
     def credentials(self) -> tuple[int, int, tuple[int, ...]]:
         """Return the uid, gid and supplementary groups of the application's calls."""

@@ -57,9 +57,9 @@ class Pool:
         self._wake: Callable[[], None] | None = None
 
     def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
-        self._in_flight += 1
-        if len(self._threads) < min(self._in_flight, self._threads_max):
+        if len(self._threads) < min(self._in_flight + 1, self._threads_max):
             self._start_thread()
+        self._in_flight += 1
         future: ReplyFuture[R] = ReplyFuture()
         self._todo.put((future, call, args))
         return future
@@ -79,8 +79,8 @@ class Pool:
         if not self._threads:
             self._wake = self._waker()
         thread = threading.Thread(target=self._work, name=f"volgraph-pool-{len(self._threads)}", daemon=True)
+        thread.start()  # first: later calls would wait forever for a thread that failed to start
         self._threads.append(thread)
-        thread.start()
 
     def _waker(self) -> Callable[[], None]:
         """Return a thread-safe function that schedules `_drain` on the current event loop."""

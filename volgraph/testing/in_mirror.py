@@ -44,7 +44,7 @@ from .positions import AS_REPLICA, IN_MIRROR, POSITIONS, REPLICAS, WITH_FOLLOWER
 from .replicators import Replicators, with_left_out
 from .restart import rebuilt
 from .runtime.loop import run
-from .runtime.network import SimNetwork, simulated
+from .runtime.network import SimNetwork, simulated, without_groups
 from .simulation.cluster import server_of
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ class Runner:
                 await running.enter_async_context(Graph(server_of(top), simulated(self.seed + session, host, network)))
             for number, top in enumerate(self.layout.clients):
                 seams = simulated(self.seed, f"session-{session}-{number}", network)
-                graph = await running.enter_async_context(Graph(top, seams))
+                graph = await running.enter_async_context(without_groups(Graph(top, seams)))
                 if not await graph.up(SECONDS_MAX):
                     raise Violation("available", f"{top.name} does not come up: {top.down_reason}")
                 volumes.append(await running.enter_async_context(Volume(graph, umask=0o022)))

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import anyio
 import pytest
 
-from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
+from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail, host
 from volgraph.testing import check_against_directory, check_conformance, check_faults
 from volgraph.testing.conformance.catalog import contracts
 from volgraph.translators import Memory
@@ -170,7 +170,7 @@ def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
 
 def test_refusing_hard_links_passes_only_if_declared() -> None:
     report = report_for(NoHardLinks)
-    assert "hard_link_shares_gfid_and_survives_unlink: OSError(95" in report
+    assert f"hard_link_shares_gfid_and_survives_unlink: OSError({errno.EOPNOTSUPP}" in report
     check_conformance(lambda child: DeclaresNoHardLinks("tested", [child]))
 
 
@@ -244,7 +244,7 @@ def test_contract_names_are_unique_and_some_are_brick_only() -> None:
 def test_invalid_factory_raises_type_error() -> None:
     with pytest.raises(TypeError, match=r"^the first argument of CopiesReads is its name"):
         check_conformance(lambda child: CopiesReads([child]))  # type: ignore[arg-type]
-    for checker in (check_conformance, check_against_directory, check_faults):
+    for checker in (check_conformance, check_faults, *([check_against_directory] if host.IS_LINUX else [])):
         with pytest.raises(TypeError, match="the factory must return a translator, not None"):
             checker(lambda child: None)  # type: ignore[operator]
     with pytest.raises(TypeError, match="'writev' is not an operation: use WRITEV"):

@@ -7,7 +7,7 @@ import anyio
 import attrs
 import pytest
 
-from volgraph.graph import Changed, Data, Entries, Translator, Written
+from volgraph.graph import Changed, Data, Entries, Translator, Written, host
 from volgraph.graph.helpers import write_in_full
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance.contents import failures
@@ -28,7 +28,7 @@ def swallowing(name, code, reply):
     return type("Swallows", (Translator,), {name: fop})
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=host.errorcode.get)
 @pytest.mark.parametrize(
     ("fop", "reply", "expected"),
     [

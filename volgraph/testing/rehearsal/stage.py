@@ -26,6 +26,7 @@ from volgraph.volume import Volume
 
 from .._common import innermost_error, quiet
 from ..runtime.loop import run
+from ..runtime.network import without_groups
 from ..simulation.consistency import Story
 from ..simulation.scene import LAST, Done, Line, Violation, wrong
 from ..simulation.stage import CONNECT_SECONDS, GIVE_UP_SECONDS, Files, Played, Stage, StoreClient, seeded
@@ -123,7 +124,7 @@ class SpecStage(Stage):
 
     def _link_spec(self, host: str) -> Graph:
         types: dict[str, type[Translator]] = {**self.deployment.types, MEMORY: LocalBrick}
-        graph = link(self.deployment.spec, types, seams=self.client_seams(host), serve=False)
+        graph = without_groups(link(self.deployment.spec, types, seams=self.client_seams(host), serve=False))
         for brick in graph.find(LocalBrick):
             disk = self.hosts[self.deployment.disks[brick.name]]
             brick.store, brick.is_missing = disk.store, disk.name in self._offline

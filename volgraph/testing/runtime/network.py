@@ -33,7 +33,7 @@ from typing import Final, TypeVar
 import anyio
 import attrs
 
-from volgraph.graph import Buffer, ReadyReply, ReplyFuture, Seams, fail
+from volgraph.graph import Buffer, Graph, ReadyReply, ReplyFuture, Seams, fail
 from volgraph.graph.host import getegid, geteuid
 from volgraph.graph.net.base import SEND_HIGH_WATER, SEND_LOW_WATER, Connection, Listener, Peer, Receiver
 from volgraph.graph.net.sockopts import is_path
@@ -470,3 +470,9 @@ def simulated(seed: int, host: str = "host", network: SimNetwork | None = None, 
         blocking=Inline(),
         network=(network or SimNetwork(seed)).at(host),
     )
+
+
+def without_groups(client: Graph) -> Graph:
+    """Keep the real user's groups out of a client's requests. Their number changes each size, and so the history."""
+    client.options.user = geteuid(), getegid()
+    return client

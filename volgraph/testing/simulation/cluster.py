@@ -43,7 +43,7 @@ from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, Memo
 from volgraph.translators.storage.memory import Fault as Failing
 
 from ..runtime.loop import call_later, now
-from ..runtime.network import PATIENCE_SECONDS, SimClock, SimNetwork, simulated
+from ..runtime.network import PATIENCE_SECONDS, SimClock, SimNetwork, simulated, without_groups
 from ..runtime.transcript import note
 from .filesystem import StoredCopy
 from .history import BrickState
@@ -411,7 +411,7 @@ class Cluster:
         return link
 
     def graph(self, host: str, top: Translator) -> Graph:
-        return Graph(top, self.client_seams(host))
+        return without_groups(Graph(top, self.client_seams(host)))
 
     def client_seams(self, host: str) -> Seams:
         """Return the seams of a new client process."""

@@ -610,7 +610,8 @@ def _workload(steps: Iterable[TimedStep]) -> list[list[Step]]:
 
 def code(history: History) -> str:
     """Return the plan as Python code. It uses names from this package's `simulate`, `workload` and `tree` modules."""
-    lines = ["simulate(", f"    {tree_code(history.tree)},", "    ["]
+    lines = ["import errno"] if any(fault.code for fault in history.faults) else []
+    lines += ["simulate(", f"    {tree_code(history.tree)},", "    ["]
     for steps in history.workload:
         lines += ["        [", *(f"            {_step_code(step)}," for step in steps), "        ],"]
     lines += ["    ],", "    [", *(f"        {_fault_code(fault)}," for fault in history.faults), "    ],"]
@@ -651,4 +652,9 @@ def _fault_code(fault: Fault) -> str:
 def _keyword_code(what: Step | Fault) -> list[str]:
     """Format the fields after the first three as keyword arguments, omitting those that have their default value."""
     fields = [(field, getattr(what, field.name)) for field in attrs.fields(type(what))[3:]]
-    return [f"{field.name}={value!r}" for field, value in fields if value != field.default]
+    return [f"{field.name}={_value_code(field.name, value)}" for field, value in fields if value != field.default]
+
+
+def _value_code(name: str, value: Any) -> str:
+    """An errno is written by its name, because its number differs between systems."""
+    return f"errno.{errorcode[value]}" if name == "code" and value in errorcode else repr(value)
