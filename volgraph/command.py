@@ -42,6 +42,10 @@ def _run(argv: Sequence[str] | None) -> int:
         startup.pause()
     open_streams()
     words = list(sys.argv[1:] if argv is None else argv)
+    if startup.IS_WINDOWS and any("<U+" in word for word in words):
+        from volgraph.graph.status.text import windows_unescaped
+
+        words = [*map(windows_unescaped, words)]
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
     try:

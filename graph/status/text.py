@@ -7,6 +7,7 @@ code reads the result. The input may come from a peer, so commands are quoted an
 from __future__ import annotations
 
 import math
+import re
 import shlex
 import string
 from collections.abc import Iterable, Iterator, Sequence
@@ -88,10 +89,12 @@ class SpecWords:
         """
         return self.line(["volgraph", command, *words, f"{SPEC}:{path}" if path else SPEC, *filter(None, [after])])
 
-    def line(self, argv: Sequence[str]) -> str:
-        """Return the command of a remedy, quoted for a shell."""
+    def line(self, argv: Sequence[str], on_server: bool = False) -> str:
+        """Return the command of a remedy, quoted for this host's shell, or for that of a Linux server."""
         words = self.expand(argv)
-        return " ".join(quoted(word) if "'" in word or not word.isprintable() else shlex.quote(word) for word in words)
+        if host.IS_WINDOWS and not on_server:
+            return " ".join(map(windows_quoted, words))
+        return " ".join(sh_quoted(w) if "'" in w or not w.isprintable() else shlex.quote(w) for w in words)
 
     def expand(self, argv: Sequence[str]) -> tuple[str, ...]:
         """Replace the placeholder in a command with the spec, and insert the options after the subcommand."""
@@ -129,7 +132,35 @@ def _is_spec(word: str) -> bool:
 
 
 def quoted(name: str) -> str:
-    """Quote a name for a shell if needed, using `$'\\n'` escapes for unprintable characters."""
+    """Quote a name for this host's shell if needed."""
+    return windows_quoted(name) if host.IS_WINDOWS else sh_quoted(name)
+
+
+def windows_quoted(name: str) -> str:
+    """Quote a name for both cmd and PowerShell if needed.
+
+    The two have only double quotes in common, and no escape. So a character that either interprets in double quotes is
+    written as `<U+0025>`, which the command line reads back with `windows_unescaped`.
+    """
+    is_plain = name and all(char.isalnum() or char in "+-./:\\_" for char in name)
+    return name if is_plain else f'"{_windows_escaped(name)}"'
+
+
+def _windows_escaped(name: str) -> str:
+    active = {found.start() for found in re.finditer(r'[%!$`"\u201c-\u201e]|<(?=U\+)|\\\Z', name)}
+    return "".join(
+        f"<U+{ord(char):04X}>" if index in active or not char.isprintable() else char for index, char in enumerate(name)
+    )
+
+
+def windows_unescaped(word: str) -> str:
+    """Undo the escapes of `windows_quoted`. A word that it cannot have written, as with an escaped slash, is kept."""
+    name = re.sub(r"<U\+(?!0000)((?:10|[1-9A-F])?[0-9A-F]{4})>", lambda found: chr(int(found[1], 16)), word)
+    return name if _windows_escaped(name) == word else word
+
+
+def sh_quoted(name: str) -> str:
+    """Quote a name for a POSIX shell if needed, using `$'\\n'` escapes for unprintable characters."""
     if name and all(char in _PLAIN or (char >= "\x80" and char.isprintable()) for char in name):
         return name
     if "'" in name and name.isprintable() and not set(name) & set('"$\\`!'):
@@ -159,7 +190,7 @@ def advice(remedy: Remedy, spec: SpecWords = UNNAMED) -> str:
     """Word a remedy: `if it is new, run: volgraph accept mirror.vol b`."""
     parts = [spec.fill(remedy.purpose)]
     if remedy.argv:
-        parts.append(f"run{f' on {remedy.host}' if remedy.host else ''}: {spec.line(remedy.argv)}")
+        parts.append(f"run{f' on {remedy.host}' if remedy.host else ''}: {spec.line(remedy.argv, bool(remedy.host))}")
     return printable(", ".join(filter(None, parts)))
 
 

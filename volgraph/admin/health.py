@@ -220,7 +220,8 @@ def judge(tree: NodeStatus, spec: SpecWords) -> Health:
     commands = dict[tuple[str, str], NextCommand]()
     for remedy in remedies_in(findings):
         if remedy.argv:
-            line, purpose = spec.line(remedy.argv), f"on {remedy.host}: " * bool(remedy.host) + remedy.purpose
+            line = spec.line(remedy.argv, bool(remedy.host))
+            purpose = f"on {remedy.host}: " * bool(remedy.host) + remedy.purpose
             commands.setdefault((line, remedy.host), NextCommand(line, purpose, remedy.host))
     sentence = _PREFIXES[verdict] + facts if facts else verdict
     return Health(verdict, sentence, with_spec(tree, spec), tuple(commands.values()), tuple(findings))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import posixpath
 import stat as mode_bits
 import sys
 from collections.abc import Awaitable, Callable
@@ -289,4 +290,5 @@ async def is_directory(volume: Volume, where: VolumePath) -> bool:
 
 
 def last_name(source: VolumePath | str) -> str:
-    return os.path.basename(os.fspath(source).rstrip("/"))
+    syntax = posixpath if isinstance(source, VolumePath) else os.path
+    return str(syntax.basename(os.fspath(source).rstrip("/" + syntax.sep)))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import posixpath
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
@@ -137,7 +138,7 @@ def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChang
     """Yield lines for entries that a heal removed from a replica or restored from it: `removed  /x.jpg  on b`."""
     more = DirectoryCounts(title)
     found = sorted(
-        (os.path.join(_path(item), host.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names
+        (posixpath.join(_path(item), host.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names
     )
     for number, (path, about) in enumerate(found):
         if number < limit:
@@ -203,7 +204,7 @@ class ConflictAt:
     @property
     def kind(self) -> tuple[str, str]:
         """The grouping key: directory and reason."""
-        return os.path.dirname(self.path), self.conflict.reason
+        return posixpath.dirname(self.path), self.conflict.reason
 
 
 MANY = 5
@@ -215,7 +216,7 @@ def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
     seen = set[str]()
     for item in items:
         for each in item.conflicts or (Conflict(item.reason),):
-            path = os.path.join(_path(item), host.fsdecode(each.name)) if each.name else _path(item)
+            path = posixpath.join(_path(item), host.fsdecode(each.name)) if each.name else _path(item)
             if path not in seen:
                 seen.add(path)
                 yield ConflictAt(path, each)
@@ -273,7 +274,7 @@ def _read_command(at: ConflictAt, replica: str) -> tuple[str, ...]:
 def _file_set_hints(at: ConflictAt, spec: SpecWords) -> Iterator[str]:
     """Yield the command that copies all files of each version. In one directory, two versions would mix."""
     for replica, names in at.conflict.files.items():
-        paths = [f"{SPEC}:{os.path.join(os.path.dirname(at.path), host.fsdecode(name))}" for name in names]
+        paths = [f"{SPEC}:{posixpath.join(posixpath.dirname(at.path), host.fsdecode(name))}" for name in names]
         command = ("volgraph", "cp", "--copy", replica, *paths, "EMPTY_DIRECTORY/")
         yield f"    {hint(Remedy(f'to read the version of {replica} first', command), spec)}"
 

@@ -18,10 +18,10 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import posixpath
 import stat
 import subprocess
 import sys
-from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from itertools import chain
@@ -31,12 +31,10 @@ import anyio
 import attrs
 
 from volgraph.graph import (
-    NULL_GFID,
     ROOT_GFID,
     ROOT_LOC,
     Call,
     Graph,
-    Iatt,
     NewAttributes,
     Translator,
     children_first,
@@ -55,13 +53,9 @@ from volgraph.graph.admin import (
 from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
-from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
-from volgraph.graph.status.text import hints, human, lines
-from volgraph.translators.cluster.access import ACL_KEYS, Access
-from volgraph.translators.cluster.merge import prepare_merge, require_mergeable, restricted_mode
-from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
+from volgraph.graph.status.text import hints, lines, sh_quoted
+from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
 from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
@@ -69,6 +63,7 @@ from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin import without_self_heal
 from ..admin.bricks import owner_problems, query_bricks
+from ..fuse import require_fuse
 from ..fuse.mountpoint import usable
 from ..opening import graph_of, started, volume_on
 from ..text import quoted
@@ -91,7 +86,27 @@ from .deploy.plan import existing_specs, make_plan
 from .heal import SHOWN, progress_shown
 from .heal_output import found_lines, is_left, lines_of, obstacles
 from .init_import import ALL_XATTRS, Import, labels_in, read_bricks, with_namespace
-from .init_specs import STRICT_MEMBERS_MIN, Member, SpecFile, Specs, operand, parse_member, with_names, with_ports
+from .init_local import (
+    EDIT_SPEC,
+    bytes_by_holders,
+    check_directory,
+    check_file_systems,
+    check_permissions,
+    copy_owner_and_acls,
+    has_files,
+    no_space,
+)
+from .init_specs import (
+    STRICT_MEMBERS_MIN,
+    Member,
+    SpecFile,
+    Specs,
+    operand,
+    parse_member,
+    require_local_bricks,
+    with_names,
+    with_ports,
+)
 
 ABOUT = (
     "The volume is a mirror by default: the files of one member are copied to the others. A missing directory is"
@@ -104,7 +119,6 @@ CONSIDER_STRICT = Remedy(
     "with --strict, servers may fail or restart in turn without waiting for a heal; to get that now, add"
     f" `option strict-writes on` to the mirror in {SPEC}"
 )
-ENTRIES_PER_UPDATE = 100
 
 
 def register(commands: Any) -> None:
@@ -168,6 +182,8 @@ def register(commands: Any) -> None:
 def init(args: argparse.Namespace) -> int:
     if args.deploy is not None:
         return _deploy(args)
+    if args.mount is not None:
+        require_fuse()
     if args.resume:
         if _has_layout(args):
             raise UsageError("init --resume takes the members and the layout from the spec", "give only SPEC")
@@ -267,9 +283,6 @@ def _new_deployment(args: argparse.Namespace) -> Specs:
 
 # --- step 1: planning and checking ------------------------------------------------------------------------------------
 
-EDIT_SPEC = Remedy("to add a member to that volume, edit its spec")
-COMPRESSING = ("bcachefs", "btrfs", "zfs")
-"""The file systems on which files may need less space than on their source."""
 CLUSTER_XATTRS = ("trusted.afr.", "trusted.volgraph.disk")
 """The prefixes of the xattrs that a mirror or a pool stores on the root of each member, from its first use on."""
 
@@ -297,7 +310,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     _check_nesting([*members, *must_be_empty, *targets], args.spec, args.mount)
     if imported is not None:
         _check_import(args, specs, imported)
-        members, targets = [], [each for each in targets if not (imported.has_offsite and _has_files(each.directory))]
+        members, targets = [], [each for each in targets if not (imported.has_offsite and has_files(each.directory))]
     must_be_empty += targets
     _check_members(args, specs, members, must_be_empty)
     return specs, [*members, *must_be_empty], imported
@@ -317,21 +330,21 @@ def _check_members(args: argparse.Namespace, specs: Specs, members: list[Member]
     for file in specs.servers:
         _check_new_file(file.path)
     for member in (each for each in everything if each.is_here):
-        _check_directory(member, os.path.dirname(os.path.realpath(args.spec)))
+        check_directory(member, os.path.dirname(os.path.realpath(args.spec)))
     for member in must_be_empty:
-        if member.is_here and _has_files(member.directory):
+        if member.is_here and has_files(member.directory):
             raise refusal(errno.ENOTEMPTY, f"{member} is not empty", Remedy("move its files away"))
     replicas = [member.directory for member in members if member.is_here and not args.pool]
     if not args.merge:
-        _refuse_merge([*filter(_has_files, replicas)], Remedy("to combine them, add --merge"))
+        _refuse_merge([*filter(has_files, replicas)], Remedy("to combine them, add --merge"))
 
     for file in specs.servers:
         _check_bricks(_link(file), [member for member in everything if member.is_here])
     graph = _link(specs.main)
     _check_bricks(graph, everything)
     _check_mount_point(args.mount, graph)
-    _check_permissions([*filter(_has_files, replicas)])
-    _check_file_systems(replicas)
+    check_permissions([*filter(has_files, replicas)])
+    check_file_systems(replicas)
 
 
 async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequence[Member]) -> Import | None:
@@ -343,7 +356,7 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
     imported = Import(specs, await with_namespace(bricks, specs, args.wait), others, args.merge)
     fact = f"{bricks[0].member} is a brick of another volume"
     _require_same_layout(args, imported, fact)
-    if imported.others or any(each.is_here and _has_files(each.directory) for each in others):
+    if imported.others or any(each.is_here and has_files(each.directory) for each in others):
         names = ", ".join(map(str, others))
         rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
         raise refusal(errno.EEXIST, f"{fact}, which does not include {names}", rewrite, EDIT_SPEC)
@@ -431,7 +444,8 @@ def _check_new_file(path: str) -> None:
             Remedy("to continue an unfinished init", ("volgraph", "init", "--resume", operand(path))),
         )
     if not os.path.isdir(parent := os.path.dirname(path) or "."):
-        raise refusal(errno.ENOENT, f"{parent} is not a directory", Remedy("", ("mkdir", "-p", operand(parent))))
+        create = Remedy("create it") if host.IS_WINDOWS else Remedy("", ("mkdir", "-p", operand(parent)))
+        raise refusal(errno.ENOENT, f"{parent} is not a directory", create)
 
 
 def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> None:
@@ -442,165 +456,13 @@ def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> N
     for index, one in enumerate(members):
         for other in (each for each in members[:index] if each.host == one.host):
             inner, outer = sorted((one, other), key=lambda each: len(each.directory), reverse=True)
-            if os.path.commonpath([inner.directory, outer.directory]) == outer.directory:
+            if posixpath.commonpath([inner.directory, outer.directory]) == outer.directory:
                 found.append(
                     Overlap(f"member {inner}", "is" if inner.directory == outer.directory else "", f"member {outer}")
                 )
     for inner_name, relation, outer_name in found:
         fact = f"{inner_name} is {'the same directory as' if relation == 'is' else 'inside'} {outer_name}"
         raise refusal(errno.EINVAL, fact, Remedy("keep the members, the spec and the mount point outside each other"))
-
-
-def _check_directory(member: Member, beside: str) -> None:
-    """Raise an error unless a directory of this machine can become a new brick. The spec is in `beside`."""
-    directory, parent = os.path.realpath(member.directory), os.path.dirname(os.path.realpath(member.directory))
-    if point := missing_by_fstab(Disk(), directory):
-        raise refusal(errno.ENODEV, f"{point} is not mounted", Remedy("", ("mount", point)))
-    exists = os.path.lexists(directory)
-    if exists and not os.path.isdir(directory):
-        raise OSError(errno.ENOTDIR, host.strerror(errno.ENOTDIR), directory)
-    if not exists and parent != beside and not may_create(Disk(), directory):
-        create = Remedy("if its disk is mounted", ("mkdir", "-p", directory))
-        raise refusal(errno.ENOENT, f"{directory} does not exist, and its disk may not be mounted", create)
-    if not os.access(place := directory if exists else parent, os.R_OK | os.W_OK | os.X_OK):
-        raise refusal(errno.EACCES, f"{place} is not writable")
-    errors = list[OSError]()
-    if brick := next(_bricks_around(directory, errors.append), ""):
-        relation = "is" if brick == directory else "contains" if len(brick) > len(directory) else "is inside"
-        fact = f"{directory} {relation} a brick of another volume"
-        if brick == directory:
-            rewrite = Remedy("if that is a pool whose spec is lost, add --pool")
-        else:
-            fact, rewrite = f"{fact}, {brick}", Remedy(f"to rewrite its lost spec, name {brick} itself")
-        raise refusal(
-            errno.EEXIST,
-            fact,
-            rewrite,
-            EDIT_SPEC,
-            Remedy(f"to use its files in a new volume, copy them to a new directory, without {STATE_DIRECTORY}"),
-        )
-    for error in errors:
-        is_skipped = error.filename == os.path.join(directory, "lost+found")
-        if isinstance(error, PermissionError) and not is_skipped:
-            remedy = Remedy(f"make it readable, or use a subdirectory of {directory} as the member")
-            raise refusal(errno.EACCES, f"{error.filename} is not readable", remedy)
-
-
-def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Iterator[str]:
-    """Yield the bricks at, above and below a directory."""
-    above = directory
-    while True:
-        if os.path.lexists(os.path.join(above, STATE_DIRECTORY)):
-            yield above
-        if above == "/":
-            break
-        above = os.path.dirname(above)
-    entries = _walk(directory, "checking", on_error)
-    yield from (os.path.dirname(each.path) for each in entries if each.name == STATE_DIRECTORY and each.is_dir())
-
-
-def _walk(
-    top: str, verb: str, on_error: Callable[[OSError], object] = lambda error: None
-) -> Iterator[os.DirEntry[str]]:
-    """Yield the entries below a directory, and show their count. A brick's state directory is not entered."""
-    todo, count = [top], 0
-    with at_work(f"{verb} {top}") as set_text:
-        while todo:
-            try:
-                with os.scandir(todo.pop()) as entries:
-                    for entry in entries:
-                        count += 1
-                        if count % ENTRIES_PER_UPDATE == 0:
-                            set_text(f"{count:,} entries")
-                        yield entry
-                        if entry.is_dir(follow_symlinks=False) and entry.name != STATE_DIRECTORY:
-                            todo.append(entry.path)
-            except OSError as error:
-                on_error(error)
-
-
-def _bytes_by_holders(
-    directories: Sequence[str], checkpoint: Callable[[], None] = lambda: None
-) -> Counter[frozenset[str]]:
-    """Return the size of the files of all directories, by the set of directories that already have their paths.
-
-    Holes, further hard links and other file systems do not count, since a heal copies none of them.
-    """
-    filled, sizes = [*filter(_has_files, directories)], Counter[frozenset[str]]()
-    for top in filled:
-        device, linked_inodes = os.stat(top).st_dev, set[int]()
-        for entry in _walk(top, "measuring"):
-            checkpoint()
-            st, path = entry.stat(follow_symlinks=False), entry.path.removeprefix(top)
-            if not stat.S_ISREG(st.st_mode) or st.st_dev != device or st.st_ino in linked_inodes:
-                continue
-            if st.st_nlink > 1:
-                linked_inodes.add(st.st_ino)
-            holders = [each for each in filled if each == top or os.path.lexists(each + path)]
-            if holders[0] == top:
-                sizes[frozenset(holders)] += min(st.st_size, st.st_blocks * 512)
-    return sizes
-
-
-def _check_permissions(filled: Sequence[str]) -> None:
-    """Raise EPERM if merging the directories would widen access. Once a spec exists, any use of it merges them."""
-    todo = [("/", filled)] if len(filled) > 1 else []
-    with at_work("comparing permissions") as set_text:
-        while todo:
-            path, tops = todo.pop()
-            set_text(path)
-            found = {top: Access.from_iatt(Iatt(NULL_GFID, os.stat(top + path)), _acls_of(top + path)) for top in tops}
-            require_mergeable(path, found)
-            holders = defaultdict[str, list[str]](list)
-            for top in tops:
-                for entry in list(os.scandir(top + path)):
-                    is_skipped = path == "/" and host.fsencode(entry.name) in NO_FILES
-                    if entry.is_dir(follow_symlinks=False) and not is_skipped and not os.path.ismount(entry):
-                        holders[os.path.join(path, entry.name)].append(top)
-            todo += [(below, each) for below, each in holders.items() if len(each) > 1]
-
-
-def _acls_of(path: str) -> dict[str, bytes]:
-    acls = {}
-    for key in ACL_KEYS:
-        try:
-            acls[key] = os.getxattr(path, key)
-        except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
-                raise
-    return acls
-
-
-def _check_file_systems(replicas: Sequence[str]) -> None:
-    """Raise ENOSPC if a file system cannot hold what its replicas lack. Warn of replicas that share one."""
-    existing = {each: each if os.path.isdir(each) else os.path.dirname(each) for each in replicas}
-    devices = {each: os.stat(place).st_dev for each, place in existing.items()}
-    sizes = _bytes_by_holders(replicas if len(replicas) > 1 else ())
-    for device in dict.fromkeys(devices.values()):
-        sharing = [each for each in replicas if devices[each] == device]
-        needed = sum(size * len(set(sharing) - holders) for holders, size in sizes.items())
-        names, place = ", ".join(sharing), existing[sharing[0]]
-        space = os.statvfs(place)
-        free = (space.f_bavail if host.geteuid() else space.f_bfree) * space.f_frsize
-        if space.f_blocks and needed > free:
-            error = _no_space(names, needed, free)
-            if (
-                types_by_mount_point(Disk().mounts()).get(host.fsencode(mount_point_of(Disk(), place)))
-                not in COMPRESSING
-            ):
-                raise error
-            report(f"warning: unless the files compress, there is {error.strerror}")
-        if len(sharing) > 1:
-            report(f"warning: {names} share a file system, so they can fail together")
-
-
-def _no_space(name: str, needed: int, free: int) -> OSError:
-    fact = f"not enough space for {name}: {human(needed)} needed, {human(free)} free"
-    return refusal(errno.ENOSPC, fact, Remedy("free some space, or use a larger disk"))
-
-
-def _has_files(directory: str) -> bool:
-    return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(host.fsencode(directory)))
 
 
 def _refuse_merge(filled: Sequence[str], *remedies: Remedy) -> None:
@@ -655,7 +517,7 @@ def _create(specs: Specs, directories: Sequence[str]) -> None:
                 undo.callback(os.rmdir, directory)
                 if model and not is_namespace:
                     if specs.namespace.directory in directories:  # a pool grants only what all its disks grant
-                        _copy_owner_and_acls(model, directory)
+                        copy_owner_and_acls(model, directory)
                     os.chmod(directory, stat.S_IMODE(os.stat(model).st_mode) | 0o700)
         for file in files:
             fd = os.open(file.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if file.has_password else 0o666)
@@ -669,25 +531,11 @@ def _create(specs: Specs, directories: Sequence[str]) -> None:
         print(printable(f"wrote {file.path}"), flush=True)
 
 
-def _copy_owner_and_acls(source: str, target: str) -> None:
-    """Copy as much as this user may, and as the two file systems support."""
-    st = os.stat(source)
-    with suppress(PermissionError):
-        os.chown(target, -1, st.st_gid)
-        os.chown(target, st.st_uid, -1)
-    for key, value in _acls_of(source).items():
-        try:
-            os.setxattr(target, key, value)
-        except OSError as error:
-            if error.errno != errno.EOPNOTSUPP:
-                raise
-
-
 def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
     """Yield the instructions that start the servers and finish the volume. Commands are indented."""
 
-    def command(*argv: Sequence[str]) -> str:
-        return "    " + " && ".join(" ".join(map(quoted, words)) for words in argv)
+    def command(*argv: Sequence[str], quote: Callable[[str], str] = quoted) -> str:
+        return "    " + " && ".join(" ".join(map(quote, words)) for words in argv)
 
     for file in specs.servers:
         member, path = file.served, operand(file.path)
@@ -699,7 +547,7 @@ def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
         merge = ["--merge"] if args.merge else []
         fill = [("volgraph", "init", "--resume", *merge, path)] if file.has_mirror else []
         yield f"\nRun this {'here' if member.is_here else f'on {member.host}'}, and leave it running:"
-        yield command(("mkdir", "-p", member.directory), *fill, ("volgraph", "serve", path))
+        yield command(("mkdir", "-p", member.directory), *fill, ("volgraph", "serve", path), quote=sh_quoted)
     yield "\nWhen the servers are running, finish here:"
     yield command(_resume(args, "").argv)
     if not args.pool and not args.merge:
@@ -730,6 +578,8 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
     if cluster is None:
         raise UsageError(f"{args.spec} has no mirror or pool")
     nodes = children_first(cluster)
+    for node in find_all(nodes, LocalDisk):
+        require_local_bricks(f"the local member {node.name}")
     roots = {node.name: await _root_of(args, node.name, bricks_of(graph)) for node in nodes if not node.below}
     _refuse_other_volumes(args, nodes, roots)
     is_new = not any(root.in_use for root in roots.values())
@@ -795,7 +645,7 @@ def _with_top(args: argparse.Namespace, name: str) -> argparse.Namespace:
 async def _root_of(args: argparse.Namespace, name: str, directories: Mapping[str, str]) -> Root:
     """Read the root of one member. A directory that is no brick yet does not become one."""
     if name in directories and not os.path.lexists(os.path.join(directories[name], STATE_DIRECTORY)):
-        return Root(_has_files(directories[name]), False)
+        return Root(has_files(directories[name]), False)
     async with started(await linked(_with_top(args, name), args.spec), args.wait, brief=True) as graph:
         names = {entry.name for entry in await entries_of(graph.top, Call(), ROOT_GFID)}
         xattrs = (await graph.top.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
@@ -815,11 +665,11 @@ async def _prepare_replicas(
         empty = [name for name in names if name not in filled]
         remote = [name for name in empty if name not in directories]
         sources = [directories[name] for name in filled if remote and name in directories]
-        needed = (await anyio.to_thread.run_sync(_bytes_by_holders, sources, anyio.from_thread.check_cancelled)).total()
+        needed = (await anyio.to_thread.run_sync(bytes_by_holders, sources, anyio.from_thread.check_cancelled)).total()
         for name in remote:
             space = await nodes[name].statfs(Call(), ROOT_LOC)
             if space.blocks and needed > space.bfree * space.frsize:
-                raise _no_space(name, needed, space.bfree * space.frsize)
+                raise no_space(name, needed, space.bfree * space.frsize)
         with at_work(f"{args.spec}: comparing permissions") as set_text:
             await prepare_merge([nodes[name] for name in filled], Call(pid=-1), progress=set_text)
         modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import posixpath
 import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.host import IS_LINUX, require_linux
 from volgraph.volspec import parse
 from volgraph.volspec.printer import quote
 from volgraph.volspec.reading import YAML_SUFFIXES
@@ -48,31 +50,47 @@ class Member:
             return None
 
     @property
+    def is_loopback(self) -> bool:
+        return self.ip is not None and self.ip.is_loopback
+
+    @property
     def is_here(self) -> bool:
-        """Whether the directory is on this machine, possibly behind a server on a loopback address."""
-        return not self.host or (self.ip is not None and self.ip.is_loopback)
+        """Whether the directory is on this machine, possibly behind a server on a loopback address.
+
+        On another system than Linux, such a server is in WSL, in a virtual machine or behind a tunnel.
+        """
+        return not self.host or (IS_LINUX and self.is_loopback)
 
     @property
     def bind_address(self) -> str:
         """Any address, unless the host is loopback: the address that clients use may be that of a router."""
-        return str(self.ip) if self.is_here else "::" if ":" in self.host else "0.0.0.0"
+        return str(self.ip) if self.is_loopback else "::" if ":" in self.host else "0.0.0.0"
 
 
 def parse_member(text: str) -> Member:
     """Parse `DIR` or `HOST[:PORT]:/DIR`. As with scp, a colon before the first slash means a host."""
-    if text and ":" not in text.partition("/")[0]:
+    if text and not _names_host(text):
+        require_local_bricks(f"the local member {text}")
         return Member(os.path.realpath(text))
     found = REMOTE.fullmatch(text)
     if found is None or not 0 < int(found[2] or PORT) < 65536:
         raise UsageError(
             f"'{text}' is not a member", "write DIR or HOST[:PORT]:/DIR; begin a DIR that contains a colon with ./"
         )
-    return Member(os.path.normpath(found[3]), found[1].lower(), int(found[2] or 0))
+    return Member(posixpath.normpath(found[3]), found[1].lower(), int(found[2] or 0))
+
+
+def require_local_bricks(subject: str) -> None:
+    require_linux(subject, "use a mirror of Linux servers, each written as HOST:/DIR")
+
+
+def _names_host(text: str) -> bool:
+    return ":" in text.partition("/")[0] and not os.path.splitdrive(text)[0]
 
 
 def operand(path: str) -> str:
     """Spell a path so that a command cannot take it for an option, nor scp for a host."""
-    return f"./{path}" if path.startswith("-") or ":" in path.partition("/")[0] else path
+    return f"./{path}" if path.startswith("-") or _names_host(path) else path
 
 
 def with_names(members: Sequence[Member]) -> list[Member]:
@@ -187,6 +205,7 @@ class Specs:
         return self._top_mirror([self.attach(self.main, member) for member in members])
 
     def pool(self, members: Sequence[Member]) -> str:
+        require_local_bricks("the local namespace of a pool")
         disks = [self.attach(self.main, member, IDLE) for member in members]
         comment = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
         namespace = self.brick(self.main, self.namespace, IDLE, comment)
@@ -212,7 +231,8 @@ class Specs:
     def _pair(self, name: str, members: Sequence[Member]) -> str:
         """Add an inner mirror. It runs on the server of its first member if that can reach the others."""
         first, *others = members
-        is_served = all(each.host for each in members) and (first.is_here or not any(each.is_here for each in others))
+        reaches_others = first.is_loopback or not any(each.is_loopback for each in others)
+        is_served = all(each.host for each in members) and reaches_others
         file = self.server_file(first) if is_served else self.main
         replicas = [self.brick(file, first, {}) if is_served else self.attach(file, first)]
         replicas += [self.attach(file, member) for member in others]

@@ -205,7 +205,7 @@ def _file(cls: type[Translator]) -> str:
 def main(directory: str) -> None:
     Path(directory).mkdir(parents=True, exist_ok=True)
     for name, text in pages().items():
-        (Path(directory) / name).write_text(text)
+        (Path(directory) / name).write_bytes(text.encode())
 
 
 if __name__ == "__main__":

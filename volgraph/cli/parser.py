@@ -11,6 +11,7 @@ from itertools import pairwise, takewhile
 from typing import Any, NoReturn
 
 from . import GROUPS
+from .startup import IS_WINDOWS
 
 NEGATIVE = re.compile(r"-\.?\d")
 RELEASED_ABBREVIATIONS = {
@@ -43,8 +44,8 @@ class OneLineParser(argparse.ArgumentParser):
         if any(option.startswith(name) if dashes else option == name[:2] for option in self.options):
             return
         if os.path.lexists(word):
-            self.error(f"unknown option {shlex.quote(word)}: if you mean the file, write {shlex.quote(f'./{word}')}")
-        self.error(f"unknown option {shlex.quote(name)}{close_to(name, self.options)}")
+            self.error(f"unknown option {_quoted(word)}: if you mean the file, write {_quoted(f'./{word}')}")
+        self.error(f"unknown option {_quoted(name)}{close_to(name, self.options)}")
 
 
 class MainParser(OneLineParser):
@@ -84,7 +85,7 @@ class CommandParser(OneLineParser):
             if is_optional_text and len(others) == 1 and others != ["--"] and getattr(found, action.dest) is None:
                 setattr(found, action.dest, others.pop())
         if others:
-            self.error(f"too many arguments: {shlex.join(others)}")
+            self.error(f"too many arguments: {' '.join(map(_quoted, others))}")
         return found, others
 
     def _get_option_tuples(self, option_string: str) -> Any:
@@ -102,11 +103,21 @@ class CommandParser(OneLineParser):
 
     def _spec_as_value(self) -> str:
         """Explain a missing option value: `status --top photos.vol` lacks the volume's name, not the spec."""
+        from volgraph.volspec.reading import partition_spec
+
         for option, word in pairwise(self._words):
             action = self._option_string_actions.get(option)
-            if action is not None and action.nargs is None and os.path.isfile(word.partition(":/")[0]):
-                return f"{option} needs a {action.metavar}: write {option} {action.metavar} {shlex.quote(word)}"
+            if action is not None and action.nargs is None and os.path.isfile(partition_spec(word)[0]):
+                return f"{option} needs a {action.metavar}: write {option} {action.metavar} {_quoted(word)}"
         return ""
+
+
+def _quoted(word: str) -> str:
+    if not IS_WINDOWS:
+        return shlex.quote(word)
+    from volgraph.graph.status.text import windows_quoted
+
+    return windows_quoted(word)
 
 
 def close_to(word: str, known: Collection[str]) -> str:

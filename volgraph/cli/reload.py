@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from volgraph.graph import host
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.volspec.errors import printable
@@ -87,7 +88,8 @@ def _nothing_to_reload(name: str) -> OSError:
     if not name.startswith(SCHEME) and not os.path.exists(name):
         return OSError(errno.ENOENT, not_found(name), name)
     later = Remedy("processes that start from now on use it as it is")
-    return refusal(errno.ESRCH, f"{name}: no mount, keeper or server runs this spec", later)
+    processes = "mount, keeper or server" if host.IS_LINUX else "keeper or server of this user"
+    return refusal(errno.ESRCH, f"{name}: no {processes} runs this spec", later)
 
 
 # --- long-running commands --------------------------------------------------------------------------------------------
@@ -95,19 +97,12 @@ def _nothing_to_reload(name: str) -> OSError:
 
 def run_service(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
     """Like `run`, for a command that uses `accepting_reloads`. SIGHUP stops it only if it has a terminal."""
-    _raise_descriptor_limit()
+    from ..daemon.reloads import raise_descriptor_limit
+
+    if not hasattr(signal, "SIGHUP"):  # Windows, which does not limit sockets either
+        return run(work, *args)
+    raise_descriptor_limit()
     return run(_until_hangup, work, *args)
-
-
-def _raise_descriptor_limit() -> None:
-    """Raise the soft limit to the hard one. Shells and systemd keep it at 1,024 for programs that use select(2)."""
-    import resource  # not on every platform
-
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError) as error:
-        log.warning("cannot raise the limit on open files to %d: %s", hard, error)
 
 
 async def _until_hangup(work: Callable[..., Awaitable[Any]], *args: object) -> Any:

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 import anyio
 
+from volgraph.graph import host
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.text import hint, refusal
 from volgraph.graph.status.tree import with_served
@@ -112,6 +113,7 @@ async def _list_mounts(args: argparse.Namespace) -> int:
     from ..fuse.mountpoint import TYPE, mount_points
     from ..fuse.status import ask
 
+    host.require_linux("listing mounts", "run: volgraph status SPEC")
     if args.watch:
         raise UsageError("status --watch needs a spec or a mount point")
     check = args.check or args.strict
@@ -157,6 +159,7 @@ async def _health(args: argparse.Namespace, may_retry: bool = True) -> Health:
 
         return await ask(args.spec)
     if os.path.isdir(args.spec):
+        host.require_linux(f"{args.spec} is a directory, and a mount", "name the volume's spec")
         mount = Remedy("to mount a volume here", ("volgraph", "mount", "SPEC", args.spec))
         raise refusal(errno.EINVAL, f"{args.spec}: no volume is mounted here", Remedy("name the volume's spec"), mount)
     own = as_dry_run(await linked(args, args.spec))

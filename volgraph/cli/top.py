@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import anyio
 
+from volgraph.graph import host
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, moment
 from volgraph.graph.status.tree import Fields
@@ -117,7 +118,8 @@ def _nothing_to_watch(name: str) -> OSError:
         return refusal(errno.EINVAL, f"{name}: no volume is mounted here", Remedy("name a mount point or a spec"))
     if not name.startswith(SCHEME) and not os.path.exists(name):
         return OSError(errno.ENOENT, not_found(name), name)
-    return refusal(errno.ESRCH, f"{name}: no mount, keeper or server on this machine runs this spec", in_python)
+    processes = "mount, keeper or server" if host.IS_LINUX else "keeper or server of this user"
+    return refusal(errno.ESRCH, f"{name}: no {processes} on this machine runs this spec", in_python)
 
 
 # --- output -----------------------------------------------------------------------------------------------------------

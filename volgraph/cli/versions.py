@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import posixpath
 import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -130,8 +131,8 @@ async def _has_database_log(volume: Volume, paths: Sequence[str]) -> bool:
     """Return whether one of these files, which share a directory, is the log of a database or has one."""
     from volgraph.translators.common.cluster import DATABASE_LOGS, database_of
 
-    logs = {database_of(host.fsencode(os.path.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
-    return not logs.isdisjoint(map(host.fsencode, await volume.listdir(os.path.dirname(paths[0]))))
+    logs = {database_of(host.fsencode(posixpath.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
+    return not logs.isdisjoint(map(host.fsencode, await volume.listdir(posixpath.dirname(paths[0]))))
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:
@@ -141,8 +142,8 @@ async def _free_name_for(volume: Volume, directory: str) -> str:
     """
     from volgraph.translators.common.cluster import without_tag
 
-    above, kept = os.path.split(directory)
-    name, number = os.path.join(above, host.fsdecode(without_tag(host.fsencode(kept)))), 2
+    above, kept = posixpath.split(directory)
+    name, number = posixpath.join(above, host.fsdecode(without_tag(host.fsencode(kept)))), 2
     while await volume.exists(f"{name}-{number}"):
         number += 1
     return f"{name}-{number}"
@@ -165,20 +166,20 @@ async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | N
 def _file_of(version: str) -> str:
     from volgraph.translators.common.cluster import file_of
 
-    above, name = os.path.split(version)
-    return os.path.join(above, host.fsdecode(file_of(host.fsencode(name))))
+    above, name = posixpath.split(version)
+    return posixpath.join(above, host.fsdecode(file_of(host.fsencode(name))))
 
 
 async def _real_file_of(volume: Volume, version: str) -> str:
     """Return the path of a conflict copy's original, even if the copy's name was truncated."""
     from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
 
-    above, name = os.path.split(version)
+    above, name = posixpath.split(version)
     if may_be_shortened(host.fsencode(name)) and not await volume.exists(_file_of(version)):
         names = await volume.listdir(above)
         files = [each for each in names if may_be_conflict_copy_of(host.fsencode(name), host.fsencode(each))]
         if len(files) == 1:
-            return os.path.join(above, files[0])
+            return posixpath.join(above, files[0])
     return _file_of(version)
 
 
@@ -186,7 +187,7 @@ def count_conflict_copies_among(healed: Iterable[HealItem | Finding]) -> int:
     """Count the conflict copies among these objects."""
     from volgraph.translators.common.cluster import is_conflict_copy
 
-    return sum(is_conflict_copy(os.path.basename(item.path)) for item in healed if item.path is not None)
+    return sum(is_conflict_copy(posixpath.basename(item.path)) for item in healed if item.path is not None)
 
 
 async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
@@ -197,10 +198,10 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     from volgraph.translators.common.cluster import is_conflict_copy
 
     st = await volume.lstat(path)
-    if is_conflict_copy(host.fsencode(os.path.basename(path))):
+    if is_conflict_copy(host.fsencode(posixpath.basename(path))):
         return [(path, st)]
     is_directory = stat.S_ISDIR(st.st_mode)
-    found, todo = [], [path if is_directory else os.path.dirname(path)]
+    found, todo = [], [path if is_directory else posixpath.dirname(path)]
     while todo:
         with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
             async for entry in volume.scandir(todo.pop()):

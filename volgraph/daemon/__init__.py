@@ -3,6 +3,7 @@
 daemon    runs the tasks for an open graph; state changes, systemd notifications and idle shutdown
 events    structured log records, heal events and `--on-event`
 httpd     a minimal HTTP server
+loopback  the reload socket on systems other than Linux
 metrics   the Prometheus text format
 reloads   SIGHUP, and the socket through which `volgraph reload` and `top` reach a process; mounts use it too
 schedule  periodic scrubs, and heals that nothing else would trigger

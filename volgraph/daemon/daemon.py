@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, Seams, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
+from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Code, Remedy, one_line
@@ -49,7 +50,8 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
             problems = quarantines(mirror)
             quarantined[mirror] = set(problems)
             for name in sorted(problems.keys() - before):
-                host = "" if exporting_server(mirror) is None else os.uname().nodename
+                # A command for a named host is quoted for sh.
+                host = "" if IS_WINDOWS or exporting_server(mirror) is None else socket.gethostname()
                 log_quarantine(mirror.name, problems[name], spec, host)
         for mirror in mirrors:
             if not ((membership := implementation_of(mirror, Membership)) and membership.logs_outages):
@@ -109,7 +111,7 @@ class ServiceManager:
             self._send(f"STATUS={text}")
 
     def _send(self, message: str) -> None:
-        if not self._address:
+        if not self._address or not hasattr(socket, "AF_UNIX"):
             return
         address = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, best_effort(log):

@@ -3,6 +3,7 @@
 The control socket does not serve for this: a volume without local bricks has none, and an edited spec may name other
 bricks. So each process listens on an abstract socket that is named after its spec file, and is listed in
 /proc/net/unix. A request and its reply are one line of JSON each. No request carries a spec: the process reads its own.
+Other systems use `loopback` under the same names.
 
 `volgraph top` uses the same socket. It repeats the request `profile` on one connection, and gets the totals since the
 first. The profile ends with that connection, and so also if `top` is killed.
@@ -26,7 +27,7 @@ from typing import Any
 
 import anyio
 
-from volgraph.graph import Graph, State
+from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Attached, find
 from volgraph.graph.graph import Origin, exported_volume
@@ -45,13 +46,13 @@ from ..admin import admin_of
 from ..admin.health import Health, judge
 from ..text import spec_words
 from ..vfs.bricks import is_stopped, why_unresponsive
+from . import loopback
 
 log = get_logger()
 
 PREFIX = "volgraph-reload"
-NAME = re.compile(
-    rf" 00010000 0001 01 +\d+ @({PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+)$".encode(), re.MULTILINE
-)
+NAME_PATTERN = rf"{PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+"
+NAME = re.compile(rf" 00010000 0001 01 +\d+ @({NAME_PATTERN})$".encode(), re.MULTILINE)
 """A listening socket in /proc/net/unix. Its name has the pid, the two keys of the spec, and a random part.
 
 A connection is listed under its listener's name, even after a reload has replaced that, but with other flags.
@@ -60,6 +61,7 @@ LINE_BYTES_MAX = 8 * FILE_SIZE_MAX
 QUERY_SECONDS = 15.0
 REMINDER_HOURS = 24
 """The interval at which the log repeats that a certificate expires."""
+MACOS_OPEN_MAX = 10240
 CREDENTIALS = struct.Struct("iII")
 
 
@@ -97,8 +99,22 @@ def _is_trusted(uid: int) -> bool:
 # --- the running process ----------------------------------------------------------------------------------------------
 
 
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit to the hard one. Shells and systemd keep it at 1,024 for programs that use select(2)."""
+    import resource  # not on Windows
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = max(soft, MACOS_OPEN_MAX) if hard == resource.RLIM_INFINITY else hard  # macOS may refuse "unlimited"
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except (OSError, ValueError) as error:
+        log.warning("cannot raise the limit on open files to %d: %s", wanted, error)
+
+
 def reloads_on_hangup() -> bool:
     """Return whether SIGHUP means "reload". With a controlling terminal it means that the terminal is gone."""
+    if host.IS_WINDOWS:
+        return False
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
     except OSError:
@@ -153,7 +169,7 @@ class Reloader:
     def __init__(self, graph: Graph, role: str) -> None:
         self._graph, self._role = graph, role
         self._watchers: set[asyncio.StreamWriter] = set()
-        self._server: asyncio.Server | None = None
+        self._server: asyncio.Server | ExitStack | None = None
 
     @property
     def _origin(self) -> Origin:
@@ -162,7 +178,16 @@ class Reloader:
 
     async def listen(self) -> None:
         name = "-".join((PREFIX, str(os.getpid()), *_keys(self._origin.source), secrets.token_hex(4)))
-        server = await asyncio.start_unix_server(self._serve, sock=_abstract_socket(socket.socket.bind, name.encode()))
+        server: asyncio.Server | ExitStack
+        if host.IS_LINUX:
+            bound = _abstract_socket(socket.socket.bind, name.encode())
+            server = await asyncio.start_unix_server(self._serve, sock=bound)
+        else:
+            try:
+                server = await loopback.listen(name, self._serve)
+            except OSError as error:
+                log.warning("volgraph reload and volgraph top may not find this process: %s", error)
+                return
         self.close()
         self._server = server
 
@@ -173,7 +198,7 @@ class Reloader:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), best_effort(log), suppress(ValueError, LookupError, TypeError, RecursionError):
-            if _is_trusted(_peer_uid(writer)):
+            if not host.IS_LINUX or _is_trusted(_peer_uid(writer)):  # `loopback` admits only this user
                 with anyio.fail_after(QUERY_SECONDS):
                     request = json.loads(await reader.readline())
                 if request["request"] == "profile":
@@ -332,11 +357,14 @@ class Runner:
         """
         if is_stopped(self.pid):
             raise refusal(errno.ETIMEDOUT, f"pid {self.pid} does not reply", Remedy(why_unresponsive(self.pid)))
-        connection = _abstract_socket(socket.socket.connect, self.address)
-        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_BYTES_MAX)
+        if host.IS_LINUX:
+            connection = _abstract_socket(socket.socket.connect, self.address)
+            reader, writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_BYTES_MAX)
+        else:
+            reader, writer = await loopback.connect(self.address, LINE_BYTES_MAX)
         with closing(writer):
-            uid = _peer_uid(writer)
-            if uid != os.geteuid() and (os.geteuid() or request not in ("reload", "profile")):
+            is_foreign = host.IS_LINUX and _peer_uid(writer) != os.geteuid()
+            if is_foreign and (os.geteuid() or request not in ("reload", "profile")):
                 raise refusal(
                     errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
                 )
@@ -345,13 +373,21 @@ class Runner:
 
     async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, message: object) -> Any:
         try:
-            with suppress(BrokenPipeError, ConnectionResetError):
+            with suppress(ConnectionError):
                 await _send(writer, message)
                 if line := await reader.readline():
                     return json.loads(line)
         except (ValueError, RecursionError):
             raise refusal(errno.EPROTO, f"pid {self.pid} sent a malformed reply") from None
         raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or closed the connection")
+
+
+def _listeners() -> list[tuple[bytes, ...]]:
+    """Return the address, the pid and the keys of each reload socket."""
+    if not host.IS_LINUX:
+        return [(address, *map(str.encode, name.groups())) for name, address in loopback.listeners(NAME_PATTERN)]
+    with open("/proc/net/unix", "rb") as table:
+        return sorted(set(NAME.findall(table.read())))
 
 
 def runners_of(name: str) -> list[Runner]:
@@ -362,11 +398,9 @@ def runners_of(name: str) -> list[Runner]:
     point = None if name.startswith(SCHEME) else mounted_at(real_path(name))
     pids = servers(point) if point is not None and point.type == TYPE else None
     keys = set() if pids is not None else {key.encode() for key in _keys(os.path.expanduser(name))}
-    with open("/proc/net/unix", "rb") as table:
-        sockets = sorted(set(NAME.findall(table.read())))
     return [
         Runner(int(pid), address, name, pids is not None)
-        for address, pid, *its_keys in sockets
+        for address, pid, *its_keys in _listeners()
         if int(pid) in (pids or ()) or keys.intersection(its_keys)
     ]
 

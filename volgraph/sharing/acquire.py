@@ -6,11 +6,12 @@ import errno
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from socket import gethostname
 from weakref import WeakSet
 
 import anyio
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, host
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.logs import best_effort, get_logger
@@ -99,7 +100,7 @@ def ownership_error(busy: DiskBusy) -> OSError:
 
 def _pid(busy: DiskBusy) -> int:
     """Return the owner's pid, or 0 if it is unknown or on another machine."""
-    return busy.pid if busy.host == os.uname().nodename else 0
+    return busy.pid if busy.host == gethostname() else 0
 
 
 async def claim_or_attach(graph: Graph, wait: float) -> Graph:
@@ -127,6 +128,7 @@ async def claim_or_attach(graph: Graph, wait: float) -> Graph:
 
 async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
+    host.require_linux(f"{busy.filename}; sharing local bricks", "export the volume with volgraph serve")
     refuse_own(graph, busy)
     if busy.predates_sharing:
         raise _refusal(busy, "it runs an earlier version of volgraph", "stop it, or share its volume by volgraph serve")

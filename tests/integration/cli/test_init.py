@@ -309,7 +309,7 @@ sys.exit(main(["status", "--check", "m.vol"]))
 @pytest.fixture
 def one_free_mib(monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 999, 256, 256, 9, 9, 9, 0, 255)))
-    monkeypatch.setattr("volgraph.cli.init.COMPRESSING", ())
+    monkeypatch.setattr("volgraph.cli.init_local.COMPRESSING", ())
 
 
 @pytest.mark.usefixtures("one_free_mib")
@@ -473,7 +473,7 @@ def test_server_with_brick_of_another_volume_is_refused(follow_steps, options):
 def test_space_of_server_is_checked_before_copy(follow_steps, monkeypatch):
     fill("a")
     output = succeeds("init", "m.vol", "a", *remote("b"))
-    monkeypatch.setattr("volgraph.cli.init._bytes_by_holders", lambda *args: Counter({frozenset("a"): 1 << 60}))
+    monkeypatch.setattr("volgraph.cli.init.bytes_by_holders", lambda *args: Counter({frozenset("a"): 1 << 60}))
 
     done = follow_steps(output)
     assert (done.returncode, "not enough space" in done.stderr, files_in("b")) == (1, True, {})

@@ -13,6 +13,8 @@ from __future__ import annotations
 from argparse import ArgumentTypeError, Namespace
 from typing import Any
 
+from volgraph.graph import host
+
 from ..common import add_command, run
 from .gluster import demo_gluster
 from .mirror import FILES_MAX, FILES_MIN, demo
@@ -72,6 +74,7 @@ def register(commands: Any) -> None:
 
 
 def _run(args: Namespace) -> int:
+    host.require_linux("the demo", "try volgraph rehearse SPEC, which simulates failures, or the README's examples")
     if args.gluster:
         return demo_gluster()
     status: int

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from volgraph.graph._attrs import define, field
+from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status.text import sh_quoted
 from volgraph.text import quoted
 
 from ..common import UsageError, report
@@ -35,7 +37,7 @@ FORMAT_FILE, FORMAT = "format", b"1\n"
 
 def require_cryptography() -> None:
     if find_spec("cryptography") is None:
-        raise UsageError("certificates need the package cryptography", "run: pip install 'volgraph[cipher]'")
+        raise UsageError("certificates need the package cryptography", f"run: pip install {quoted('volgraph[cipher]')}")
 
 
 @define
@@ -102,7 +104,7 @@ class Bundle:
         lines = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
         calls = [f'    "$1" {shlex.join(brick)}' for brick in self._bricks] or ["    :"]
         settings = "\n".join([*lines, "each_brick() { # passes DIRECTORY NAME SPEC UNIT", *calls, "}"])
-        script = resources.files(__package__).joinpath(SCRIPT).read_text().replace("# SETTINGS", settings)
+        script = resources.files(__package__).joinpath(SCRIPT).read_text("utf-8").replace("# SETTINGS", settings)
         return {**self.files, SCRIPT: script.encode()}
 
 
@@ -209,6 +211,8 @@ def expiry(days: int) -> str:
 
 def install_commands(root: Path, servers: Iterable[str], client: bool = True) -> Iterator[str]:
     """Yield the commands that install the directories of these names."""
+    if IS_WINDOWS:
+        yield "    # in a POSIX shell, such as Git Bash"
     for name in servers:
         yield _install_command(root / SERVERS / name, host_of(name))
     if client:
@@ -216,4 +220,4 @@ def install_commands(root: Path, servers: Iterable[str], client: bool = True) ->
 
 
 def _install_command(directory: Path, host: str) -> str:
-    return f"    sh {quoted(operand(str(directory / SCRIPT)))} {quoted(f'root@{host}')}"
+    return f"    sh {sh_quoted(operand((directory / SCRIPT).as_posix()))} {sh_quoted(f'root@{host}')}"

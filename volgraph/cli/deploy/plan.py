@@ -132,7 +132,10 @@ def _path_options(file: SpecFile) -> list[tuple[dict[str, str], str]]:
 
 def _resolve_paths(main: SpecFile) -> None:
     for options, key in _path_options(main):
-        options[key] = os.path.abspath(os.path.join(os.path.dirname(main.path), os.path.expanduser(options[key])))
+        if (path := os.path.expanduser(options[key])).startswith("/"):  # Windows would add a drive
+            options[key] = posixpath.normpath(path)
+        else:
+            options[key] = os.path.abspath(os.path.join(os.path.dirname(main.path), path))
 
 
 def check_path(path: str) -> None:
@@ -149,8 +152,8 @@ def _check(plan: Plan) -> None:
             if path.is_relative_to(mount) or mount.is_relative_to(path):  # any server may be a client too
                 raise UsageError(f"the mount point {mount} overlaps {path}", "choose another one with --mount")
     members = with_ports([*map(served_by, plan.specs.servers)])
-    if len({member.is_here for member in members}) > 1:
-        host = next(member.host for member in members if member.is_here)
+    if len({member.is_loopback for member in members}) > 1:
+        host = next(member.host for member in members if member.is_loopback)
         raise UsageError(f"the other hosts cannot reach {host}", "write this machine's name or address")
 
 

@@ -135,6 +135,6 @@ def _add_server(root: Path, authority: Authority, days: int, text: str) -> None:
     bundle.add_servers(specs.servers, authority, days)
     create_directory(directory, bundle.contents() | {addition: specs.main.text().encode()})
     print(f"wrote {quoted(str(directory))}\n\nStart the server:")
-    print(*install_commands(root, [directory.name], client=False))
+    print(*install_commands(root, [directory.name], client=False), sep="\n")
     print(f"\nThen put the volume in {quoted(str(directory / addition))} into every copy of {spec.name},")
     print("install those, and run `volgraph accept`. A mirror with strict-writes must be converted before it can grow.")
