@@ -10,7 +10,6 @@ import errno
 import heapq
 import os
 import posixpath
-import shlex
 import stat as mode_bits
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,7 +24,7 @@ from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy
-from volgraph.graph.status.text import with_remedies
+from volgraph.graph.status.text import quoted, with_remedies
 from volgraph.translators.features.trash import (
     ACL_KEYS,
     BATCH_SECONDS,
@@ -564,7 +563,7 @@ class _Restorer:
             unused = self._destination(min([self.scan.top, *exposing])) + ".restored"
             while await self.volume.exists(unused):
                 unused += "_"
-            hint = f"the rest is still in the trash; repeat the command with --to {shlex.quote(unused)}"
+            hint = f"the rest is still in the trash; repeat the command with --to {quoted(unused)}"
             with_remedies(errors[0], [Remedy(hint)])
         return errors
 

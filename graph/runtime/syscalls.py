@@ -168,6 +168,8 @@ class Disk:
 
     def mounts(self) -> bytes:
         """Return `mountinfo`, as described in proc(5). It gives the type even of a hung file system."""
+        if not IS_LINUX:
+            raise OSError(errno.ENOSYS, "this system has no mountinfo")
         fd = self.open("/proc/self/mountinfo", os.O_RDONLY)
         try:
             table, piece = b"", b"x"

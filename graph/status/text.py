@@ -142,7 +142,7 @@ def windows_quoted(name: str) -> str:
     The two have only double quotes in common, and no escape. So a character that either interprets in double quotes is
     written as `<U+0025>`, which the command line reads back with `windows_unescaped`.
     """
-    is_plain = name and all(char.isalnum() or char in "+-./:\\_" for char in name)
+    is_plain = name and all(char.isalnum() or char in "+-./:=\\_" for char in name)
     return name if is_plain else f'"{_windows_escaped(name)}"'
 
 

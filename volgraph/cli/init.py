@@ -53,6 +53,7 @@ from volgraph.graph.admin import (
 from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, lines, sh_quoted
 from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
@@ -525,10 +526,12 @@ def _create(specs: Specs, directories: Sequence[str]) -> None:
             with open(fd, "wb") as stream:
                 stream.write(file.text().encode(errors="surrogateescape"))
                 stream.flush()
-                os.fsync(fd)
+                sync_file(fd)
         undo.pop_all()
     for file in files:
         print(printable(f"wrote {file.path}"), flush=True)
+        if file.has_password and (warning := privacy_warning(file.path)):
+            report(f"warning: {warning}")
 
 
 def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:

@@ -9,7 +9,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from volgraph.graph import Graph, Option, Translator, Types, options_of, render
+from volgraph.graph import Graph, Option, Translator, Types, host, options_of, render
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
@@ -88,6 +88,8 @@ async def check(args: argparse.Namespace) -> int:
             print(_located(await read(args, spec), unusable), file=sys.stderr)
             status = 1
             continue
+        if bricks_of(graph) and not host.IS_LINUX:
+            print(f"{spec}: warning: its local bricks require Linux; check their directories there", file=sys.stderr)
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     return status

@@ -18,6 +18,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Connection, Listener, Receiver
@@ -218,7 +219,8 @@ def prepare_sharing(graph: Graph) -> None:
 
 
 def start_listener(graph: Graph, after: float = 0) -> None:
-    graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
+    if IS_LINUX:
+        graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
 
 
 def _hand_to_owner(path: str) -> int:

@@ -1,7 +1,5 @@
 """Which bricks `status` names as unable to keep owners."""
 
-import os
-
 import pytest
 
 from volgraph.admin.health import judge
@@ -27,7 +25,7 @@ ME = 1000
 def test_status_names_a_brick_without_owners_unless_it_is_the_users_own(
     uid, keeps_owners, servers, is_named, monkeypatch
 ):
-    monkeypatch.setattr(os, "geteuid", lambda: ME)
+    monkeypatch.setattr("volgraph.graph.host.geteuid", lambda: ME)
     tree = NodeStatus("brick", "storage/posix", "up", uid=uid, keeps_owners=keeps_owners)
     for number in range(servers):
         tree = NodeStatus(f"client{number}", "protocol/client", "up", behind=tree)

@@ -792,7 +792,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         await self._run(self._open_again)
 
     def check_file_system(self) -> None:
-        check_file_system(self.seams.blocking.disk, self.directory)
+        if host.IS_LINUX:  # otherwise the spec is meant for another machine
+            check_file_system(self.seams.blocking.disk, self.directory)
 
     def check_location(self) -> None:
         """Go down now, rather than at the next health check, if the open brick is no longer at its path.

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph._attrs import define, field
 from volgraph.graph.host import IS_WINDOWS
+from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import sh_quoted
 from volgraph.text import quoted
@@ -163,6 +164,8 @@ def create_directory(path: Path, files: Mapping[str, bytes]) -> None:
                 (path / parent).mkdir(0o700, exist_ok=True)
             replace_file(path / name, data)
         undo.pop_all()
+    if warning := privacy_warning(path):
+        report(f"warning: {warning}")
 
 
 def replace_file(path: Path, data: bytes) -> None:
@@ -173,7 +176,7 @@ def replace_file(path: Path, data: bytes) -> None:
         with open(fd, "wb") as stream:
             stream.write(data)
             stream.flush()
-            os.fsync(fd)
+            sync_file(fd)
         os.chmod(temporary, 0o700 if path.name == SCRIPT else 0o600)
         os.replace(temporary, path)
         undo.pop_all()
