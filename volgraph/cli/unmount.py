@@ -83,7 +83,7 @@ def _why_running(point: MountPoint, servers: set[bytes]) -> tuple[str, str, list
     from ..fuse.mountpoint import bind_mounts
     from ..fuse.status import liveness_sockets
     from ..fuse.status import servers as still_serving
-    from ..vfs.bricks import is_stopped
+    from ..sharing.processes import is_stopped
 
     pids, places, remedies = still_serving(point, servers), [], []
     if liveness_sockets(point) <= servers:  # otherwise a new mount has reused the device number

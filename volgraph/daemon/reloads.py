@@ -44,8 +44,8 @@ from volgraph.volspec.source import FILE_SIZE_MAX
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
+from ..sharing.processes import is_stopped, why_unresponsive
 from ..text import spec_words
-from ..vfs.bricks import is_stopped, why_unresponsive
 from . import loopback
 
 log = get_logger()

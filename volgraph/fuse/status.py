@@ -24,7 +24,7 @@ from volgraph.graph.status.text import with_remedies
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
-from ..vfs.bricks import is_stopped
+from ..sharing.processes import is_stopped
 from .mountpoint import MountPoint, is_disconnected, mounted_at, query_xattr, real_path
 
 # --- liveness sockets -------------------------------------------------------------------------------------------------

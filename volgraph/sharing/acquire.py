@@ -19,9 +19,10 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..text import spec_words
-from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
+from ..vfs.bricks import bricks_of, overlaps
 from .control_socket import prepare_sharing, start_listener
 from .plugins import warn_of_uncompared
+from .processes import is_stopped, why_unresponsive
 from .successor import Successor
 
 log = get_logger()

@@ -56,10 +56,11 @@ from volgraph.volspec.errors import printable
 
 from ..errors import with_detail
 from ..text import spec_words
-from ..vfs.bricks import bricks_of, why_unresponsive
+from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
 from .control_socket import prepare_sharing, start_listener
 from .fingerprint import Description, described, difference
+from .processes import why_unresponsive
 from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
 from .successor import Successor, why_no_command

@@ -21,8 +21,8 @@ from volgraph.graph import Gfid
 from volgraph.graph.admin import Finding, MigrationReport, Unmoved
 from volgraph.graph.healing import Conflict, HealCode, NameChange, Version
 from volgraph.graph.status import Remedy, remedies_of
+from volgraph.sharing import processes
 from volgraph.sharing.requests import REQUESTS
-from volgraph.vfs import bricks
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
 
@@ -133,5 +133,5 @@ def test_pool_remedies_encode_as_data_or_text_by_version() -> None:
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])
 def test_stopped_owner_is_detected_from_proc_state_field(line: bytes, stopped: bool) -> None:
-    with mock.patch.object(bricks, "open", mock.mock_open(read_data=line), create=True):
-        assert bricks.is_stopped(7) is stopped
+    with mock.patch.object(processes, "open", mock.mock_open(read_data=line), create=True):
+        assert processes.is_stopped(7) is stopped

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from volgraph import Volume
+from volgraph.graph import host
 
 pytestmark = pytest.mark.anyio
 
@@ -21,7 +22,7 @@ async def test_stat_returns_stat_result_with_inode_shared_by_links(vol: Volume) 
 
     assert isinstance(st, os.stat_result)
     assert stat.S_ISREG(st.st_mode)
-    assert (st.st_size, st.st_nlink, st.st_uid) == (5, 2, os.geteuid())
+    assert (st.st_size, st.st_nlink, st.st_uid) == (5, 2, host.geteuid())
     assert st.st_ino == (await vol.stat("/g")).st_ino != (await vol.stat("/")).st_ino
     assert st.st_mtime == pytest.approx(st.st_mtime_ns / 1e9)
     assert abs(st.st_mtime_ns - st.st_ctime_ns) < 10**9
@@ -89,7 +90,7 @@ async def test_out_of_range_owner_or_device_is_rejected(vol: Volume, number: int
             await refuse()
         assert caught.value.errno in (errno.EINVAL, errno.EPERM)
 
-    assert (await vol.stat("/f")).st_uid == os.geteuid()
+    assert (await vol.stat("/f")).st_uid == host.geteuid()
     assert await vol.listdir("/") == ["f"]
 
 
@@ -124,7 +125,7 @@ async def test_non_integer_argument_raises_type_error_without_effect(vol: Volume
             lambda: file.pwrite(b"x", number),
             lambda: file.pwrite(b"", number),
             lambda: file.seek(number),
-            lambda: file.seek(number, os.SEEK_DATA),
+            lambda: file.seek(number, host.SEEK_DATA),
             lambda: file.allocate(number, 1),
             lambda: file.allocate(0, number),
         ]
@@ -156,9 +157,9 @@ async def test_internal_xattrs_cannot_be_set_or_removed(vol: Volume, name: str) 
 async def test_chown_with_minus_one_keeps_owner(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     await vol.chown("/f", -1, -1)
-    await vol.chown("/f", os.geteuid(), -1)
+    await vol.chown("/f", host.geteuid(), -1)
 
-    assert (await vol.stat("/f")).st_uid == os.geteuid()
+    assert (await vol.stat("/f")).st_uid == host.geteuid()
 
 
 async def test_statvfs_returns_plausible_statvfs_result(vol: Volume) -> None:
@@ -196,10 +197,10 @@ async def test_setxattr_rejects_non_bytes_value(vol: Volume) -> None:
 async def test_flags_of_setxattr_are_obeyed(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     with pytest.raises(OSError) as replaced:
-        await vol.setxattr("/f", "user.x", b"", os.XATTR_REPLACE)
-    await vol.setxattr("/f", "user.x", b"", os.XATTR_CREATE)
+        await vol.setxattr("/f", "user.x", b"", host.XATTR_REPLACE)
+    await vol.setxattr("/f", "user.x", b"", host.XATTR_CREATE)
     with pytest.raises(OSError) as created:
-        await vol.setxattr("/f", "user.x", b"", os.XATTR_CREATE)
+        await vol.setxattr("/f", "user.x", b"", host.XATTR_CREATE)
 
     assert (replaced.value.errno, created.value.errno) == (errno.ENODATA, errno.EEXIST)
 

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from volgraph import Call, Loc, Translator, Volume, fail, testing
 from volgraph.errors import TRIES_MAX
-from volgraph.graph import ChildDown, Entries, Fd, LookedUp
+from volgraph.graph import ChildDown, Entries, Fd, LookedUp, host
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Memory, Posix
 
@@ -104,7 +104,7 @@ def unlistable(monkeypatch: pytest.MonkeyPatch, failing: str, code: int) -> None
 
     async def fails(volume: Volume, path: str) -> object:
         if path == failing:
-            raise OSError(code, os.strerror(code), path)
+            raise OSError(code, host.strerror(code), path)
         return await scan(volume, path)
 
     monkeypatch.setattr(Volume, "_scan", fails)
@@ -119,7 +119,7 @@ async def test_walk_raises_errors_or_passes_them_to_onerror(
     unlistable(monkeypatch, "/bad", code)
     errors = list[OSError]()
 
-    with pytest.raises(OSError, match=os.strerror(code)):
+    with pytest.raises(OSError, match=host.strerror(code)):
         _ = [step async for step in scratch.walk("/")]
     assert [parent async for parent, _, _ in scratch.walk("/", False, errors.append)] == ["/good", "/"]
     assert [step async for step in scratch.walk("/none", onerror=errors.append)] == []

@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import gc
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -15,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.clock import virtual_asyncio
 from volgraph import Graph, Seams, Translator, Volume
-from volgraph.graph import Call, Loc
+from volgraph.graph import Call, Loc, host
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Server, Unify
 from volgraph.vfs.file import File
@@ -306,11 +305,11 @@ async def test_seek_finds_data_and_holes(vol: Volume) -> None:
     async with vol.open("/f", "w+b") as file:
         await file.pwrite(b"x" * 4096, size)
         await file.truncate(3 * size)
-        assert await file.seek(0, os.SEEK_DATA) == size
+        assert await file.seek(0, host.SEEK_DATA) == size
         assert await file.tell() == size
-        assert await file.seek(size, os.SEEK_HOLE) == size + 4096
-        assert await file.seek(0, os.SEEK_HOLE) == 0
+        assert await file.seek(size, host.SEEK_HOLE) == size + 4096
+        assert await file.seek(0, host.SEEK_HOLE) == 0
         for offset in (size + 4096, 3 * size):
             with pytest.raises(OSError) as caught:
-                await file.seek(offset, os.SEEK_DATA)
+                await file.seek(offset, host.SEEK_DATA)
             assert (caught.value.errno, caught.value.filename) == (errno.ENXIO, "/f")

@@ -10,7 +10,7 @@ import pytest
 
 import volgraph
 from volgraph.command import main
-from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import ATTRIBUTES_KEY, CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr
@@ -62,7 +62,7 @@ TREES: dict[str, Callable[[Path], Translator]] = {
 }
 
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+as_root = pytest.mark.skipif(host.geteuid() != 0, reason="needs root")
 
 
 @pytest.mark.parametrize("tree", [pytest.param(tree, marks=as_root if tree == "xattr" else ()) for tree in TREES])
@@ -83,7 +83,7 @@ async def test_inline_create_sets_contents_mode_and_times(tree: str, tmp_path: P
         assert await vol.read_bytes("/copy") == b"text" * 1000
         assert await vol.getxattr("/copy", "user.note") == b"kept"
         assert (found.st_mode, found.st_size) == (stat.S_IFREG | 0o640, 4000)
-        assert (found.st_uid, found.st_gid) == (os.geteuid(), os.getegid())
+        assert (found.st_uid, found.st_gid) == (host.geteuid(), host.getegid())
         assert (found.st_atime_ns, found.st_mtime_ns) == (-5_000_000_001, 10**18 + 1)
 
 
