@@ -29,6 +29,7 @@ from volgraph.graph import (
     ReplyFuture,
     Written,
 )
+from volgraph.graph.errors import normalize_errno
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.vfs.file import KEEP_SIZE
@@ -184,7 +185,11 @@ class ChangeHook(PathTracker):
                     source = await self.path_of(args[0]) if fop == "rename" else None
                     size, overwrites = effect(0 if old is None else old.size)
                     change = Change(fop, call, target, await self.path_of(target), old, size, overwrites, source)
-                    return await self.around(change, apply)
+                    try:
+                        return await self.around(change, apply)
+                    except OSError as error:
+                        normalize_errno(error)
+                        raise
 
     async def _attributes(self, call: Call, target: Loc | Fd) -> Iatt | None:
         """Return the attributes of an object. Raise ENOENT or ENOTCONN, and return None after any other error.

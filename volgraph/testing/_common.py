@@ -167,7 +167,7 @@ def errnos_of(allowed_errors: Iterable[int]) -> frozenset[int]:
     __tracebackhide__ = True
     if not isinstance(allowed_errors, Iterable) or not (codes := frozenset(allowed_errors)) <= host.errorcode.keys():
         raise TypeError(f"allowed_errors must be a list of errnos, such as [errno.EPERM], not {allowed_errors!r}")
-    return codes
+    return frozenset(host.SYNONYMS.get(code, code) for code in codes)
 
 
 def refusal_hints(codes: Sequence[int | None]) -> list[str]:

@@ -1,7 +1,6 @@
 """Messages of a real GlusterFS: each is read and compared by field, then written again and compared by byte."""
 
 import errno
-import os
 import stat
 from typing import Any
 
@@ -234,9 +233,7 @@ def test_failed_replies_have_the_length_that_clients_rely_on() -> None:
     assert len(BY_FOP["readv"].encode_failure(errno.EBADF)) == 172
 
 
-@pytest.mark.parametrize(
-    ("device", "halves"), [(0, 0), (os.makedev(1, 3), 0x1_0000_0003), (os.makedev(300, 70000), 0x12C_0001_1170)]
-)
+@pytest.mark.parametrize(("device", "halves"), [(0, 0), (0x103, 0x1_0000_0003), (0x1111_2C70, 0x12C_0001_1170)])
 def test_device_number_is_encoded_as_major_and_minor(device: int, halves: int) -> None:
     """As a GlusterFS brick sends it."""
     sent = Iatt(F, Stat(st_mode=stat.S_IFBLK | 0o600, st_rdev=device))
