@@ -1,7 +1,7 @@
 """A mirror with an off-site copy, on virtual time. Its target can fail any request."""
 
 import errno
-import os
+import posixpath
 import stat
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -11,7 +11,7 @@ import attrs
 
 import volgraph
 from volgraph import Translator
-from volgraph.graph import fail
+from volgraph.graph import fail, host
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Follow, Memory
 from volgraph.translators.features.follow.target import Target
@@ -210,7 +210,7 @@ async def tree_of(volume):
         about["links"] = inodes.setdefault(st.st_ino, set())
         about["links"].add(path)
         if stat.S_ISDIR(st.st_mode):
-            todo += [os.path.join(path, name) for name in await volume.listdir(path)]
+            todo += [posixpath.join(path, name) for name in await volume.listdir(path)]
         elif stat.S_ISREG(st.st_mode):
             about["data"] = await volume.read_bytes(path)
         elif stat.S_ISLNK(st.st_mode):
@@ -235,13 +235,13 @@ async def populate(volume):
     await volume.write_bytes("/docs/nothing", b"")
     await volume.write_bytes("/docs/deep/large", bytes(range(256)) * 5000 + bytes(1 << 20))
     for name in ODD_NAMES:
-        await volume.write_bytes(f"/docs/{name}", os.fsencode(name))
+        await volume.write_bytes(f"/docs/{name}", host.fsencode(name))
     await volume.link("/docs/letter.txt", "/link")
     await volume.symlink("docs/letter.txt", "/symlink")
     await volume.mknod("/fifo", stat.S_IFIFO | 0o640)
     await volume.setxattr("/link", "user.color", b"\0blue")
     await volume.setxattr("/docs", "user.empty", b"")
-    if os.geteuid() == 0:
+    if host.geteuid() == 0:
         await volume.chown("/link", 1234, 5678)
         await volume.chown("/symlink", 4321, 8765, follow_symlinks=False)
     await volume.chmod("/link", 0o4751)

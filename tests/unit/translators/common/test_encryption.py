@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from volgraph.graph import host
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import Key, Sealer, Secret, Unsealer, read_secret, unwrap, wrap
 
@@ -92,7 +93,7 @@ def test_record_is_unlocked_only_by_its_secret(monkeypatch):
         key, record = secret.new_record()
 
         assert secret.unlock(record).unseal(key.seal(b"text")) == b"text"
-        assert {errno_of(other.unlock, record) for other in secrets if other != secret} == {errno.EKEYREJECTED}
+        assert {errno_of(other.unlock, record) for other in secrets if other != secret} == {host.EKEYREJECTED}
         assert {errno_of(secret.unlock, bad) for bad in (b"", record[:-1], b"x" + record[1:])} == {errno.EBADMSG}
 
 

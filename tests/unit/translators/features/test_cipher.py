@@ -13,7 +13,7 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.waiting import until
 from volgraph import SpecError, testing
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State, Translator
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State, Translator, host
 from volgraph.graph.status import Code, Impact
 from volgraph.translators import Afr, Cipher, Memory, Posix, Unify
 from volgraph.translators.base import Files
@@ -119,7 +119,7 @@ async def test_wrong_secret_stops_start_and_changes_nothing(secrets, disk, right
         with pytest.raises(OSError) as caught:
             async with opened(disk, secrets[wrong]):
                 pass
-        assert caught.value.errno == errno.EKEYREJECTED
+        assert caught.value.errno == host.EKEYREJECTED
 
     assert stored(disk) == before
     async with opened(disk, secrets[right]) as vol:
@@ -132,7 +132,7 @@ async def test_cipher_refuses_brick_with_plaintext_files(secrets, disk):
         async with opened(disk, secrets["key"]):
             pass
 
-    assert caught.value.errno == errno.ENOKEY
+    assert caught.value.errno == host.ENOKEY
     assert not (disk / RECORD).exists()
 
 
@@ -276,7 +276,7 @@ async def test_passphrase_survives_loss_of_unify_brick_with_key_record(secrets, 
     with pytest.raises(OSError) as caught:
         async with pool(secrets["other passphrase"]):
             pass
-    assert caught.value.errno == errno.EKEYREJECTED
+    assert caught.value.errno == host.EKEYREJECTED
 
 
 # --- options ----------------------------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     Xdata,
+    host,
 )
 from volgraph.graph.features import MESSAGE_BYTES, features_of
 from volgraph.graph.helpers import entries_of
@@ -480,7 +481,7 @@ async def test_huge_sparse_file_supports_seek_truncate_and_unlink() -> None:
         async with await volume.open("/f", "w+") as file:
             for number in (1, MANY, 1 << 40):
                 await file.pwrite(b"x", number * BLOCK)
-            assert await file.seek(2 * BLOCK, os.SEEK_DATA) == MANY * BLOCK
+            assert await file.seek(2 * BLOCK, host.SEEK_DATA) == MANY * BLOCK
             await file.truncate(MANY * BLOCK)
         assert [number for number, _ in await stored(brick)] == [1]
         await volume.truncate("/f", 1 << 60)
@@ -693,7 +694,7 @@ async def test_lost_file_is_removed_with_warning_about_its_blocks(caplog: pytest
     assert "removing 'f' may leave its blocks behind" in caplog.text
 
 
-@pytest.mark.parametrize("code", [errno.E2BIG, errno.EUCLEAN])
+@pytest.mark.parametrize("code", [errno.E2BIG, host.EUCLEAN])
 async def test_file_whose_lookup_always_fails_can_be_removed(code: int) -> None:
     brick = Memory("brick")
     top = shard(brick)

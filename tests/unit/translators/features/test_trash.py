@@ -1,7 +1,7 @@
 """features/trash, with the methods of `Volume` that list, restore and empty it."""
 
 import errno
-import os
+import posixpath
 import random
 
 import anyio
@@ -11,7 +11,7 @@ import volgraph
 from tests.support.mirrors import memory_mirror
 from tests.support.trash import LOSSES, replace, trashed_files
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail, host
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Distribute, Memory, Server, Shard, Trash, Unify
 from volgraph.translators.base import Files
@@ -28,7 +28,7 @@ def opened(child=None, **options):
 
 
 async def tree(vol):
-    paths = [os.path.join(parent, name) async for parent, _, names in vol.walk("/") for name in names]
+    paths = [posixpath.join(parent, name) async for parent, _, names in vol.walk("/") for name in names]
     return {path: await vol.read_bytes(path) for path in paths}
 
 
@@ -82,7 +82,7 @@ async def test_appends_extra_links_and_excluded_files_are_not_trashed():
         await vol.write_bytes("/large", bytes(11))
         await vol.unlink("/large")
         for path in ("/db-journal", "/cache/a/f", "/src/x.tmp", "/src/build/f", "/my-journal/page", "/cached"):
-            await vol.makedirs(os.path.dirname(path), exist_ok=True)
+            await vol.makedirs(posixpath.dirname(path), exist_ok=True)
             await vol.write_bytes(path, b"x")
             await vol.unlink(path)
 
@@ -121,7 +121,7 @@ async def test_file_with_unknown_path_is_kept_under_its_gfid():
         below = Files(vol.graph.top.child)
         await below.write_bytes("/f", b"old")
         gfid = (await below.iatt("/f")).gfid
-        await vol.graph.top.writev(Call(os.geteuid()), Fd(gfid), b"new", 0)
+        await vol.graph.top.writev(Call(host.geteuid()), Fd(gfid), b"new", 0)
 
         assert await trashed_files(vol) == [(f"/.unknown/{gfid.text}", b"old")]
 
@@ -132,7 +132,7 @@ async def test_unknown_parent_path_is_fetched_from_bricks(child):
         below = Files(vol.graph.top.child)
         await below.makedirs("/a/b")
         await below.write_bytes("/a/b/f", b"old")
-        await vol.graph.top.unlink(Call(os.geteuid(), os.getegid()), await below.locate("/a/b/f"))
+        await vol.graph.top.unlink(Call(host.geteuid(), host.getegid()), await below.locate("/a/b/f"))
 
         assert await trashed_files(vol) == [("/a/b/f", b"old")]
 
@@ -261,7 +261,7 @@ async def test_restore_recreates_removed_tree_and_empties_trash():
         assert await vol.readlink("/top/link") == "nowhere"
         assert await vol.isdir("/top/d/empty")
         assert (await vol.stat("/top/d")).st_mode & 0o777 == 0o750
-        assert await vol.listdir(f"/.trashcan/{os.geteuid()}") == []
+        assert await vol.listdir(f"/.trashcan/{host.geteuid()}") == []
         with pytest.raises(FileNotFoundError):
             await vol.restore_trash("/top")
 
@@ -349,7 +349,7 @@ async def test_items_expire_by_age_without_following_symlinks():
         assert len(await vol.list_trash()) == 1
 
         await anyio.sleep(3 * HOUR)
-        assert await vol.listdir(f"/.trashcan/{os.geteuid()}") == []
+        assert await vol.listdir(f"/.trashcan/{host.geteuid()}") == []
         assert await tree(vol) == {"/live/f": b"x"}
 
 
@@ -366,7 +366,7 @@ async def test_dry_run_expires_nothing():
 
 async def test_adding_item_triggers_expiry_of_old_items():
     async with opened() as vol:
-        old = f"/.trashcan/{os.geteuid()}/2001-01-01T00.00.00.000000Z-00000000"
+        old = f"/.trashcan/{host.geteuid()}/2001-01-01T00.00.00.000000Z-00000000"
         await vol.makedirs(old)
         await vol.mknod("/f")
         await vol.unlink("/f")

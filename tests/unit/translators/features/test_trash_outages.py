@@ -1,6 +1,6 @@
 """features/trash and a mirror with an offline replica: no edit may end up in the trash unseen."""
 
-import os
+import posixpath
 import shutil
 from contextlib import asynccontextmanager
 
@@ -41,7 +41,7 @@ async def outcome(vol):
     await vol.heal(verify=True)
     conflicts, files = [], {}
     async for parent, _, names in vol.walk("/"):
-        for path in (os.path.join(parent, name) for name in names):
+        for path in (posixpath.join(parent, name) for name in names):
             try:
                 files[path.split("-")[0]] = await vol.read_bytes(path)
             except ReplicasDiffer:
@@ -49,7 +49,7 @@ async def outcome(vol):
     return conflicts, files
 
 
-REMOVALS = {**LOSSES, "rmtree": lambda vol, path: vol.rmtree(os.path.dirname(path))}
+REMOVALS = {**LOSSES, "rmtree": lambda vol, path: vol.rmtree(posixpath.dirname(path))}
 
 
 @pytest.mark.parametrize("edit", ["none", "through the volume", "out of band"])
