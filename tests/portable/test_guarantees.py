@@ -63,5 +63,5 @@ def test_encrypted_copies_and_the_trash_restore_their_versions(other_python, tmp
         done = other_python.run(*SCRIPT, "protect", str(far.port), bucket.endpoint)
 
         assert done.returncode == 0, done.stderr
-        assert ".volgraph" in far.volume.listdir("/")
+        assert far.volume.stat("/.volgraph").st_uid == 1234
         assert bucket.objects

@@ -70,7 +70,7 @@ def check_versions(target):
     from volgraph.translators import Follow, Memory, Trash
 
     follow = Follow("offsite", [Memory("m")], key_file=os.path.abspath("home/key"), delay=3600, **target)
-    with volgraph.open_sync(Trash("trash", [follow])) as vol:
+    with volgraph.open_sync(Trash("trash", [follow]), uid=1234, gid=1234) as vol:
         vol.mkdir("/d")
         for text in "1", "22":
             vol.write_text(NAME, text)

@@ -35,7 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
-from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.sparse import write_sparse
 from volgraph.graph.status import SPEC, Remedy, refusal
@@ -202,6 +202,9 @@ class Restore(Retrieval):
             found = await look_up(volume, call, iatt.gfid, name)
             if found is None:
                 found = (await volume.mkdir(making(volume, call), Loc(parent=iatt.gfid, name=name), 0o700, 0)).iatt
+                if not host.IS_LINUX:  # otherwise only root could enter it
+                    with ignoring(log, *NOT_PERMITTED):
+                        await volume.setattr(call, Loc(found.gfid), NewAttributes(uid=self._uid, gid=self._gid))
                 await volume.fsyncdir(call, Fd(iatt.gfid, is_dir=True))
             if not found.is_dir:
                 raise fail(errno.ENOTDIR)
@@ -409,7 +412,7 @@ class Restore(Retrieval):
         is_private = iatt.is_symlink or stat.S_IMODE(iatt.mode) == row.mode & stat.S_IRWXU
         has_acl = not {ACCESS_ACL, DEFAULT_ACL}.isdisjoint(dict(row.xattrs))
         may_be_fallback = has_acl or (iatt.uid, iatt.gid) != (row.uid, row.gid)
-        if is_private and may_be_fallback and iatt.uid in (row.uid, host.geteuid()):
+        if is_private and may_be_fallback and iatt.uid in (row.uid, self._uid):
             self._note(RestoreOutcome.PARTIAL, self._destination(path), "it lacks its owner or its ACL, and is private")
         else:
             self._note(RestoreOutcome.EXISTS, self._destination(path), "it has a different mode, owner or ACL")

@@ -60,6 +60,7 @@ class Retrieval:
     def __init__(self, volume: Translator, store: Store, request: RestoreRequest, progress: RestoreProgress) -> None:
         self._volume, self._store, self._catalog = volume, store, store.catalog
         self._request, self._progress = request, progress
+        self._uid, self._gid, _ = volume.graph.options.credentials()
         self._report = RestoreReport()
         self._noted = Counter[bool]()
         self._failures = 0
@@ -138,9 +139,7 @@ class Retrieval:
             with suppress(FileNotFoundError):
                 if MARKER in await self._store.target.get(key, None):
                     gfid, now = self._volume.seams.new_gfid().hex(), self._volume.seams.clock.time_ns()
-                    catalog.set_row(
-                        path, Row(gfid, stat.S_IFREG | 0o600, host.geteuid(), host.getegid(), now, 0, key=key)
-                    )
+                    catalog.set_row(path, Row(gfid, stat.S_IFREG | 0o600, self._uid, self._gid, now, 0, key=key))
 
     async def _note_unidentified(self) -> None:
         """An object with a random key and no row is from an interrupted round, or its segment is lost.

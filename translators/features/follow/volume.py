@@ -82,7 +82,7 @@ class VolumeTarget(Target):
         """Those that a reload knows. They pass new values on to the nodes that are rebuilt."""
         self._running: ReplyFuture[Graph] | None = None
         self._was_used = False
-        self._call = Call(host.geteuid(), host.getegid(), tuple(host.getgroups()), os.getpid(), client=owner.name)
+        self._call = Call(*owner.graph.options.credentials(), os.getpid(), client=owner.name)
         self._directories: dict[bytes, _Directory] = {}
         self._unsynced: set[Gfid] = set()
         self._writing = Counter[bytes]()
@@ -110,9 +110,9 @@ class VolumeTarget(Target):
                 known.on_rotation = [in_use.adopt]
         self._was_used, seams = True, self._owner.seams
         try:
-            async with Graph(
-                self._top, Seams(seams.clock, seams.random, seams.blocking.alone(), seams.network)
-            ) as graph:
+            graph = Graph(self._top, Seams(seams.clock, seams.random, seams.blocking.alone(), seams.network))
+            graph.options.user = self._owner.graph.options.user
+            async with graph:
                 running.resolve(graph)
                 await anyio.sleep_forever()
         except OSError as error:
