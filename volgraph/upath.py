@@ -8,6 +8,7 @@ from fsspec import get_filesystem_class
 from upath import UPath
 
 from .fsspec.urls import url_of, usable
+from .text import text_defaults
 
 get_filesystem_class("volgraph")  # upath uses a file system's URL rules only once its class is loaded
 
@@ -43,3 +44,13 @@ class VolumePath(UPath):
 
     def replace(self, target: Any) -> VolumePath:
         return self.rename(target)
+
+    def read_text(self, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
+        encoding, newline = text_defaults("r", encoding, newline)
+        return super().read_text(encoding, errors, newline)
+
+    def write_text(
+        self, data: str, encoding: str | None = None, errors: str | None = None, newline: str | None = None
+    ) -> int:
+        encoding, newline = text_defaults("w", encoding, newline)
+        return super().write_text(data, encoding, errors, newline)

@@ -209,3 +209,11 @@ def test_text_is_utf8_with_line_feeds_by_default(fs, newline, stored):
     assert list(fs.cat("/*").values()) == [stored.encode()] * 5
     with vol.open("/1", "rt") as file:
         assert file.read() == vol.read_text("/1") == fs.read_text("/1") == "é\n"
+
+
+def test_upath_keeps_the_spec_and_the_text_defaults(fs, spec):
+    path = pytest.importorskip("upath").UPath(f"volgraph://{spec}:/") / "f"
+    pickle.loads(pickle.dumps(path)).write_text("é\n")
+
+    assert fs.cat_file(str(path)) == "é\n".encode()
+    assert path.read_text() == "é\n"
