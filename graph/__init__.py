@@ -18,6 +18,7 @@ In reading order:
     profile, meter              calls and latency of each node; the wrappers that count them
     render, redaction           diagrams; hiding secrets
     host, linux_errnos          errnos, flags and other names that differ between operating systems
+    local_names                 which names a copy may give to local files
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     compat, in_full             released names and import paths
     _attrs                      attrs classes that are cheap to import

@@ -63,11 +63,13 @@ class LocalNames:
 
     def create(self, path: str, make: Callable[[], T], via: str = "") -> T:
         """Call `make`, which creates `path` exclusively. `FileExistsError` then means that this very name exists."""
-        if host.IS_WINDOWS:  # there, an exclusive open follows a dangling symlink, and fails with EACCES on a directory
-            self.refuse_collision(path, via)
+        if host.IS_WINDOWS:
+            require_storable(os.path.basename(path), path)
         elif path.endswith(_DROPPED_ENDINGS):
             _refuse_shortened(path, via)
         try:
+            if host.IS_WINDOWS and os.path.lexists(path):  # `make` could follow a dangling symlink, or report EACCES
+                raise FileExistsError(errno.EEXIST, host.strerror(errno.EEXIST), path)
             made = make()
         except FileExistsError:
             self.refuse_collision(path, via)
@@ -84,7 +86,6 @@ class LocalNames:
     def refuse_collision(self, path: str, via: str = "") -> None:
         """Raise `NameCollision` if `path` leads to an entry with another name."""
         directory, name = _split(path)
-        require_storable(name, path)
         via = via or directory
         if name in _NOT_NAMES or not (_may_be_alias(via, name) and _exists(via, name)):
             return

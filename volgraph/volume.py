@@ -105,7 +105,7 @@ class Volume(VolumeFiles):
         Raise EINVAL for a copy onto or into itself, or into a brick of the volume.
         """
         copy = copying.Copy(copying.LocalTree(), copying.VolumeTree(self), choose, progress, on_error)
-        return await copy.run(os.fsdecode(source), host.fsdecode(path))
+        return await copy.run(host.fsdecode(os.fspath(source)), host.fsdecode(path))
 
     async def copy_out(
         self,
@@ -118,10 +118,11 @@ class Volume(VolumeFiles):
     ) -> CopyCount:
         """Copy a file or directory tree to the local path `target`, and return the counts.
 
-        The options and errors are those of `copy_in`. No local symlink below `target` is followed.
+        The options and errors are those of `copy_in`. No local symlink below `target` is followed. An entry fails if
+        the local directory cannot store its name, and with EEXIST if the name collides there with another spelling.
         """
         copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(), choose, progress, on_error)
-        return await copy.run(host.fsdecode(path), os.fsdecode(target))
+        return await copy.run(host.fsdecode(path), host.fsdecode(os.fspath(target)))
 
     @asynccontextmanager
     async def mounted(

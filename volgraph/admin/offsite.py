@@ -37,6 +37,7 @@ async def extract(
     graph: Graph, path: str, source: str, progress: RestoreProgress, directory: str, **options: Any
 ) -> RestoreReport:
     """Restore into a local directory. The graph is not started."""
+    host.require_linux("restore --out", "restore into the volume with --to DIR, and copy DIR out with volgraph cp -r")
     bricks = [disk.directory for disk in find_all(used_nodes(graph.nodes), LocalDisk).values()]
     return await _extractable(graph, source).extract(_request(path, None, **options), directory, bricks, progress)
 

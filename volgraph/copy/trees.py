@@ -18,7 +18,7 @@ import shutil
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import anyio
 
@@ -49,6 +49,17 @@ PLACED_BYTES_MIN = 1 << 20
 """Files of at least this size are announced to a pool. Smaller ones are cheap to move if their disk fills up."""
 
 
+class User(NamedTuple):
+    """Who writes the copy. Off Linux, a volume may act as another user than the process."""
+
+    uid: int
+    gid: int
+
+
+def _local_user() -> User:
+    return User(host.geteuid(), host.getegid())
+
+
 def _allocated(st: os.stat_result) -> int:
     return st.st_blocks * BLOCK_BYTES if hasattr(st, "st_blocks") else st.st_size
 
@@ -63,9 +74,9 @@ def growth(old: os.stat_result, needs: int) -> int:
     return needs - _allocated(old)
 
 
-def free_in_volume(space: Space) -> float:
+def free_in_volume(space: Space, user: User) -> float:
     """Like `free_in`, for a volume."""
-    return (space.bfree if host.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
+    return (space.bfree if user.uid == 0 else space.bavail) * space.frsize if space.blocks else math.inf
 
 
 def free_in(path: str) -> float:
@@ -238,32 +249,29 @@ NEVER_COPIED = (
 """Prefixes of the xattrs by which a brick or the system describes one particular object."""
 
 
-def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+def kept(xattrs: Mapping[str, bytes], user: User) -> dict[str, bytes]:
     """Return the xattrs to copy. Only root may set any other than `user.` xattrs and ACLs."""
     wanted = (
-        ("user.", "system.posix_acl_", "trusted.", "security.")
-        if host.geteuid() == 0
-        else ("user.", "system.posix_acl_")
+        ("user.", "system.posix_acl_", "trusted.", "security.") if user.uid == 0 else ("user.", "system.posix_acl_")
     )
     return {
         name: value for name, value in xattrs.items() if name.startswith(wanted) and not name.startswith(NEVER_COPIED)
     }
 
 
-def owner_of(st: os.stat_result) -> tuple[int, int] | None:
-    """Return the uid and gid for a copy, or None if this process is not root and so cannot change owners."""
-    return (st.st_uid, st.st_gid) if host.geteuid() == 0 else None
+def owner_of(st: os.stat_result, user: User) -> tuple[int, int] | None:
+    """Return the uid and gid for a copy, or None if the user is not root and so cannot change owners."""
+    return (st.st_uid, st.st_gid) if user.uid == 0 else None
 
 
-def mode_of(st: os.stat_result, owned: bool) -> int:
+def mode_of(st: os.stat_result, owned: bool, user: User) -> int:
     """Return the permissions for a copy. `owned` means that the copy has the owner of its source.
 
     An executable keeps its set-id bits only if it keeps its owner and group. Otherwise it would run as a different
     user.
     """
     mode = mode_bits.S_IMODE(st.st_mode)
-    is_own = not host.IS_WINDOWS and (st.st_uid, st.st_gid) == (host.geteuid(), host.getegid())
-    if owned or is_own or mode_bits.S_ISDIR(st.st_mode):
+    if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == user:
         return mode
     return mode & ~(mode_bits.S_ISUID | mode_bits.S_ISGID)
 
@@ -360,7 +368,7 @@ class LocalWriter:
             owned = _chown(self.fd, st)
             _set_xattrs(self.fd, xattrs)
             if hasattr(os, "fchmod") and not host.IS_WINDOWS:
-                os.fchmod(self.fd, mode_of(st, owned))
+                os.fchmod(self.fd, mode_of(st, owned, _local_user()))
                 os.utime(self.fd, ns=(st.st_atime_ns, st.st_mtime_ns))
             else:
                 self.deferred = st
@@ -469,10 +477,18 @@ class LocalTree:
         self._names.create(path, lambda: os.mkdir(path, mode))
 
     async def symlink(self, target: str, path: str, to_directory: bool = False) -> None:
-        if host.IS_WINDOWS:
+        if not host.IS_WINDOWS:
+            return self._names.create(path, lambda: os.symlink(target, path))
+        for name in target.split("/"):
+            require_storable(name, f"{path} -> {target}")
+        try:
             self._names.create(path, lambda: _windows_symlink(target, path, to_directory))
-        else:
-            self._names.create(path, lambda: os.symlink(target, path))
+        except FileExistsError:  # the caller removes the entry next, and few users may create a symlink
+            trial = self.child(self.parent(path), f".{os.urandom(6).hex()}")
+            with naming(path):
+                _windows_symlink(target, trial, to_directory)
+            os.unlink(trial)
+            raise
 
     async def mknod(self, path: str, mode: int, device: int) -> None:
         if host.IS_LINUX and hasattr(os, "mknod"):  # a device number means another device elsewhere
@@ -502,21 +518,19 @@ class LocalTree:
             if not mode_bits.S_ISLNK(st.st_mode):
                 os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns))
             if mode_bits.S_ISREG(st.st_mode):
-                os.chmod(path, mode_of(st, False))
+                os.chmod(path, st.st_mode & 0o777)
             return
         owned = _chown(path, st, follow)
         try:
             _set_xattrs(path, xattrs, follow)
         finally:  # even if there is no space for the xattrs
             if not mode_bits.S_ISLNK(st.st_mode):
-                os.chmod(path, mode_of(st, owned))
+                os.chmod(path, mode_of(st, owned, _local_user()))
             os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=follow)
 
 
 def _windows_symlink(target: str, path: str, to_directory: bool) -> None:
-    """Create a symlink, unless Windows would read its target as a drive, a device or another machine."""
-    for name in target.split("/"):
-        require_storable(name, f"{path} -> {target}")
+    """Create a symlink. Its target needs backslashes, of which two would name another machine."""
     os.symlink(re.sub("/+", r"\\", target), path, to_directory)
     if not os.path.islink(path):  # Wine reports success and does nothing
         raise OSError(errno.EOPNOTSUPP, "This system cannot store a symlink", path)
@@ -556,7 +570,7 @@ def require_free_space(path: str, follow: bool, needs: int) -> None:
 
 def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
     """Give a copy the owner of its source. Return False if the copy still belongs to this process."""
-    owner = owner_of(st)
+    owner = owner_of(st, _local_user())
     if owner is None or not (hasattr(os, "chown") and hasattr(os, "fchown")):
         return False
     try:
@@ -571,7 +585,7 @@ def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
 
 def _set_xattrs(where: str | int, xattrs: Mapping[str, bytes], follow: bool = True) -> None:
     if hasattr(os, "setxattr"):
-        for name, value in kept(xattrs).items():
+        for name, value in kept(xattrs, _local_user()).items():
             with ignoring_refused_xattrs():
                 os.setxattr(where, name, value, follow_symlinks=follow)
 
@@ -636,6 +650,7 @@ class VolumeReader:
 @define
 class VolumeWriter:
     file: File
+    user: User
 
     @property
     def write_size(self) -> int:
@@ -647,12 +662,19 @@ class VolumeWriter:
     async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
         if size is not None:
             await self.file.truncate(size)
-        await _finish(self.file.set_attributes, lambda name, value: self.file.set_xattrs({name: value}), st, xattrs)
+        await _finish(
+            self.file.set_attributes, lambda name, value: self.file.set_xattrs({name: value}), st, xattrs, self.user
+        )
 
 
 @define
 class VolumeTree:
     volume: VolumeFiles
+
+    @property
+    def _user(self) -> User:
+        call = self.volume._caller.call
+        return User(call.uid, call.gid)
 
     def named(self, path: str) -> str:
         return host.fsdecode(self.volume._caller.named(path))
@@ -744,7 +766,7 @@ class VolumeTree:
         async with file:
             if needs >= PLACED_BYTES_MIN and made is not None:
                 await self._place(file, needs)
-            yield VolumeWriter(file)
+            yield VolumeWriter(file, self._user)
 
     async def _place(self, file: File, needs: int) -> None:
         """If a new file is on a disk of a pool that is too small for it, allocate its space, which moves it.
@@ -785,7 +807,7 @@ class VolumeTree:
             more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
             if more > 0:
                 space = await self._space_for((await self.volume._paths.find(path)).loc)
-                if more > (free := free_in_volume(space)):
+                if more > (free := free_in_volume(space, self._user)):
                     holder = (space.xdata or {}).get(HOLDER_KEY)
                     name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
                     from ..admin import admin_of  # imported late: few copies get here
@@ -801,8 +823,9 @@ class VolumeTree:
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
     ) -> bool:
         """Implement `Tree.make_whole`, except for set-id bits and ACLs, which must be set in order (see `_finish`)."""
-        owner, wanted = owner_of(st), kept(xattrs)
-        mode = mode_of(st, owner is not None)
+        user = self._user
+        owner, wanted = owner_of(st, user), kept(xattrs, user)
+        mode = mode_of(st, owner is not None, user)
         if mode & ~0o777 or any(not name.startswith("user.") for name in wanted):
             return False
         uid, gid = owner or (None, None)
@@ -843,6 +866,7 @@ class VolumeTree:
             lambda name, value: self.volume.setxattr(path, name, value, follow_symlinks=follow),
             st,
             xattrs,
+            self._user,
         )
 
 
@@ -851,9 +875,10 @@ async def _finish(
     set_xattr: Callable[[str, bytes], Awaitable[object]],
     st: os.stat_result,
     xattrs: Mapping[str, bytes],
+    user: User,
 ) -> None:
     """Set the xattrs, then owner, mode and times. Capabilities come last, as a change of owner removes them."""
-    wanted = kept(xattrs)
+    wanted = kept(xattrs, user)
     capability = wanted.pop(CAPABILITY, None)
     try:
         for name, value in wanted.items():
@@ -861,15 +886,15 @@ async def _finish(
                 await set_xattr(name, value)
     finally:  # even if there is no space for the xattrs
         try:
-            await set_attributes(_attributes(st, owner_of(st)))
+            await set_attributes(_attributes(st, owner_of(st, user), user))
         except PermissionError:
-            await set_attributes(_attributes(st, None))
+            await set_attributes(_attributes(st, None, user))
     if capability is not None:
         with ignoring_refused_xattrs():
             await set_xattr(CAPABILITY, capability)
 
 
-def _attributes(st: os.stat_result, owner: tuple[int, int] | None) -> NewAttributes:
+def _attributes(st: os.stat_result, owner: tuple[int, int] | None, user: User) -> NewAttributes:
     uid, gid = owner or (None, None)
-    mode = None if mode_bits.S_ISLNK(st.st_mode) else mode_of(st, owner is not None)
+    mode = None if mode_bits.S_ISLNK(st.st_mode) else mode_of(st, owner is not None, user)
     return NewAttributes(mode, uid, gid, atime_ns=st.st_atime_ns, mtime_ns=st.st_mtime_ns)

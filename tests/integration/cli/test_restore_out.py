@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.folding import files_in, fold_names
 from tests.support.mirrors import mirror_volfile
 from volgraph.cli.restore import time_text
 from volgraph.translators.features.follow.extraction import OutputDirectory
@@ -128,6 +129,22 @@ def test_different_file_is_replaced_only_with_overwrite_and_is_saved(create, run
     assert run(*hint(output, "--overwrite"))[0] == 0
     assert [path.read_text() for path in sorted(Path("out").iterdir())] == ["one", "mine"]
     assert os.stat("out").st_mode & 0o777 == 0o750
+
+
+def test_colliding_names_fail_and_replace_nothing(create, run, monkeypatch):
+    create()
+    with volgraph.open_sync("v.vol") as vol:
+        vol.mkdir("/DOCS")
+        for name in ("DOCS/two", "F", "f", "mine", "dot."):
+            vol.write_text(f"/{name}", name)
+    assert run("heal", "v.vol")[0] == 0
+    os.mkdir("out")
+    Path("out/MINE").write_text("mine")
+    fold_names(monkeypatch, "out")
+
+    for flags in ((), ("--overwrite",)):
+        assert run("restore", "--out", "out", *flags, "v.vol")[0] == 1
+        assert files_in("out") in [{"DOCS/two": "DOCS/two", "MINE": "mine", name: name} for name in "Ff"]
 
 
 @pytest.mark.parametrize("link", ["docs", "docs/one"])

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -15,7 +14,7 @@ from hypothesis import strategies as st
 
 import volgraph
 from volgraph import Translator, Volume
-from volgraph.copy.trees import kept, mode_of
+from volgraph.copy.trees import User, kept, mode_of
 from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.anyio
@@ -241,8 +240,8 @@ async def test_copy_drops_foreign_setid_bits_and_internal_xattrs(tmp_path: Path)
     (tmp_path / "f").write_bytes(b"")
     os.chmod(tmp_path / "f", 0o6755)
     seen = (tmp_path / "f").stat()
-    with mock.patch("os.geteuid", return_value=seen.st_uid + 1):
-        assert mode_of(seen, owned=False) == 0o755
-        assert kept({"user.a": b"", "trusted.b": b""}) == {"user.a": b""}
-    assert mode_of(seen, owned=True) == 0o6755
-    assert kept({"trusted.gfid": b"", "trusted.afr.dirty": b"", "security.selinux": b""}) == {}
+    other, root = User(seen.st_uid + 1, seen.st_gid), User(0, 0)
+    assert mode_of(seen, owned=False, user=other) == 0o755
+    assert kept({"user.a": b"", "trusted.b": b""}, other) == {"user.a": b""}
+    assert mode_of(seen, owned=True, user=root) == 0o6755
+    assert kept({"trusted.gfid": b"", "trusted.afr.dirty": b"", "security.selinux": b""}, root) == {}

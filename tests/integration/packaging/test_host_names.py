@@ -14,6 +14,7 @@ NOT_PORTABLE = (
     "graph/runtime/syscalls.py",
     "translators/common/descriptors.py",
     "translators/common/mountpoints.py",
+    "translators/features/follow/extraction.py",
     "translators/storage/posix/",
     "volgraph/cli/demo/gluster.py",
     "volgraph/cli/init_import.py",

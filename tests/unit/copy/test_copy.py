@@ -2,11 +2,13 @@
 
 import errno
 import os
+import stat
 from pathlib import Path
 
 import pytest
 
 from volgraph import Volume
+from volgraph.graph import host
 
 pytestmark = pytest.mark.anyio
 
@@ -17,13 +19,14 @@ def make_tree(root: Path) -> None:
     (root / "file").write_bytes(b"text")
     (root / "d/big").write_bytes(os.urandom(3_000_000))
     (root / "d/ro/inside").write_bytes(b"")
-    os.symlink("../file", root / "d/link")
-    os.symlink("/nowhere", root / "dangling")
-    Path(os.fsdecode(os.fsencode(root) + b"/\xff\n")).write_bytes(b"odd")
+    if not host.IS_WINDOWS:
+        os.symlink("../file", root / "d/link")
+        os.symlink("/nowhere", root / "dangling")
+        os.utime(root / "dangling", ns=(5, 6), follow_symlinks=False)
+        os.chmod(root / "d/ro", 0o555)
+    (root / (os.fsdecode(b"\xff\n") if host.IS_LINUX else "ÿ")).write_bytes(b"\r\n\x1a")
     os.chmod(root / "file", 0o604)
     os.utime(root / "file", ns=(11, 22_000_000_033))
-    os.utime(root / "dangling", ns=(5, 6), follow_symlinks=False)
-    os.chmod(root / "d/ro", 0o555)
     os.utime(root / "d", ns=(7, 8))
 
 
@@ -49,7 +52,7 @@ async def test_tree_round_trip_preserves_contents_and_metadata(vol: Volume, tmp_
     out = await vol.copy_out("/copy", target)
 
     assert snapshot(target) == snapshot(source)
-    assert (count.files, count.directories, count.symlinks) == (4, 4, 2)
+    assert (count.files, count.directories, count.symlinks) == (4, 4, 0 if host.IS_WINDOWS else 2)
     assert out == count
     assert count.bytes == 3_000_007
 
@@ -67,6 +70,40 @@ async def test_second_copy_replaces_files_and_merges_directories(vol: Volume, tm
 
     assert (target / "file").read_bytes() == b"longer than before"
     assert (target / "other").read_bytes() == b"stays"
+
+
+async def test_modes_and_read_only_links_survive_repeated_copies(scratch: Volume, tmp_path: Path) -> None:
+    await scratch.mkdir("/t")
+    modes = {"plain": 0o644, "locked": 0o444, "": 0o755}
+    for name in ("plain", "locked"):
+        await scratch.write_bytes(f"/t/{name}", b"text")
+    for name, mode in modes.items():
+        await scratch.chmod(f"/t/{name}", mode)
+    await scratch.link("/t/locked", "/t/second")
+    for _ in range(2):
+        await scratch.copy_out("/t", tmp_path / "t")
+    count = await scratch.copy_in(tmp_path / "t", "/back")
+
+    assert {name: stat.S_IMODE((await scratch.stat(f"/back/{name}")).st_mode) for name in modes} == modes
+    assert (count.files, count.links) == (2, 1)
+
+
+async def test_link_or_fifo_that_windows_refuses_removes_nothing(scratch: Volume, tmp_path: Path, monkeypatch) -> None:
+    def refuse(*args):
+        raise OSError(errno.EINVAL, "A required privilege is not held by the client")
+
+    await scratch.symlink("fifo", "/link")
+    await scratch.mknod("/fifo", stat.S_IFIFO | 0o600)
+    for name in ("link", "fifo"):
+        (tmp_path / name).write_text("mine")
+    with monkeypatch.context() as patch:
+        patch.setattr(host, "IS_WINDOWS", True)
+        patch.setattr(os, "symlink", refuse)
+        patch.delattr(os, "mknod", raising=False)
+        patch.delattr(os, "mkfifo", raising=False)
+        count = await scratch.copy_out("/", tmp_path, on_error=lambda error: None)
+
+    assert (count.failed, [each.read_text() for each in tmp_path.iterdir()]) == (2, ["mine", "mine"])
 
 
 async def test_one_file_is_copied_to_the_name_given(vol: Volume, tmp_path: Path) -> None:
@@ -99,6 +136,7 @@ async def test_copying_directory_onto_file_fails_and_keeps_file(vol: Volume, tmp
     assert await vol.read_bytes("/t/d") == b"mine"
 
 
+@pytest.mark.linux
 async def test_copy_out_does_not_write_through_existing_symlink(scratch: Volume, tmp_path: Path) -> None:
     outside, target = tmp_path / "outside", tmp_path / "target"
     outside.mkdir()
@@ -120,6 +158,7 @@ async def test_copy_out_does_not_write_through_existing_symlink(scratch: Volume,
     assert (outside / "f").read_bytes() == b"precious"
 
 
+@pytest.mark.linux
 async def test_copy_onto_fifo_fails_without_blocking(scratch: Volume, tmp_path: Path) -> None:
     await scratch.write_bytes("/f", b"x")
     os.mkfifo(tmp_path / "f")
@@ -135,4 +174,4 @@ async def test_copy_errors_have_str_filenames(scratch: Volume, tmp_path: Path) -
     with pytest.raises(FileNotFoundError) as inside:
         await scratch.copy_out("/none", tmp_path / "t")
 
-    assert (outside.value.filename, inside.value.filename) == (f"{tmp_path}/none", "/none")
+    assert (outside.value.filename, inside.value.filename) == (str(tmp_path / "none"), "/none")

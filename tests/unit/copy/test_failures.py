@@ -2,6 +2,7 @@
 
 import errno
 import os
+import posixpath
 import stat
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -75,7 +76,7 @@ async def test_copy_reports_create_errors_and_continues(tmp_path: Path, anyio_ba
     async with volgraph.open(FailsChosenFiles("bad", (Memory("m"),))) as vol:
         count = await vol.copy_in(tmp_path, "/t", on_error=errors.append)
         made = sorted(
-            [os.path.join(parent, name) async for parent, directories, files in vol.walk("/") for name in files]
+            [posixpath.join(parent, name) async for parent, directories, files in vol.walk("/") for name in files]
         )
 
     assert summarize(errors) == [(errno.ENOSPC, f"/t/{name}") for name in ("a/bad", "a/bad-directory", "bad")]
@@ -150,6 +151,7 @@ async def test_cancelled_copy_leaves_no_partial_file(tmp_path: Path, anyio_backe
     assert left == []
 
 
+@pytest.mark.linux
 async def test_failed_copy_keeps_destination_symlink_and_its_target(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "behind").write_bytes(b"old")
     (tmp_path / "link").symlink_to("behind")
@@ -187,6 +189,7 @@ class FailsListings(Translator):
         raise fail(errno.EIO, "the disk")
 
 
+@pytest.mark.linux
 async def test_partly_copied_directory_gets_its_mode_and_times(tmp_path: Path, anyio_backend: str) -> None:
     """A directory is private to its owner while it is filled, and must not stay so."""
     async with volgraph.open(FailsListings("unlisted", (Memory("m"),))) as vol:
@@ -206,7 +209,7 @@ async def test_aborted_copy_still_sets_directory_modes_and_times(tmp_path: Path,
     (tmp_path / "t/deep" / ("bad" if how == "an error" else "long")).write_bytes(bytes(8 * MEBI))
     for path in ("t/deep", "t"):
         os.chmod(tmp_path / path, 0o755)
-        os.utime(tmp_path / path, ns=(11, 22))
+        os.utime(tmp_path / path, ns=(1100, 2200))
     scope = anyio.CancelScope()
 
     def progress(path: str, size: int) -> None:
@@ -219,12 +222,13 @@ async def test_aborted_copy_still_sets_directory_modes_and_times(tmp_path: Path,
         found = [await vol.stat(path) for path in ("/t", "/t/deep")]
 
     assert scope.cancelled_caught == (how == "a cancellation")
-    assert [(stat.S_IMODE(each.st_mode), each.st_mtime_ns) for each in found] == [(0o755, 22)] * 2
+    assert [(stat.S_IMODE(each.st_mode), each.st_mtime_ns) for each in found] == [(0o755, 2200)] * 2
 
 
 # --- bounds ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.linux
 async def test_symlink_swapped_in_for_source_file_is_not_followed(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "secret").write_bytes(b"secret")
@@ -242,6 +246,7 @@ async def test_symlink_swapped_in_for_source_file_is_not_followed(scratch: Volum
     assert await scratch.listdir("/t") == []
 
 
+@pytest.mark.linux
 async def test_fifo_swapped_in_for_source_file_does_not_block(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/f").write_bytes(b"plain")
@@ -270,6 +275,7 @@ async def test_copy_in_does_not_write_through_existing_symlink(vol: Volume, tmp_
     assert await vol.read_bytes("/precious") == b"old"
 
 
+@pytest.mark.linux
 async def test_symlink_named_as_destination_is_followed(vol: Volume, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"new")
     await vol.write_bytes("/behind", b"old")
@@ -282,6 +288,7 @@ async def test_symlink_named_as_destination_is_followed(vol: Volume, tmp_path: P
     assert (tmp_path / "there").read_bytes() == b"new"
 
 
+@pytest.mark.linux
 async def test_copy_to_device_keeps_its_type_and_mode(scratch: Volume, tmp_path: Path) -> None:
     device = "/dev/null"
     if os.geteuid() == 0:  # only root could change it, if this did not work
