@@ -21,7 +21,7 @@ def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pyt
         elif kind == "sh":
             output += shell(text, tmp_path)
 
-    assert output.startswith("hello, world\n" * 3)
+    assert output.startswith("".join(f"{brick} hello, world\n" for brick in "abc"))
     assert re.search(r"^2 passed in ", output, re.MULTILINE)
 
 
@@ -29,7 +29,7 @@ def test_install_commands_name_existing_extras_and_targets() -> None:
     """The tests run in an installed environment, so they check these commands instead of running them."""
     text = (ROOT / "README.md").read_text()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = ",".join(re.findall(r"pip install '\.\[(.+?)\]'", text)).split(",")
+    extras = ",".join(re.findall(r'pip install "\.\[(.+?)\]"', text)).split(",")
     targets = re.findall(r"^make (\S+)", text, re.MULTILINE)
 
     assert "test" in extras
