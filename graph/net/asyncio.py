@@ -15,7 +15,7 @@ from typing import Any, cast
 import anyio
 
 from ..errors import fail
-from ..host import strerror
+from ..host import IS_PYODIDE, strerror
 from ..runtime.futures import running_loop
 from ..types import Buffer
 from .base import (
@@ -114,10 +114,16 @@ async def _connect_socket(unconnected: socket.socket, address: Any) -> None:
             raise fail(code) from None
 
 
+def _require_sockets() -> None:
+    if IS_PYODIDE:
+        raise OSError(errno.ENOSYS, "Pyodide has no sockets")
+
+
 class Sockets:
     """The `Network` used in production."""
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
+        _require_sockets()
         if is_path(host):
             require_unix_sockets()
         loop = running_loop()
@@ -155,6 +161,7 @@ class Sockets:
             raise OSError(code, strerror(code)) from error
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
+        _require_sockets()
         if is_path(host):
             return await self.accept_on(listening(host), accept)
         loop = running_loop()

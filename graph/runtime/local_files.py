@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from ..host import IS_LINUX
+from ..host import IS_LINUX, geteuid
 from ..logs import get_logger
 
 log = get_logger()
@@ -26,7 +26,7 @@ def is_own(status: os.stat_result) -> bool:
 
     Windows reports no owner. There, those directories are in the user's profile, to which others cannot write.
     """
-    return sys.platform == "win32" or status.st_uid == os.geteuid()
+    return sys.platform == "win32" or status.st_uid == geteuid()
 
 
 def is_private(path: str | os.PathLike[str], status: os.stat_result) -> bool:
@@ -60,7 +60,7 @@ def runtime_dir_of(uid: int) -> str:
 
 def runtime_path() -> str:
     """Return this user's runtime directory, which may not exist. Check what you find there with `is_own`."""
-    return _windows_runtime_path() if sys.platform == "win32" else runtime_dir_of(os.geteuid())
+    return _windows_runtime_path() if sys.platform == "win32" else runtime_dir_of(geteuid())
 
 
 @cache

@@ -33,6 +33,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if examples is not None and examples < 1:
         raise pytest.UsageError(f"--volgraph-examples={examples} would try nothing: choose 1 or more")
     if replay or seed is not None or examples is not None:
+        from volgraph.graph.status.text import windows_unescaped
+
+        replay = windows_unescaped(replay)  # on any system, since Windows may have printed it
         _options.replay, _options.seed, _options.examples = replay, seed, examples
         if of_search := re.match(r"search (\d+): ", replay):
             _options.replay, _options.of_search = replay[of_search.end() :], int(of_search[1])
@@ -64,7 +67,7 @@ def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None
     error = call.excinfo and call.excinfo.value
     if hasattr(error, "report") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
         case = f"search {_options.begun}: {error.replay}" if _options.begun > 1 else error.replay
-        replay = f"pytest {shlex.quote(_from_here(item))} --volgraph-replay={shlex.quote(case)}"
+        replay = f"pytest {_quoted(_from_here(item))} --volgraph-replay={_quoted(case)}"
         report.longrepr = f"{error.report}\n\nto replay it, run:\n{replay}"
     elif report.failed and _options.found is not None:  # `assert` truncates the values that it shows
         report.sections.append(("volgraph report", str(_options.found)))
@@ -72,7 +75,17 @@ def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None
         _options.begun, _options.found = 0, None
 
 
+def _quoted(word: str) -> str:
+    from volgraph.graph.host import IS_WINDOWS
+    from volgraph.graph.status.text import windows_quoted
+
+    return windows_quoted(word) if IS_WINDOWS else shlex.quote(word)
+
+
 def _from_here(item: pytest.Item) -> str:
     """Return the test's id relative to the invocation directory. Its nodeid is relative to the rootdir."""
-    path = os.path.relpath(item.path, item.config.invocation_params.dir)
+    try:
+        path = os.path.relpath(item.path, item.config.invocation_params.dir)
+    except ValueError:  # on another drive
+        path = str(item.path)
     return "::".join([path, *item.nodeid.split("::")[1:]])
