@@ -2,7 +2,7 @@
 
 import errno
 import math
-import os
+import posixpath
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 
@@ -12,7 +12,7 @@ import pytest
 import volgraph
 from tests.support.storage.buckets import Bucket, BucketBrick
 from volgraph import Graph, Volume, testing
-from volgraph.graph import ROOT_GFID, Call, Fd, Loc, State
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, State, host
 from volgraph.translators import Afr, Memory, Shard
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -32,7 +32,7 @@ async def opened(bucket, **options):
 async def files_of(vol):
     found = {}
     async for directory, _, names in vol.walk("/"):
-        for path in (os.path.join(directory, name) for name in names):
+        for path in (posixpath.join(directory, name) for name in names):
             found[path[1:]] = await vol.read_bytes(path)
     return found
 
@@ -105,7 +105,7 @@ async def test_data_and_metadata_survive_process_kill():
 
 
 async def test_paths_refused_by_store_are_stored_under_other_keys():
-    bucket, odd = Bucket(), os.fsdecode(b"\xff")
+    bucket, odd = Bucket(), host.fsdecode(b"\xff")
     async with opened(bucket) as vol:
         await vol.write_bytes(odd, OLD)
         await vol.mkdir("/.volgraph")
@@ -364,7 +364,7 @@ async def test_damaged_object_is_never_read_and_is_healed(damage):
     damage(bucket.objects)
 
     async with opened(bucket) as vol:
-        with pytest.raises(OSError, match=os.strerror(errno.EBADMSG)):
+        with pytest.raises(OSError, match=host.strerror(errno.EBADMSG)):
             await vol.read_bytes("/f")
     async with mirror(bucket, disk) as vol:
         assert (await vol.heal(verify=True)).clean

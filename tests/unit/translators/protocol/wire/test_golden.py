@@ -1,13 +1,15 @@
 """Messages of a real GlusterFS: each is read and compared by field, then written again and compared by byte."""
 
 import errno
+import os
 import stat
+from struct import pack
 from typing import Any
 
 import pytest
 
 from tests.support.protocol.golden import RECORDS, record
-from volgraph.graph import ROOT_GFID, Call, Data, Entries, Fd, Gfid, Iatt, Loc, LookedUp, Made
+from volgraph.graph import ROOT_GFID, Call, Data, Entries, Fd, Gfid, Iatt, Loc, LookedUp, Made, host
 from volgraph.graph.types import Stat
 from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES
@@ -15,6 +17,8 @@ from volgraph.translators.protocol.wire.xdr import Reader, Records, opaque
 
 D = Gfid.from_text("5a81d52e-c1b1-4878-aae3-6cd10ff0ba81")
 F = Gfid.from_text("a560a070-b7b0-4904-88bb-8dd377180162")
+LARGEFILE = 0o100000 if host.IS_LINUX else 0
+"""Other systems drop this flag of the recorded calls."""
 
 
 def opened(name: str) -> Reader:
@@ -158,7 +162,7 @@ def test_create_call_and_reply_match_recorded_bytes() -> None:
 
     assert header.procedure == 23
     assert loc == Loc(parent=D, name=b"f")
-    assert (flags, mode, umask) == (0o1101, 0o100644, 0)
+    assert (flags, mode, umask) == (os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o100644, 0)
     assert encoded == record("create call")
 
     decoded, number, encoded = reply("create reply", "create")
@@ -176,15 +180,15 @@ def test_create_call_and_reply_match_recorded_bytes() -> None:
 def test_write_call_matches_recorded_bytes() -> None:
     _, _, (fd, data, offset, flags), encoded = request("write call", "writev")
 
-    assert (fd.gfid, bytes(data), offset, flags) == (F, b"hello gluster", 0, 0o100001)
-    assert encoded == record("write call")
+    assert (fd.gfid, bytes(data), offset, flags) == (F, b"hello gluster", 0, os.O_WRONLY | LARGEFILE)
+    assert encoded == record("write call").replace(pack(">II", 13, 0o100001), pack(">II", 13, flags))
 
 
 def test_read_call_and_reply_match_recorded_bytes() -> None:
     _, _, (fd, size, offset, flags), encoded = request("read call", "readv")
 
-    assert (fd.gfid, size, offset, flags) == (F, 4096, 0, 0o100000)
-    assert encoded == record("read call")
+    assert (fd.gfid, size, offset, flags) == (F, 4096, 0, LARGEFILE)
+    assert encoded == record("read call").replace(pack(">II", size, 0o100000), pack(">II", size, flags))
 
     decoded, _, encoded = reply("read reply", "readv")
     assert isinstance(decoded, Data)
