@@ -15,6 +15,8 @@ import time
 
 import pytest
 
+from volgraph.graph import host
+
 TURN_SECONDS = 1e-5
 """The virtual duration of one turn of the loop, so that timers also fire beside a task that never waits."""
 
@@ -28,7 +30,8 @@ class _Selector(selectors.DefaultSelector):
     def select(self, timeout=None):
         if not self.autojump or timeout is None:
             return super().select(timeout)
-        events = super().select(0)
+        skips_poll = host.IS_WINDOWS and len(self.get_map()) == 1  # only the loop's own socket; Wine polls slowly
+        events = [] if skips_poll else super().select(0)
         self.skipped += TURN_SECONDS + (0 if events else timeout)
         return events
 

@@ -43,8 +43,9 @@ def is_posix_refusal(error: BaseException) -> bool:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(call: pytest.CallInfo):
     """Skip a test that starts a posix brick. All get the same location, so that the summary has one line for them."""
+    if not call.excinfo or not is_posix_refusal(call.excinfo.value):
+        return (yield)
+    call.excinfo = None  # formatting its traceback would take seconds under Wine
     report = yield
-    if report.failed and call.excinfo and is_posix_refusal(call.excinfo.value):
-        report.outcome = "skipped"
-        report.longrepr = (__file__, 1, "NOT RUN: a posix brick needs Linux")
+    report.outcome, report.longrepr = "skipped", (__file__, 1, "NOT RUN: a posix brick needs Linux")
     return report
