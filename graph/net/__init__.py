@@ -4,6 +4,6 @@ base            the `Network`, `Connection` and `Receiver` protocols; peer crede
 asyncio, trio   TCP and unix sockets on each event loop
 sockopts        keepalive, fork safety and other socket setup
 unix            unix listeners and the credentials of their peers
-proactor        the transport for the default loop of Windows
+windows         the transport for the asyncio loops of Windows
 tls             TLS over any connection
 """

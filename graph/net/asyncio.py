@@ -8,14 +8,14 @@ import ipaddress
 import re
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
 import anyio
 
 from ..errors import fail
-from ..host import IS_PYODIDE, strerror
+from ..host import IS_PYODIDE, IS_WINDOWS, strerror
 from ..runtime.futures import running_loop
 from ..types import Buffer
 from .base import (
@@ -58,19 +58,13 @@ def _is_numeric(host: str) -> bool:
     return True
 
 
-def _is_proactor(loop: asyncio.AbstractEventLoop) -> bool:
-    return isinstance(loop, getattr(asyncio, "ProactorEventLoop", ()))
-
-
 async def _addresses(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[tuple[Any, ...]]:
     if _is_numeric(host):  # needs no thread
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
 
-async def _connect_to_any(
-    addresses: Sequence[tuple[Any, ...]], connect: Callable[[socket.socket, Any], Awaitable[None]]
-) -> socket.socket:
+async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket:
     """Return a socket that is connected to the first result of `getaddrinfo` to accept. Close all others.
 
     asyncio can do this too, but uvloop cannot.
@@ -80,7 +74,7 @@ async def _connect_to_any(
     async def attempt(family: int, address: Any, failed: anyio.Event) -> None:
         try:
             sockets.append(each := socket.socket(family, socket.SOCK_STREAM))
-            await connect(each, address)
+            await _connect_socket(each, address)
         except OSError as error:
             errors.append(error)
             failed.set()
@@ -106,6 +100,11 @@ async def _connect_to_any(
 
 async def _connect_socket(unconnected: socket.socket, address: Any) -> None:
     unconnected.setblocking(False)
+    if isinstance(running_loop(), getattr(asyncio, "ProactorEventLoop", ())):
+        from .windows import connect_overlapped
+
+        await connect_overlapped(unconnected, address)
+        return
     try:
         unconnected.connect(address)
     except (BlockingIOError, InterruptedError):
@@ -138,15 +137,15 @@ class Sockets:
 
             if is_path(host):
                 _, connection = await loop.create_unix_connection(made, host)
-            elif _is_proactor(loop):
-                from . import proactor
+            elif IS_WINDOWS:
+                from . import windows
 
-                winner = await _connect_to_any(await _addresses(loop, host, port), proactor.connect_socket)
-                proactor.ProactorTransport(loop, winner, connection := made())
+                winner = await _connect_to_any(await _addresses(loop, host, port))
+                windows.WindowsTransport(loop, winner, connection := made())
             elif _is_numeric(host):
                 _, connection = await loop.create_connection(made, host, port)
             else:
-                winner = await _connect_to_any(await _addresses(loop, host, port), _connect_socket)
+                winner = await _connect_to_any(await _addresses(loop, host, port))
                 try:
                     _, connection = await loop.create_connection(made, sock=winner)
                 finally:
@@ -170,10 +169,10 @@ class Sockets:
 
             return await trio.listen(host, port, accept)
         made = partial(LoopConnection, loop, None, accept)
-        if _is_proactor(loop):
-            from . import proactor
+        if IS_WINDOWS:
+            from . import windows
 
-            return proactor.ProactorListener(loop, await _addresses(loop, host, port), made)
+            return windows.WindowsListener(loop, await _addresses(loop, host, port), made)
         server = await loop.create_server(made, host, port)
         return LoopListener(server, server.sockets[0].getsockname()[1])
 

@@ -2,8 +2,10 @@
 
 import asyncio
 import errno
+import gc
 import os
 import socket
+import struct
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,15 +16,18 @@ import attrs
 import pytest
 
 from tests.support.waiting import HANG_SECONDS, until
-from volgraph.graph import Buffer, ReplyFuture
+from volgraph.graph import Buffer, ReplyFuture, host
 from volgraph.graph.net.asyncio import Sockets, _errno_of
 from volgraph.graph.net.base import Connection, Peer
+from volgraph.graph.net.windows import with_errno
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 LOOPS = {"asyncio": ("asyncio", {"use_uvloop": False}), "trio": ("trio", {})}
 if find_spec("uvloop") is not None:
     LOOPS["uvloop"] = ("asyncio", {"use_uvloop": True})
+if host.IS_WINDOWS:
+    LOOPS["selector"] = ("asyncio", {"loop_factory": asyncio.SelectorEventLoop})
 
 
 @pytest.fixture(scope="module", params=LOOPS)
@@ -198,6 +203,100 @@ async def test_paused_reader_applies_backpressure() -> None:
     listener.close()
 
 
+async def test_repeated_pauses_keep_bytes_in_order() -> None:
+    listener = await Sockets().listen("127.0.0.1", 0, acceptor := Acceptor())
+    connection = await Sockets().connect("127.0.0.1", listener.port, Recorder())
+    accepted, peer = await acceptor.first()
+
+    connection.send((data := os.urandom(2 << 20),))
+    with anyio.fail_after(HANG_SECONDS):
+        while len(peer.buffer) < len(data):
+            accepted.stop_reading()
+            await anyio.sleep(0.001)
+            accepted.read_on()
+            accepted.stop_reading()
+            accepted.read_on()
+            await anyio.sleep(0.001)
+
+    assert peer.buffer == data
+    connection.close()
+    await peer.wait_closed()
+    listener.close()
+
+
+async def test_send_now_needs_no_loop_iteration(anyio_backend_name: str) -> None:
+    if anyio_backend_name == "trio":
+        pytest.skip("on trio, a task sends")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = await Sockets().connect(*server.getsockname(), receiver := Recorder())
+        with server.accept()[0] as peer:
+            peer.settimeout(HANG_SECONDS)
+            for byte in (b"1", b"2", b"3"):
+                connection.send((byte,))
+                connection.send_now()
+                assert peer.recv(1) == byte
+    await receiver.wait_closed()
+
+
+def reset(connected: socket.socket) -> None:
+    connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if host.IS_WINDOWS else "ii", 1, 0))
+    connected.close()
+
+
+async def test_reset_is_reported_once_as_econnreset() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = await Sockets().connect(*server.getsockname(), receiver := Recorder())
+        reset(server.accept()[0])
+
+    await receiver.wait_closed()
+    connection.close()
+    await anyio.lowlevel.checkpoint()
+
+    [error] = receiver.lost_with
+    if error is not None or not host.IS_WINDOWS:  # under Wine, a plain `recv` reports a reset as the end of the stream
+        assert error.errno == errno.ECONNRESET
+
+
+@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
+async def test_listener_survives_reset_before_accept(anyio_backend_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if host.IS_WINDOWS and anyio_backend_name == "asyncio":  # the proactor logs a failed accept, and drops its socket
+        monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", lambda context: None)
+    listener = await Sockets().listen("127.0.0.1", 0, acceptor := Acceptor(echo=True))
+    for _ in range(3):
+        reset(socket.create_connection(("127.0.0.1", listener.port)))
+
+    connection = await Sockets().connect("localhost", listener.port, receiver := Recorder())
+    connection.send((b"ping",))
+    await until(lambda: receiver.buffer == b"ping")
+
+    connection.close()
+    await until(lambda: all(peer.lost_with for _, peer in acceptor.taken))
+    listener.close()
+    if host.IS_WINDOWS:
+        gc.collect()
+
+
+async def test_unix_socket_is_refused_on_other_systems(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(host, "IS_LINUX", False)
+    path = (tmp_path / "socket").as_posix().removeprefix(tmp_path.drive)
+    for call in (Sockets().listen, Sockets().connect):
+        with pytest.raises(OSError) as caught:
+            await call(path, 0, None)
+        assert caught.value.errno == errno.ENOSYS
+
+
+@pytest.mark.parametrize(
+    ("winerror", "name"),
+    [(64, "ECONNRESET"), (121, "ETIMEDOUT"), (1225, "ECONNREFUSED"), (1232, "EHOSTUNREACH"), (87, "EINVAL")],
+)
+def test_win32_code_becomes_errno(winerror: int, name: str) -> None:
+    error = OSError(errno.EINVAL, "text")
+    error.winerror = winerror
+
+    assert with_errno(error).errno == getattr(errno, name)
+    assert isinstance(with_errno(error), TimeoutError) == (name == "ETIMEDOUT")
+
+
 async def test_finish_delivers_queued_data_before_closing() -> None:
     acceptor = Acceptor()
     listener = await Sockets().listen("127.0.0.1", 0, acceptor)
@@ -256,6 +355,7 @@ async def test_listen_on_used_port_fails_with_eaddrinuse() -> None:
     listener.close()
 
 
+@pytest.mark.linux
 async def test_unix_socket_carries_data_and_peer_credentials(tmp_path: Path) -> None:
     acceptor, path = Acceptor(echo=True), f"{tmp_path}/sock"
     listener = await Sockets().listen(path, 0, acceptor)
@@ -279,6 +379,7 @@ async def test_unix_socket_carries_data_and_peer_credentials(tmp_path: Path) -> 
     listener.close()
 
 
+@pytest.mark.linux
 async def test_closing_unix_listener_keeps_socket_file(tmp_path: Path) -> None:
     listener = await Sockets().listen(f"{tmp_path}/socket", 0, Acceptor())
 
@@ -288,6 +389,7 @@ async def test_closing_unix_listener_keeps_socket_file(tmp_path: Path) -> None:
     assert (tmp_path / "socket").is_socket()
 
 
+@pytest.mark.linux
 async def test_forked_child_keeps_no_socket(tmp_path: Path) -> None:
     """The child inherits neither listeners nor connections."""
     acceptor, path = Acceptor(), f"{tmp_path}/sock"
@@ -338,6 +440,7 @@ async def test_connect_to_unused_port_is_refused() -> None:
         await Sockets().connect("127.0.0.1", port, Recorder())
 
 
+@pytest.mark.linux
 async def test_tcp_self_connection_is_refused_and_frees_port(
     anyio_backend_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -401,7 +504,10 @@ def silent_port():
 def refusing_port():
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
-        yield bound.getsockname()[1]
+        port = bound.getsockname()[1]
+        if not host.IS_LINUX:  # macOS ignores requests to a port that is only bound
+            bound.close()
+        yield port
 
 
 def attempts_to(port):
@@ -409,6 +515,7 @@ def attempts_to(port):
     return Path("/proc/net/tcp").read_text().count(f":{port:04X} 02 ")
 
 
+@pytest.mark.linux
 async def test_next_address_is_tried_if_one_is_silent(anyio_backend_name, monkeypatch, silent_port, refusing_port):
     listener = await Sockets().listen("127.0.0.1", 0, acceptor := Acceptor(echo=True))
     resolve_to(monkeypatch, anyio_backend_name, refusing_port, silent_port, listener.port)
@@ -422,6 +529,7 @@ async def test_next_address_is_tried_if_one_is_silent(anyio_backend_name, monkey
     listener.close()
 
 
+@pytest.mark.linux
 async def test_cancelled_connect_closes_every_attempt(anyio_backend_name, monkeypatch, silent_port):
     resolve_to(monkeypatch, anyio_backend_name, silent_port, silent_port)
     async with anyio.create_task_group() as tasks:

@@ -1,6 +1,7 @@
-"""A TCP transport and listener for the proactor loop, which is the default on Windows.
+"""A TCP transport and listener for both asyncio loops of Windows.
 
-Those of asyncio do not meet the contract of `Connection` on that loop:
+Those of asyncio do not meet the contract of `Connection`. From Python 3.12 on, the selector loop silently drops a
+buffer whose send would block. On the proactor loop, which is the default:
 
 - A second write waits for the next loop iteration, so `send_now` could not release a lock before the loop blocks.
 - A long write shows no progress, so a slow link would look like a dead server.
@@ -58,24 +59,72 @@ def with_errno(error: OSError) -> OSError:
     return error
 
 
-async def connect_socket(unconnected: socket.socket, address: Any) -> None:
-    unconnected.setblocking(False)
+async def connect_overlapped(unconnected: socket.socket, address: Any) -> None:
     try:
         await asyncio.get_running_loop().sock_connect(unconnected, address)
     except OSError as error:
         raise with_errno(error) from None
 
 
-class ProactorTransport(asyncio.Transport):
+class SelectorCall(asyncio.Future[Any]):
+    """A socket call that a selector loop makes once it would not block."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, fd: int, call: Callable[[], object], writes: bool = False
+    ) -> None:
+        super().__init__(loop=loop)
+        watch, unwatch = (loop.add_writer, loop.remove_writer) if writes else (loop.add_reader, loop.remove_reader)
+        self._unwatch = partial(unwatch, fd)
+        watch(fd, self._attempt, call)
+
+    def _attempt(self, call: Callable[[], object]) -> None:
+        try:
+            self.set_result(call())
+        except BlockingIOError:
+            return
+        except OSError as error:
+            self.set_exception(error)
+        self._unwatch()
+
+    def cancel(self, msg: object = None) -> bool:
+        if not self.done():
+            self._unwatch()  # not in a callback, since `select` fails once the socket is closed
+        return super().cancel(msg)
+
+
+class SelectorProactor:
+    """Three methods of asyncio's `IocpProactor`, for a selector loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+
+    def accept(self, listening: socket.socket) -> asyncio.Future[tuple[socket.socket, Any]]:
+        return SelectorCall(self._loop, listening.fileno(), listening.accept)
+
+    def recv_into(self, connected: socket.socket, buffer: Any) -> asyncio.Future[int]:
+        return SelectorCall(self._loop, connected.fileno(), partial(connected.recv_into, buffer))
+
+    def send(self, connected: socket.socket, data: Buffer) -> asyncio.Future[int]:
+        return SelectorCall(self._loop, connected.fileno(), partial(connected.send, data), writes=True)
+
+
+def _proactor_of(loop: asyncio.AbstractEventLoop) -> SelectorProactor:
+    return getattr(loop, "_proactor", None) or SelectorProactor(loop)
+
+
+class WindowsTransport(asyncio.Transport):
     """The part of a transport that `LoopConnection` uses. At most one read and one write are in flight."""
 
-    def __init__(self, loop: Any, connected: socket.socket, protocol: asyncio.BufferedProtocol) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, connected: socket.socket, protocol: asyncio.BufferedProtocol
+    ) -> None:
         try:
             peer = connected.getpeername()
         except OSError:  # the first read reports the loss
             peer = None
         super().__init__({"socket": connected, "peername": peer})
         self._loop, self._socket, self._protocol = loop, connected, protocol
+        self._proactor = _proactor_of(loop)
         self._reading: asyncio.Future[int] | None = None
         self._writing: asyncio.Future[int] | None = None
         self._outgoing: deque[memoryview] = deque()
@@ -102,7 +151,7 @@ class ProactorTransport(asyncio.Transport):
         if self._reading is not None or self._paused or self.is_closing():
             return
         try:
-            self._reading = reading = self._loop._proactor.recv_into(self._socket, self._protocol.get_buffer(-1))
+            self._reading = reading = self._proactor.recv_into(self._socket, self._protocol.get_buffer(-1))
         except OSError as error:
             self._close(error)
         else:
@@ -146,7 +195,7 @@ class ProactorTransport(asyncio.Transport):
                 try:
                     self._consume(self._socket.send(piece))
                 except BlockingIOError:
-                    self._writing = writing = self._loop._proactor.send(self._socket, piece)
+                    self._writing = writing = self._proactor.send(self._socket, piece)
                     writing.add_done_callback(partial(self._completed, self._written))
                     return
             if self._eof_received:
@@ -202,13 +251,17 @@ class ProactorTransport(asyncio.Transport):
         self._loop.call_soon(self._protocol.connection_lost, error and with_errno(error))
 
 
-class ProactorListener:
+class WindowsListener:
     """Listens on each result of `getaddrinfo`. On Windows, SO_REUSEADDR would take a port in use, so it is not set."""
 
     def __init__(
-        self, loop: Any, addresses: Iterable[tuple[Any, ...]], new_protocol: Callable[[], asyncio.BufferedProtocol]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        addresses: Iterable[tuple[Any, ...]],
+        new_protocol: Callable[[], asyncio.BufferedProtocol],
     ) -> None:
         self._loop, self._new_protocol = loop, new_protocol
+        self._proactor = _proactor_of(loop)
         self._accepting: dict[socket.socket, asyncio.Future[Any] | asyncio.TimerHandle] = {}
         with ExitStack() as undo:
             sockets = [
@@ -218,6 +271,7 @@ class ProactorListener:
             undo.pop_all()
         self.port: int = sockets[0].getsockname()[1]
         for each in sockets:
+            each.setblocking(False)
             self._accept(each)
 
     def close(self) -> None:
@@ -228,7 +282,7 @@ class ProactorListener:
 
     def _accept(self, listening: socket.socket) -> None:
         try:
-            self._accepting[listening] = accepting = self._loop._proactor.accept(listening)
+            self._accepting[listening] = accepting = self._proactor.accept(listening)
         except OSError as error:
             self._retry(listening, error)
         else:
@@ -246,13 +300,13 @@ class ProactorListener:
             return
         if is_open:
             self._accept(listening)
-            ProactorTransport(self._loop, connected, self._new_protocol())
+            WindowsTransport(self._loop, connected, self._new_protocol())
         else:
             connected.close()
 
     def _retry(self, listening: socket.socket, error: OSError) -> None:
         delay = 0.0
         if not isinstance(with_errno(error), ConnectionError):  # otherwise only that client is affected
-            log.warning("cannot accept a connection: %s", error)
+            log.warning("cannot accept a connection: %s", error.strerror)
             delay = ACCEPT_RETRY_SECONDS
         self._accepting[listening] = self._loop.call_later(delay, self._accept, listening)
