@@ -24,6 +24,7 @@ import attrs
 
 from volgraph.graph import fail
 from volgraph.graph._attrs import frozen
+from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import unless
 
@@ -274,6 +275,9 @@ def tls_context(
     """Build the TLS context for a client or server. Raise an `OSError` that names any unusable file."""
     import ssl  # imported late: it is slow to load, and few volumes use TLS
 
+    for option, path in (("ssl-own-cert", own_cert), ("ssl-private-key", private_key), ("ssl-ca-list", ca_list)):
+        if IS_WINDOWS and path in (OWN_CERT, PRIVATE_KEY, CA_LIST):
+            raise OSError(errno.EINVAL, f"set transport.socket.{option}: on Windows, any user can create {path}")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION

@@ -66,6 +66,7 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.helpers import ChangeSource
+from volgraph.graph.host import ERRNOS
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline, Outlined
@@ -117,7 +118,7 @@ P = ParamSpec("P")
 
 log = get_logger()
 
-UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
+UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, ERRNOS["EHOSTDOWN"])
 """Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
 REFUSED_SECONDS = 60.0
 """Delay before a client that was denied access retries.

@@ -56,6 +56,19 @@ async def reason(client: Client) -> str:
         return client.down_reason
 
 
+@pytest.mark.parametrize("option", ["own-cert", "private-key", "ca-list"])
+async def test_default_paths_are_refused_on_windows(authority, monkeypatch, option):
+    monkeypatch.setattr("volgraph.translators.protocol.auth.IS_WINDOWS", True)
+    options = authority.options("server")
+    del options[option]
+
+    with pytest.raises(OSError, match=f"ssl-{option}") as caught:
+        async with serving(options):
+            pass
+
+    assert caught.value.errno == errno.EINVAL
+
+
 async def test_concurrent_large_transfers_work_over_tls(authority: Authority) -> None:
     data = os.urandom(3 << 20)
     async with serving(authority.options("server")) as server:
