@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import anyio
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, host
 from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.futures import running_loop
@@ -55,8 +55,8 @@ def release_eager_locks(loop: AbstractEventLoop) -> None:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-POLL_SECONDS = 1.0
-"""How often a waiting thread checks whether the loop has ended."""
+POLL_SECONDS = 0.1 if host.IS_WINDOWS else 1.0
+"""How often a waiting thread checks whether the loop has ended. On Windows, it notices Ctrl-C only then."""
 
 
 def loop_options() -> dict[str, bool]:
