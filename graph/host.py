@@ -12,7 +12,6 @@ import os
 import signal
 import sys
 import threading
-from collections import namedtuple
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -198,10 +197,6 @@ if sys.platform == "win32":
         vars(result).update(zip(StatResult.FIELDS, fields[:7] + fields[10:], strict=True))
         return result
 
-    StatvfsResult = namedtuple(
-        "StatvfsResult", "f_bsize f_frsize f_blocks f_bfree f_bavail f_files f_ffree f_favail f_flag f_namemax"
-    )
-    statvfs_result = StatvfsResult._make
 else:
     fspath, fsencode, fsdecode = os.fspath, os.fsencode, os.fsdecode
-    stat_result, statvfs_result = os.stat_result, os.statvfs_result
+    stat_result = os.stat_result

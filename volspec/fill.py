@@ -39,7 +39,6 @@ _PIECE = rf"""(?xs)
 """
 """Compiled on first use and cached by `re`, because few specs contain such words."""
 _YAML_PARAMETER = rf"(\\*)\$\{{({_NAME}\}})?"
-_WINDOWS_PATH = re.compile(r"[A-Za-z]:\\|\\\\\w")
 
 _NO_COMMANDS = (
     r'write it as "\`" in a string; to run commands (never unasked), pass command_runner= to parse() or load()'
@@ -88,7 +87,10 @@ class Filler:
         self._characters_left = FILE_SIZE_MAX  # the remaining budget for parameter and command output
 
     def bare(self, raw: str, position: Position) -> str | None:
-        """Expand an unquoted word of a volfile."""
+        """Expand an unquoted word of a volfile. On Windows, one that starts with a drive or share keeps backslashes."""
+        if os.path.splitdrive(raw)[0] and not re.search(r'\\[ \t"]|`', raw):
+            names = raw.removesuffix("\r").split("\\")
+            return self._word(position, lambda: "\\".join(self._pieces(name, quoted=False) for name in names))
         return self._word(position, lambda: self._pieces(raw, quoted=False))
 
     def string(self, raw: str, position: Position) -> str | None:
@@ -124,8 +126,6 @@ class Filler:
                     parts.append(text[1:])
                 case "escape":
                     hint = r'write the word in quotes, with each backslash doubled: "a\\b"'
-                    if _WINDOWS_PATH.match(raw):
-                        hint += "; a Windows path may also have forward slashes: C:/dir/file"
                     raise Flaw("a backslash outside a string", offset, hint)
                 case "parameter":
                     parts.append(self._parameter(text[2:-1], offset))

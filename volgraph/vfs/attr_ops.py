@@ -58,7 +58,7 @@ class VolumeAttributes:
         place = await self._paths.find(path)
         space = await self._caller.wind(self._caller.top.statfs, self._caller.call, place.loc)
         blocks = (space.bsize, space.frsize, space.blocks, space.bfree, space.bavail)
-        return host.statvfs_result((*blocks, space.files, space.ffree, space.favail, space.flag, space.namemax))
+        return os.statvfs_result((*blocks, space.files, space.ffree, space.favail, space.flag, space.namemax))
 
     # --- changes ---------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ async def test_stat_returns_stat_result_with_inode_shared_by_links(vol: Volume) 
     await vol.link("/f", "/g")
     st = await vol.stat("/f")
 
-    assert isinstance(st, os.stat_result)
+    assert isinstance(st, tuple if host.IS_WINDOWS else os.stat_result)
     assert stat.S_ISREG(st.st_mode)
     assert (st.st_size, st.st_nlink, st.st_uid) == (5, 2, host.geteuid())
     assert st.st_ino == (await vol.stat("/g")).st_ino != (await vol.stat("/")).st_ino

@@ -45,8 +45,16 @@ def test_windows_path_survives_parameter_and_saving(tmp_path, path, name):
 
 
 @on_windows
-@pytest.mark.parametrize("word", [r"C:\dir\a", r'"C:\dir\a"', r'"\\nas\share\a"'])
-def test_path_with_single_backslashes_is_refused_with_a_hint(tmp_path, word):
+@pytest.mark.parametrize("word", [r"C:\new\a", r"\\nas\share\a", "C:\\dir\\", r"C:\${name}\a"])
+def test_unquoted_full_path_keeps_its_backslashes(word):
+    spec = parse(volfile(word).replace("\n", "\r\n"), params={"name": "x"})
+
+    assert directory_in(spec) == word.replace("${name}", "x")
+
+
+@on_windows
+@pytest.mark.parametrize("word", [r'"C:\dir\a"', r'"\\nas\share\a"'])
+def test_quoted_path_with_single_backslashes_is_refused_with_a_hint(tmp_path, word):
     (tmp_path / "a.vol").write_text(volfile(word))
 
     with pytest.raises(SpecError, match="C:/dir/file"):
