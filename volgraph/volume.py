@@ -145,7 +145,7 @@ class Volume(VolumeFiles):
             raise OSError(errno.EOPNOTSUPP, "a volume can be mounted on asyncio only, and not on trio")
         from .fuse.mount import mounted
 
-        place, spec = os.fsdecode(directory), self._caller.label or self.graph.top.name
+        place, spec = host.fsdecode(directory), self._caller.label or self.graph.top.name
         flags = ["nocto"] if nocto else []
         async with mounted(
             self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other, flags=flags
