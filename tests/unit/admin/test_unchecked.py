@@ -190,6 +190,7 @@ async def test_forget_anyway_reports_unchecked_replicas_as_incomplete():
         assert top.changes == ["forget"]
 
 
+@pytest.mark.linux  # reads the mount table
 async def test_eject_is_refused_if_its_check_fails_twice():
     async with Graph(top := Pair("pair", [Memory("a"), Ejectable("b")])) as graph:
         admin = volgraph.Volume(graph).admin

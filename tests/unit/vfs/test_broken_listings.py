@@ -56,6 +56,7 @@ def test_scandir_yields_readable_entries_before_error(directory: Path) -> None:
     assert (sorted(found), caught.value.errno, caught.value.filename) == (["sub", "x", "y"], errno.EIO, "/")
 
 
+@pytest.mark.linux
 def test_ls_and_tree_print_partial_listing_and_fail(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["ls", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
     out, err = capsys.readouterr()
@@ -66,6 +67,7 @@ def test_ls_and_tree_print_partial_listing_and_fail(directory: Path, capsys: pyt
     assert "z" in capsys.readouterr().out
 
 
+@pytest.mark.linux
 def test_cp_copies_readable_entries_of_failing_directory(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["cp", "-r", *PLUGIN, f"{directory}/dying.vol:/", str(directory / "saved")]) == 1
     assert "the disk" in capsys.readouterr().err

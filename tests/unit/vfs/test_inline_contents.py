@@ -66,6 +66,7 @@ as_root = pytest.mark.skipif(host.geteuid() != 0, reason="needs root")
 
 
 @pytest.mark.parametrize("tree", [pytest.param(tree, marks=as_root if tree == "xattr" else ()) for tree in TREES])
+@pytest.mark.linux
 async def test_inline_create_sets_contents_mode_and_times(tree: str, tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.write_bytes(b"text" * 1000)
@@ -194,6 +195,8 @@ async def test_full_replica_gets_missed_small_file_by_heal() -> None:
 async def test_timestamp_beyond_64_bit_nanoseconds_is_preserved(tmp_path: Path) -> None:
     (tmp_path / "source").write_bytes(b"text")
     os.utime(tmp_path / "source", ns=(10**19, 10**19))  # in 2286
+    if not host.IS_LINUX and (tmp_path / "source").stat().st_mtime_ns != 10**19:
+        pytest.skip("the local file system cannot store that time")
     async with volgraph.open(Memory("m")) as vol:
         await vol.copy_in(tmp_path / "source", "/f")
         assert (await vol.stat("/f")).st_mtime_ns == 10**19
@@ -270,6 +273,7 @@ async def test_pool_stats_small_file_while_its_brick_is_offline(tmp_path: Path) 
         assert await listed(vol) == before
 
 
+@pytest.mark.linux
 def test_cp_from_replica_warns_when_bypassing_transform(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a").mkdir()
     disk = f"volume a\n  type storage/posix\n  option directory {tmp_path}/a\nend-volume\n"

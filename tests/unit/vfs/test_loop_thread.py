@@ -9,6 +9,7 @@ import pytest
 from volgraph.vfs.portal import LoopThread
 
 
+@pytest.mark.skipif(not hasattr(signal, "pthread_kill"), reason="cannot signal a thread")
 @pytest.mark.parametrize("kind", [TimeoutError, InterruptedError, RuntimeError, LookupError])
 def test_exception_in_signal_handler_cancels_running_call(kind):
     """Otherwise an interrupted write would run concurrently with the next one."""
