@@ -202,14 +202,18 @@ class Restore(Retrieval):
             found = await look_up(volume, call, iatt.gfid, name)
             if found is None:
                 found = (await volume.mkdir(making(volume, call), Loc(parent=iatt.gfid, name=name), 0o700, 0)).iatt
-                if not host.IS_LINUX:  # otherwise only root could enter it
-                    with ignoring(log, *NOT_PERMITTED):
-                        await volume.setattr(call, Loc(found.gfid), NewAttributes(uid=self._uid, gid=self._gid))
+                await self._give_to_user(found)
                 await volume.fsyncdir(call, Fd(iatt.gfid, is_dir=True))
             if not found.is_dir:
                 raise fail(errno.ENOTDIR)
             iatt = found
         return iatt
+
+    async def _give_to_user(self, directory: Iatt) -> None:
+        """Let a client on another system enter a new private directory that has no recorded owner."""
+        if not host.IS_LINUX and directory.uid != self._uid:
+            with ignoring(log, *NOT_PERMITTED):
+                await self._volume.setattr(self._call, Loc(directory.gfid), NewAttributes(uid=self._uid, gid=self._gid))
 
     async def _make_directories(self, path: bytes, row: Row) -> None:
         """Create a directory, or the directories above any other object. One without a row stays private."""
@@ -231,6 +235,8 @@ class Restore(Retrieval):
                 iatt = None
             if iatt is None:
                 iatt = (await self._volume.mkdir(making(self._volume, self._call), place, UNFINISHED, 0)).iatt
+                if its_row is None:
+                    await self._give_to_user(iatt)
                 self._report.restored += 1
             else:
                 self._report.unchanged += self._is_requested(each)

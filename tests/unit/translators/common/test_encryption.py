@@ -3,6 +3,7 @@
 import errno
 import hashlib
 import random
+import re
 
 import pytest
 
@@ -114,7 +115,7 @@ def test_invalid_secret_file_error_names_its_path(tmp_path, contents):
     path = tmp_path / "secret"
     path.write_bytes(contents)
     for files in (str(path), None), (None, str(path)):
-        with pytest.raises(OSError, match=str(path)) as caught:
+        with pytest.raises(OSError, match=re.escape(str(path))) as caught:
             read_secret(*files)
         assert caught.value.errno == errno.EINVAL
 

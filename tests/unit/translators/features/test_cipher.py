@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import re
 import shutil
 import tempfile
 
@@ -126,6 +127,7 @@ async def test_wrong_secret_stops_start_and_changes_nothing(secrets, disk, right
         assert await vol.read_bytes("/f") == TEXT
 
 
+@pytest.mark.linux
 async def test_cipher_refuses_brick_with_plaintext_files(secrets, disk):
     (disk / "plain").write_text("text")
     with pytest.raises(OSError) as caught:
@@ -297,6 +299,6 @@ async def test_invalid_option_error_has_line_number(options, line):
 
 
 async def test_missing_key_file_error_names_its_path(tmp_path):
-    with pytest.raises(FileNotFoundError, match=str(tmp_path / "none")):
+    with pytest.raises(FileNotFoundError, match=re.escape(str(tmp_path / "none"))):
         async with volgraph.open(spec(f"key-file {tmp_path / 'none'}")):
             pass

@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.support.follow import Site, contents_of, new_disks, populate, tree_of
 from volgraph import Translator
-from volgraph.graph import ParentUp, fail
+from volgraph.graph import ROOT_LOC, Call, Loc, NewAttributes, ParentUp, fail
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Memory, Shard, Unify
 from volgraph.translators.common.encryption import new_key_file
@@ -460,6 +460,8 @@ async def test_file_is_private_if_its_permissions_cannot_be_set(refused):
     async with site.open() as volume:
         await volume.write_bytes("/f", b"1")
         await volume.setxattr("/f", ACCESS, ACL)
+        file = (await volume.graph.top.lookup(Call(), Loc(parent=ROOT_LOC.gfid, name=b"f"))).iatt
+        await volume.graph.top.setattr(Call(), Loc(file.gfid), NewAttributes(uid=0))  # whoever runs the test
         await send(volume)
 
     async with site.open_over(FailsChosenValues("new", [Memory("m")], refused=refused)) as volume:
