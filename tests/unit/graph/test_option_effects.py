@@ -114,5 +114,5 @@ def test_open_of_saved_glusterd_spec_skips_only_the_ignored_options(option, coun
 
 @pytest.mark.parametrize("spec", sorted(ROOT.glob("examples/**/*.vol")), ids=lambda spec: spec.name)
 def test_example_has_no_option_without_effect(spec):
-    names = re.findall(r"\$\{([\w-]+)\}", spec.read_text())
+    names = re.findall(r"\$\{([\w-]+)\}", spec.read_text("utf-8"))
     assert graph_of(spec, params={name: str(n) for n, name in enumerate(names, 1)}).option_warnings == []

@@ -11,6 +11,8 @@ import pytest
 from volgraph.graph.runtime import syscalls
 from volgraph.graph.runtime.syscalls import Disk
 
+pytestmark = pytest.mark.linux
+
 AS_CONDAS_PYTHON = """
 import asyncio, os, sys
 for name in ("copy_file_range", "RWF_NOWAIT"):

@@ -112,6 +112,7 @@ def override_unchecked(node, fop, reply):
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
+@pytest.mark.linux
 async def test_mount_returns_eio_for_wrong_reply_and_continues(caplog):
     node = Wrong("mine", [Memory("disk")], {"readv": Data("text", end=True)})
     async with fake_kernel(node) as mount:

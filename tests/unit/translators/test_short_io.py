@@ -161,6 +161,7 @@ async def test_split_brain_resolution_keeps_both_versions_despite_tiny_writes() 
 
 
 @pytest.mark.parametrize(("below", "error"), [(FillsUp, "ENOSPC"), (WritesNothing, "EIO")])
+@pytest.mark.linux
 async def test_mount_fails_partly_written_page_cache_writeback(below, error: str) -> None:
     async with fake_kernel(below("below", [Memory("disk")])) as mount:
         _, file = await mount.create("f")

@@ -331,7 +331,7 @@ async def record_scenario(name, trace):
 
 
 def golden():
-    sections = GOLDEN.read_text().split("== ")[1:] if GOLDEN.exists() else []
+    sections = GOLDEN.read_text("utf-8").split("== ")[1:] if GOLDEN.exists() else []
     return {name: lines for name, *lines in (section.strip().splitlines() for section in sections)}
 
 

@@ -28,6 +28,7 @@ def anyio_backend() -> str:
 async def two_pairs() -> AsyncIterator[tuple[Bench, volgraph.Volume, str]]:
     """Yield a distribute over two mirrors, with a file whose name hashes to the first."""
     async with over_mirrors([[MemoryStore(), MemoryStore()] for _ in range(2)]) as bench:
+        bench.graph.options.user = (0, 0)  # as the bench's own calls
         await bench.mkdir("d")
         path = f"d/{next(await bench.names_for(0, 'd'))}"
         await bench.write(path, b"seen")
@@ -89,9 +90,10 @@ async def test_conflicting_link_file_is_not_reported_as_empty_version() -> None:
             ((conflict,),) = [item.conflicts for item in report.split_brain]
             assert {each.copy: each.kind for each in conflict.versions} == {"00": "file on c1", "01": "file"}
 
-    async with volgraph.open(Memory("00", store=bench.disks[0][0])) as copy:
+    async with volgraph.Graph(Memory("00", store=bench.disks[0][0])) as graph:
+        graph.options.user = (0, 0)  # only root may open a link file
         with pytest.raises(OSError, match="--copy c1"):
-            async with OneCopy(copy).reading(f"/{path}", True):
+            async with OneCopy(volgraph.Volume(graph)).reading(f"/{path}", True):
                 pass
 
 

@@ -12,7 +12,7 @@ from tests.support.cluster.distribute_bench import Bench, distributed, placement
 from tests.support.cluster.unify_bench import FaultyBrick, error_of
 from volgraph.cli.common import VolumePath
 from volgraph.cli.files import ls
-from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State
+from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State, host
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -226,7 +226,8 @@ async def test_listing_invents_no_attributes_for_file_on_offline_child(tmp_path,
 
         await vol.copy_out("/", tmp_path / "out", on_error=lambda _: bench.children[0].come_up())
         copied = (tmp_path / "out" / new).stat()
-        assert (copied.st_mode, copied.st_size, copied.st_mtime_ns) == (st.st_mode, 4, st.st_mtime_ns)
+        assert (copied.st_size, copied.st_mtime_ns) == (4, st.st_mtime_ns)
+        assert copied.st_mode == (0o100666 if host.IS_WINDOWS else st.st_mode)
 
 
 ON_AN_OBJECT = [
