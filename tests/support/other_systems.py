@@ -10,11 +10,12 @@ from tests.support.paths import ROOT
 from volgraph.graph import host
 
 LINUX_DIRECTORIES = [ROOT / "tests/unit/fuse", ROOT / "tests/unit/translators/storage/posix"]
+IS_WINE = host.IS_WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version")
 
 
 def pytest_configure() -> None:
     """Let trio start under Wine, which has no layered socket providers and lacks the ioctl that looks for them."""
-    if host.IS_WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version"):
+    if IS_WINE:
         from trio._core import _io_windows
 
         base_socket = _io_windows._get_underlying_socket
@@ -22,7 +23,7 @@ def pytest_configure() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    return collection_path.resolve() in LINUX_DIRECTORIES or None
+    return collection_path in LINUX_DIRECTORIES or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
