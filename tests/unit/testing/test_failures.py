@@ -39,7 +39,7 @@ def swallowing(name, code, reply):
     ],
 )
 def test_swallowed_brick_error_is_detected(fop, reply, expected, code):
-    with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {expected}.* with {errno.errorcode[code]}"):
+    with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {expected}.* with {host.errorcode[code]}"):
         check_conformance(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
 
 
