@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.other_systems import IS_WINE
 from volgraph import SpecError
+from volgraph.graph import host
 from volgraph.translators import Posix
 
 TEXT = "volume a\n  type storage/posix\n  option directory {directory}\nend-volume\n"
@@ -23,7 +25,7 @@ def spec_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "elsewhere" / "data").mkdir(parents=True)
     (tmp_path / "specs").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
-    monkeypatch.setenv("HOME", "/home/ann")
+    monkeypatch.setenv("USERPROFILE" if host.IS_WINDOWS else "HOME", "/home/ann")
     return tmp_path / "specs"
 
 
@@ -44,21 +46,22 @@ def spec_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_brick_path_is_resolved_against_spec_directory(written: str, meant: str, spec_dir: Path) -> None:
     (spec_dir / "a.vol").write_text(TEXT.format(directory=written))
 
-    wanted = os.path.normpath(meant.format(specs=spec_dir, above=spec_dir.parent))
+    wanted = meant if meant.startswith("/") else os.path.normpath(meant.format(specs=spec_dir, above=spec_dir.parent))
     assert directory_of(spec_dir / "a.vol") == directory_of("../specs/a.vol") == wanted
 
 
+@pytest.mark.skipif(IS_WINE, reason="NOT RUN: Wine creates no symlinks")
 def test_symlinked_spec_resolves_paths_from_real_location(spec_dir: Path) -> None:
     (spec_dir / "a.vol").write_text(TEXT.format(directory="data"))
     os.symlink(spec_dir / "a.vol", "link.vol")
 
-    assert directory_of("link.vol") == f"{spec_dir}/data"
+    assert directory_of("link.vol") == str(spec_dir / "data")
 
 
 def test_relative_parameter_is_resolved_against_spec_directory(spec_dir: Path) -> None:
     (spec_dir / "a.vol").write_text(TEXT.format(directory="${dir}/data"))
 
-    assert directory_of(spec_dir / "a.vol", params={"dir": "disks"}) == f"{spec_dir}/disks/data"
+    assert directory_of(spec_dir / "a.vol", params={"dir": "disks"}) == str(spec_dir / "disks/data")
 
 
 def test_dotdot_inside_path_is_rejected(spec_dir: Path) -> None:

@@ -96,6 +96,7 @@ class Bare(Translator):
         return (await self.child.readv(*args)).data
 
 
+@pytest.mark.linux
 def test_command_reports_wrong_reply_in_one_line(tmp_path, capfd):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/f").write_text("hello")

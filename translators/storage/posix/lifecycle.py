@@ -166,7 +166,7 @@ class PosixSettings(Leaf):
     ignored_options: ClassVar[frozenset[str]] = IGNORED_OPTIONS
 
     def warnings(self) -> Sequence[str]:
-        wholes = {"/": "this machine", os.path.expanduser("~"): "your home directory"}
+        wholes = {os.sep: "this machine", os.path.expanduser("~"): "your home directory"}
         whole = wholes.get(os.path.normpath(self.directory))
         return [] if whole is None else [f"everything in {whole} would belong to the volume: use a dedicated directory"]
 
