@@ -14,7 +14,7 @@ from tests.support.command_specs import TOUR, served_specs
 SITECUSTOMIZE = r"""
 import errno, fcntl, os, resource, select, signal, socket, sys, time
 # These choose C extensions by `sys.platform`, and those of macOS do not exist here.
-import asyncio, ctypes, selectors, shutil, ssl, subprocess, sysconfig, urllib.request, uuid
+import asyncio, ctypes, selectors, shutil, ssl, subprocess, sysconfig, tempfile, urllib.request, uuid
 sysconfig.get_config_vars()
 
 def remove(module, names):
@@ -32,6 +32,7 @@ remove(signal, "SIGRTMIN SIGRTMAX SIGPWR sigtimedwait sigwaitinfo")
 remove(socket, "SO_PEERCRED SOCK_CLOEXEC SOCK_NONBLOCK TCP_CORK TCP_INFO TCP_KEEPIDLE TCP_QUICKACK TCP_USER_TIMEOUT")
 remove(time, "CLOCK_BOOTTIME")
 selectors.DefaultSelector = selectors.PollSelector
+tempfile._O_TMPFILE_WORKS = False
 shutil._copyxattr = lambda *args, **kwargs: None
 sys.platform = "darwin"
 
@@ -54,7 +55,8 @@ def python(tmp_path):
 
     def run(*args, **environment):
         env = {**os.environ, "PYTHONPATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **environment}
-        return subprocess.run([sys.executable, *args], cwd=tmp_path, env=env, capture_output=True, text=True)
+        line = [sys.executable, *args]
+        return subprocess.run(line, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=600)
 
     return run
 
