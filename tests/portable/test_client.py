@@ -104,7 +104,7 @@ def test_client_works_through_a_killed_server_and_heals_it(other_python, servers
             file.write(b"hello")
     resume_until("restart")
     servers.start("a")
-    _, stderr = client.communicate("\n")
+    _, stderr = client.communicate("\n" if host.IS_LINUX else "a\n")  # a memory brick returns empty
 
     assert client.returncode == 0, stderr
     assert "Traceback" not in stderr, stderr

@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, ReplyFuture, Translator
+from volgraph.graph.host import errno_from_linux
 from volgraph.graph.net.base import Connection
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -171,7 +172,7 @@ class RawPeer:
         accepted, result = await self.call(rpc.FOPS_PROGRAM, rpc.FOPS_VERSION, procedure.number, body + payload)
         assert accepted == rpc.Accept.SUCCESS
         op_ret, op_errno = RESULT.unpack_from(result)
-        return op_ret, op_errno, result
+        return op_ret, errno_from_linux(op_errno), result
 
     async def attach(self, volume: str = "brick", **options: str) -> tuple[int, int, dict[str, bytes]]:
         request = {

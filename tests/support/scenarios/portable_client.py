@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import volgraph
+from volgraph.graph import State
 from volgraph.graph.admin import Membership, find
 
 HANG_SECONDS = 240
@@ -25,7 +26,7 @@ def wait_for(condition):
 
 def pause(step, result=None):
     print(json.dumps([step, result]), flush=True)
-    input()
+    return input()
 
 
 def active(vol):
@@ -134,9 +135,9 @@ def main(spec):
     for path, loop in (("/default", None), ("/selector", asyncio.SelectorEventLoop)):
         with asyncio.Runner(loop_factory=loop) as runner:
             runner.run(use_async_api(spec, vol, path))
-    pause("restart")
-    wait_for(lambda: active(vol) == "abc")
-    report = vol.heal()
+    emptied = pause("restart")
+    wait_for(lambda: vol.graph.node(emptied).state is State.UP if emptied else active(vol) == "abc")
+    report = vol.heal(accept=emptied or None)
     assert report.healed
     assert not (report.pending or report.split_brain or report.failed), report
     unclosed = vol.open("/unclosed", "wt")

@@ -543,9 +543,8 @@ def test_failed_spec_change_is_retried(backend: str, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
             await anyio.sleep(2)
-            missing = (
-                f"    option transport.socket.ssl-enabled on\n    option transport.socket.ssl-ca-list {tmp_path}/ca\n"
-            )
+            files = (f"{each} {tmp_path.as_posix()}/{each}" for each in ("ca-list", "own-cert", "private-key"))
+            missing = "".join(f"    option transport.socket.ssl-{each}\n" for each in ("enabled on", *files))
             spec = mirror_of(0, 1, 2)
             cluster.change(spec.replace("    option remote-port", missing + "    option remote-port"))
             await anyio.sleep(1)

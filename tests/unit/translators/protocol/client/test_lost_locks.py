@@ -17,6 +17,7 @@ from tests.support.protocol.simulated import (
     run_with_server,
 )
 from volgraph.graph import Call, ChildDown, ChildUp, Fd, Flock, Graph, Loc, LockCommand, LockType, State
+from volgraph.graph.host import EBADFD
 from volgraph.translators import Client, Memory
 
 pytestmark = both_backends
@@ -64,8 +65,8 @@ async def is_bad(client: Client, fd: Fd, call: Call = ONE) -> bool:
             errnos.add(error.errno)
         else:
             errnos.add(0)
-    assert errnos in ({0}, {errno.EBADFD})
-    return errnos == {errno.EBADFD}
+    assert errnos in ({0}, {EBADFD})
+    return errnos == {EBADFD}
 
 
 def test_client_cannot_write_after_losing_its_lock(backend: str) -> None:
@@ -77,7 +78,7 @@ def test_client_cannot_write_after_losing_its_lock(backend: str) -> None:
             await waiting
             assert await first.up(10)
 
-            with fails(errno.EBADFD):
+            with fails(EBADFD):
                 await one.writev(ONE, mine, b"I still hold it", 0)
             assert await is_bad(one, mine)
             await two.writev(TWO, theirs, b"mine now", 0)

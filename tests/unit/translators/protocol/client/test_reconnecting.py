@@ -34,6 +34,7 @@ from volgraph.graph import (
     NewAttributes,
     State,
 )
+from volgraph.graph.host import EBADFD
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.status import Code
 from volgraph.testing.runtime.loop import run
@@ -143,7 +144,7 @@ def test_failed_reopen_gives_ebadfd_on_next_use(backend: str) -> None:
             assert client.state is State.DOWN
             async with serving(network, Memory("brick")):
                 assert await graph.up(10)
-                with fails(errno.EBADFD):
+                with fails(EBADFD):
                     await client.readv(CALL, fd, 100, 0)
                 assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
                 client.release(fd)
@@ -160,7 +161,7 @@ def test_strict_locks_invalidate_locked_fd_on_disconnect(backend: str) -> None:
             await anyio.sleep(1)
             assert await graph.up(10)
 
-            with fails(errno.EBADFD):
+            with fails(EBADFD):
                 await client.fstat(CALL, locked)
             assert (await client.fstat(CALL, other)).iatt.size == 8
 

@@ -1,6 +1,5 @@
 """`remote-host` as a list: a client moves to a standby server that exports the same volume."""
 
-import errno
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -11,6 +10,7 @@ import volgraph
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
 from volgraph.admin.health import Health
+from volgraph.graph.host import EBADFD
 from volgraph.testing import SimNetwork, run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.protocol.client.connection import Endpoint, parse_endpoints
@@ -137,7 +137,7 @@ def test_failover_loses_locks() -> None:
             kill(site)
             await anyio.sleep(1)
             await plain.write(b"x")
-            with fails(errno.EBADFD):
+            with fails(EBADFD):
                 await locked.write(b"x")
 
     with_standby(test)
