@@ -10,6 +10,7 @@ nav:
   - Guide:
       - Quickstart: guide/quickstart.md
       - Concepts: guide/concepts.md
+      - guide/other-systems.md
       - The library:
           - guide/stacks.md
           - guide/writing-translators.md

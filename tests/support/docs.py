@@ -9,7 +9,7 @@ FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 def code_blocks(page):
     """Return the language and the text of each code block. `page` is relative to the checkout."""
-    return FENCE.findall((ROOT / page).read_text())
+    return FENCE.findall((ROOT / page).read_text("utf-8"))
 
 
 def contains_excerpt(excerpt, output):

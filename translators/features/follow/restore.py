@@ -210,8 +210,8 @@ class Restore(Retrieval):
         return iatt
 
     async def _give_to_user(self, directory: Iatt) -> None:
-        """Let a client on another system enter a new private directory that has no recorded owner."""
-        if not host.IS_LINUX and directory.uid != self._uid:
+        """Let the restoring user enter a new private directory that has no recorded owner."""
+        if directory.uid != self._uid:
             with ignoring(log, *NOT_PERMITTED):
                 await self._volume.setattr(self._call, Loc(directory.gfid), NewAttributes(uid=self._uid, gid=self._gid))
 
