@@ -224,6 +224,7 @@ async def test_force_and_parking_directory_need_internal_call(brick: Translator)
 
 
 @pytest.mark.parametrize("mode", [0o555, 0])
+@pytest.mark.linux
 def test_unprivileged_brick_parks_and_syncs_without_permissions(mode: int) -> None:
     async def scenario(directory: Path) -> None:
         async with Graph(brick := Posix("brick", directory=directory)):
