@@ -169,6 +169,7 @@ async def test_paths_resolve_correctly_through_outage_and_heal(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("copy", ["ab", "a"])
+@pytest.mark.linux
 def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str) -> None:
     """On the bricks of an unprivileged user, the kernel checks each ancestor."""
 
