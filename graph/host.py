@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from .linux_errnos import TABLE
+from .logs import best_effort, get_logger
 
 if TYPE_CHECKING:
     import pwd
@@ -137,7 +138,7 @@ def umask() -> int:
     """Return the process's umask. That of Windows is 0, which would let every user of a volume change new files."""
     if IS_WINDOWS:
         return 0o022
-    with suppress(OSError, ValueError), open("/proc/self/status", "rb") as status:
+    with best_effort(get_logger()), suppress(ValueError), open("/proc/self/status", "rb") as status:
         for line in status:
             if line.startswith(b"Umask:"):
                 return int(line.split()[1], 8)

@@ -158,15 +158,6 @@ else:
             os.close(fd)
 
 
-def may_be_running(pid: str) -> bool:
-    """Return False if a process of this user is known to be stopped or to have exited. Only Linux reports that."""
-    if not IS_LINUX:
-        return True
-    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
-    return False
-
-
 # --- durability -------------------------------------------------------------------------------------------------------
 
 

@@ -28,10 +28,28 @@ MACOS_ERRNOS_FROM_1 = """
 """
 MACOS_ERRNOS = {"EWOULDBLOCK": 35} | {name: number for number, name in enumerate(MACOS_ERRNOS_FROM_1.split(), 1)}
 MACOS_FLAGS = {
-    "O_RDONLY": 0, "O_WRONLY": 1, "O_RDWR": 2, "O_ACCMODE": 3, "O_NONBLOCK": 4, "O_APPEND": 8, "O_SHLOCK": 0x10,
-    "O_EXLOCK": 0x20, "O_ASYNC": 0x40, "O_SYNC": 0x80, "O_NOFOLLOW": 0x100, "O_CREAT": 0x200, "O_TRUNC": 0x400,
-    "O_EXCL": 0x800, "O_EVTONLY": 0x8000, "O_NOCTTY": 0x2_0000, "O_DIRECTORY": 0x10_0000, "O_SYMLINK": 0x20_0000,
-    "O_DSYNC": 0x40_0000, "O_CLOEXEC": 0x100_0000, "O_NOFOLLOW_ANY": 0x2000_0000, "O_EXEC": 0x4000_0000,
+    "O_RDONLY": 0,
+    "O_WRONLY": 1,
+    "O_RDWR": 2,
+    "O_ACCMODE": 3,
+    "O_NONBLOCK": 4,
+    "O_APPEND": 8,
+    "O_SHLOCK": 0x10,
+    "O_EXLOCK": 0x20,
+    "O_ASYNC": 0x40,
+    "O_SYNC": 0x80,
+    "O_NOFOLLOW": 0x100,
+    "O_CREAT": 0x200,
+    "O_TRUNC": 0x400,
+    "O_EXCL": 0x800,
+    "O_EVTONLY": 0x8000,
+    "O_NOCTTY": 0x2_0000,
+    "O_DIRECTORY": 0x10_0000,
+    "O_SYMLINK": 0x20_0000,
+    "O_DSYNC": 0x40_0000,
+    "O_CLOEXEC": 0x100_0000,
+    "O_NOFOLLOW_ANY": 0x2000_0000,
+    "O_EXEC": 0x4000_0000,
 }
 RENUMBERED = """
 import anyio, asyncio, ctypes, errno, json, os, runpy, shutil, ssl, sys, tempfile, uuid

@@ -30,9 +30,9 @@ from volgraph.graph import (
     ObjectsChanged,
     ParentUp,
     ReplyFuture,
+    host,
     option,
 )
-from volgraph.graph.host import O_DIRECT
 from volgraph.graph.options import Converted, size
 
 from .pass_through import UNLESS_ACTIVE, OptIn
@@ -100,7 +100,7 @@ class ReadAhead(OptIn):
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
-        if (flags | fd.flags) & O_DIRECT or call.xdata or call.internal or size <= 0 or offset < 0:
+        if (flags | fd.flags) & host.O_DIRECT or call.xdata or call.internal or size <= 0 or offset < 0:
             return await self.child.readv(call, fd, size, offset, flags)
         stream = self._streams.pop(fd, None)
         if stream is None or not (offset == stream.position or _page_of(offset) in stream.pages):

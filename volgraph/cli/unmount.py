@@ -80,10 +80,11 @@ def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> Non
 
 def _why_running(point: MountPoint, servers: set[bytes]) -> tuple[str, str, list[Remedy]]:
     """Return the name of the mount's process, a clause on the mounts that keep it running, and the remedies."""
+    from volgraph.graph.runtime.processes import is_stopped
+
     from ..fuse.mountpoint import bind_mounts
     from ..fuse.status import liveness_sockets
     from ..fuse.status import servers as still_serving
-    from ..sharing.processes import is_stopped
 
     pids, places, remedies = still_serving(point, servers), [], []
     if liveness_sockets(point) <= servers:  # otherwise a new mount has reused the device number

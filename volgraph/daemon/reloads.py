@@ -32,6 +32,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Attached, find
 from volgraph.graph.graph import Origin, exported_volume
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
+from volgraph.graph.runtime.processes import is_stopped, why_unresponsive
 from volgraph.graph.secret_files import all_secrets, expiring_secrets, paths_of
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.diagnosis import checked
@@ -44,7 +45,6 @@ from volgraph.volspec.source import FILE_SIZE_MAX
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
-from ..sharing.processes import is_stopped, why_unresponsive
 from ..text import spec_words
 from . import loopback
 

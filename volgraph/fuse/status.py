@@ -19,12 +19,12 @@ import anyio
 
 from volgraph.graph import Graph, fail
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.runtime.processes import is_stopped
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.text import with_remedies
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
-from ..sharing.processes import is_stopped
 from .mountpoint import MountPoint, is_disconnected, mounted_at, query_xattr, real_path
 
 # --- liveness sockets -------------------------------------------------------------------------------------------------

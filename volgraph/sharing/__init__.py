@@ -8,7 +8,6 @@ its own user.
     successor             starting the next owner
     export                the spec of a stack of objects, for the next owner and for commands
     fingerprint, plugins  checking that two processes have the same volume
-    processes             why an owner does not reply
     address               where an owner listens
     control_socket        the owner's listeners
     server                the owner's server, for fops and control requests

@@ -15,6 +15,7 @@ from volgraph.graph import Graph, host
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.processes import is_stopped, why_unresponsive
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import remedies_of, with_remedies
 
@@ -22,7 +23,6 @@ from ..text import spec_words
 from ..vfs.bricks import bricks_of, overlaps
 from .control_socket import prepare_sharing, start_listener
 from .plugins import warn_of_uncompared
-from .processes import is_stopped, why_unresponsive
 from .successor import Successor
 
 log = get_logger()

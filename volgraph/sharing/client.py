@@ -44,6 +44,7 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
+from volgraph.graph.runtime.processes import why_unresponsive
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
@@ -60,7 +61,6 @@ from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
 from .control_socket import prepare_sharing, start_listener
 from .fingerprint import Description, described, difference
-from .processes import why_unresponsive
 from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
 from .successor import Successor, why_no_command

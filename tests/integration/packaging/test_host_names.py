@@ -11,6 +11,7 @@ NOT_PORTABLE = (
     "graph/net/unix.py",
     "graph/runtime/local_files.py",
     "graph/runtime/mounts.py",
+    "graph/runtime/processes.py",
     "graph/runtime/syscalls.py",
     "translators/common/descriptors.py",
     "translators/common/mountpoints.py",

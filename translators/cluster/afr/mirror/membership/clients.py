@@ -21,7 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.asyncio import Sockets
-from volgraph.graph.runtime import local_files
+from volgraph.graph.runtime import local_files, processes
 from volgraph.graph.status import Code, Remedy, one_line, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
@@ -327,5 +327,5 @@ def _read_markers(disk: bytes) -> Iterator[list[str]]:
         with ignoring(log, errno.ENOENT, errno.EACCES):
             contents = local_files.read_marker(marker)
             writer = marker.name.split(".")[1].partition("-")[0]  # it may have left the lock to a forked process
-            if contents is not None and (not marker.name.endswith(EARLY_ENDING) or local_files.may_be_running(writer)):
+            if contents is not None and (not marker.name.endswith(EARLY_ENDING) or processes.may_be_running(writer)):
                 yield contents.decode("utf-8", "surrogateescape").split("\n")

@@ -1,6 +1,11 @@
-"""Diagnosis of an unresponsive owner from its process state."""
+"""The state of other processes on this host, which only Linux reports."""
 
 from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from ..host import IS_LINUX
 
 
 def why_unresponsive(pid: int) -> str:
@@ -20,3 +25,12 @@ def is_stopped(pid: int) -> bool:
             return stat.read().rpartition(b") ")[2][:1] in (b"T", b"t")
     except OSError:
         return False
+
+
+def may_be_running(pid: str) -> bool:
+    """Return False if a process of this user is known to be stopped or to have exited."""
+    if not IS_LINUX:
+        return True
+    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
+    return False
