@@ -240,20 +240,20 @@ class LoopConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
-        if (socket := self._transport.get_extra_info("socket")) is not None:
-            self._fd = socket.fileno()
+        if (connected := self._transport.get_extra_info("socket")) is not None:
+            self._fd = connected.fileno()
             drop_on_fork(self._fd)
-            self.process = peer_of(socket)
+            self.process = peer_of(connected)
         if self.process is not None:
             self.peer = f"unix:{self.process.pid}"
         else:
             host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
             self.peer = f"{host}:{port}"
-            if socket is not None:
+            if connected is not None:
                 from .sockopts import reset_if_self_connected  # deferred: needed only with servers
 
-                keep_alive(socket)
-                if self._accept is None and reset_if_self_connected(socket):
+                keep_alive(connected)
+                if self._accept is None and reset_if_self_connected(connected):
                     self.is_self_connected, self._receiver = True, None  # `connect` raises, so do not call `lost`
                     self._transport.abort()
                     return

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import errno
-import socket as stdlib_socket
 from collections.abc import Callable, Sequence
+from socket import socket as stdlib_socket
 
 import trio
 from trio import lowlevel
@@ -40,7 +40,7 @@ async def connect(host: str, port: int, receiver: Receiver) -> Connection:
     return connection
 
 
-def accept_on(bound: stdlib_socket.socket, accept: Callable[[Connection], Receiver]) -> Listener:
+def accept_on(bound: stdlib_socket, accept: Callable[[Connection], Receiver]) -> Listener:
     return TrioListener(trio.socket.from_stdlib_socket(bound), accept, 0)
 
 

@@ -6,6 +6,17 @@ from pathlib import Path
 
 import pytest
 
+CONFIG = """\
+[req]
+distinguished_name = names
+x509_extensions = authority
+[names]
+[authority]
+subjectKeyIdentifier = hash
+basicConstraints = critical, CA:true
+"""
+"""Replaces the system's `openssl.cnf`, which Windows may lack."""
+
 
 class Authority:
     """A certificate authority. Its own certificate is `<name>.pem` in its directory."""
@@ -14,6 +25,7 @@ class Authority:
         if shutil.which("openssl") is None:
             pytest.skip("NOT RUN: openssl")
         self.directory, self.name = directory, name
+        (directory / "openssl.cnf").write_text(CONFIG)
         self._run("req", "-x509", *self._new(name), "-days", str(days))
 
     def issue(self, name: str, host: str = "", days: int = 365) -> dict[str, str]:
@@ -43,7 +55,8 @@ class Authority:
 
     def _new(self, name: str) -> tuple[str, ...]:
         key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", f"{name}.key")
-        return (*key, "-subj", f"/CN={name}", *(("-out", f"{name}.pem") if name == self.name else ()))
+        out = ("-out", f"{name}.pem") if name == self.name else ()
+        return ("-config", "openssl.cnf", *key, "-subj", f"/CN={name}", *out)
 
     def _run(self, *args: str | Path) -> None:
         done = subprocess.run(["openssl", *args], cwd=self.directory, capture_output=True, text=True)
