@@ -176,7 +176,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
                     await self.graph.next_change()
         if self.child.state is State.UP and (error := await self._check_key()) and error.errno in REFUSALS:
             self.child.notify(ParentDown(self))
-            raise refusal(error.errno, f"{self.name}: {error.strerror}", self._remedy(error))
+            raise refusal(error.errno or errno.EIO, f"{self.name}: {error.strerror}", self._remedy(error))
 
     async def _check_key(self) -> OSError | None:
         connection = self._connection
