@@ -139,7 +139,7 @@ def main(spec):
     wait_for(lambda: vol.graph.node(emptied).state is State.UP if emptied else active(vol) == "abc")
     report = vol.heal(accept=emptied or None)
     assert report.healed
-    assert not (report.pending or report.split_brain or report.failed), report
+    assert not any((report.pending, report.split_brain, report.failed)), report
     unclosed = vol.open("/unclosed", "wt")
     unclosed.write("written at exit")
     return unclosed
