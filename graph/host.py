@@ -201,3 +201,16 @@ if sys.platform == "win32":
 else:
     fspath, fsencode, fsdecode = os.fspath, os.fsencode, os.fsdecode
     stat_result = os.stat_result
+
+
+def listed_name(path: str) -> str:
+    """Return the name under which its directory lists `path`, or "" if unknown. Only Windows has a call for it."""
+    if sys.platform == "win32":
+        from ctypes import WinDLL, byref, wintypes
+
+        kernel, found = WinDLL("kernel32"), wintypes.WIN32_FIND_DATAW()
+        kernel.FindFirstFileW.restype = wintypes.HANDLE
+        if (search := kernel.FindFirstFileW(path, byref(found))) != wintypes.HANDLE(-1).value:
+            kernel.FindClose(wintypes.HANDLE(search))
+            return str(found.cFileName)
+    return ""

@@ -13,10 +13,12 @@ import errno
 import os
 import re
 import unicodedata
+from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeVar
 
 from . import host
+from .runtime.syscalls import is_ordinary_directory
 
 T = TypeVar("T")
 
@@ -26,6 +28,7 @@ NO_SUCH_NAME = frozenset((errno.ENOENT, errno.ENAMETOOLONG, errno.EINVAL, errno.
 _NOT_ON_WINDOWS = re.compile(
     r'[\x00-\x1f\\:*?"<>|]|[. ]\Z|\A(?:CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(?:COM|LPT)[1-9¹²³]) *(?:\.|\Z)', re.IGNORECASE
 )
+_SHORT_ALIAS = re.compile(r"[^.]{1,6}~[0-9]+(?:\.[^.]{1,3})?")
 _WINDOWS_NAME_BYTES_MAX = 2 * 255
 _DROPPED_ENDINGS = (".", " ")
 _NOT_NAMES = ("", ".", "..")
@@ -49,17 +52,28 @@ def require_storable(name: str, path: str) -> None:
         raise OSError(errno.EINVAL, "Windows cannot store this name", path)
 
 
+def may_be_misread(name: str) -> bool:
+    """Return whether even a case-sensitive directory of macOS or Windows may take a name for another one.
+
+    APFS ignores Unicode form, so only NFC is safe. Windows has reserved names and 8.3 aliases.
+    """
+    if host.IS_WINDOWS and (_NOT_ON_WINDOWS.search(name) or _SHORT_ALIAS.fullmatch(name)):
+        return True
+    return not host.IS_LINUX and not unicodedata.is_normalized("NFC", name)
+
+
 class LocalNames:
     """Applies the rule during one copy, which must report each entry that it creates or removes.
 
-    A directory is listed at most once, and only if a name in it is taken. No method yields, so the concurrent files of
-    a copy cannot pass the same check.
+    A directory is listed only if a name in it is taken, and again only if the listing has no name like that one. No
+    method yields, so the concurrent files of a copy cannot pass the same check.
 
     With `via`, the file system is queried through that path to the parent directory, such as that of a descriptor.
     """
 
     def __init__(self) -> None:
-        self._listings: dict[str, set[str]] = {}
+        self._listings: dict[str, defaultdict[str, set[str]]] = {}
+        """The names in each directory, grouped by `_folded`."""
 
     def create(self, path: str, make: Callable[[], T], via: str = "") -> T:
         """Call `make`, which creates `path` exclusively. `FileExistsError` then means that this very name exists."""
@@ -76,23 +90,33 @@ class LocalNames:
             raise
         if self._listings:
             directory, name = _split(path)
-            self._listings.get(directory, set()).add(name)
+            self._listed_like(directory, name).add(name)
         return made
 
     def record_removal(self, path: str) -> None:
         directory, name = _split(path)
-        self._listings.get(directory, set()).discard(name)
+        self._listed_like(directory, name).discard(name)
 
     def refuse_collision(self, path: str, via: str = "") -> None:
         """Raise `NameCollision` if `path` leads to an entry with another name."""
         directory, name = _split(path)
         via = via or directory
-        if name in _NOT_NAMES or not (_may_be_alias(via, name) and _exists(via, name)):
+        if name in _NOT_NAMES or not (_exists(via, name) and _may_be_alias(via, name)):
             return
-        if directory not in self._listings:
-            self._listings[directory] = set(os.listdir(via))
-        if name not in self._listings[directory]:
+        if not self._listed_like(directory, name):  # another process may have created it since the listing
+            listing = defaultdict[str, set[str]](set)
+            for each in os.listdir(via):
+                listing[_folded(each)].add(each)
+            self._listings[directory] = listing
+        if name not in self._listed_like(directory, name):
             raise NameCollision(errno.EEXIST, "Collides with a name that is spelled differently", path) from None
+
+    def _listed_like(self, directory: str, name: str) -> set[str]:
+        return self._listings[directory][_folded(name)] if directory in self._listings else set()
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFD", name).casefold().rstrip(". ")
 
 
 def _split(path: str) -> tuple[str, str]:
@@ -112,19 +136,23 @@ def _exists(directory: str, name: str) -> bool:
 
 
 def _may_be_alias(directory: str, name: str) -> bool:
-    """Return False if no other spelling of a name leads anywhere, which spares Linux's own file systems the listing."""
+    """Return False if a name that exists is known to be the entry's own, which spares the listing."""
+    path = os.path.join(directory, name)
     if not host.IS_LINUX:
-        return True
+        return host.listed_name(path) != name
     letter = min((each for each in name if each != each.swapcase()), default="")  # some fold only ASCII
     spellings = {name.replace(letter, letter.swapcase()), name.rstrip(". ")}
     spellings.update(unicodedata.normalize(form, name) for form in ("NFC", "NFD"))
     spellings -= {name, ""}
     if not spellings:
-        return "~" in name or not name.isascii()
+        return ("~" in name or not name.isascii()) and not is_ordinary_directory(directory)
     try:
-        return any(_exists(directory, each) for each in spellings)
-    except UnicodeEncodeError:  # the locale lacks that spelling
+        twins = [os.path.join(directory, each) for each in spellings if _exists(directory, each)]
+        if twins and is_ordinary_directory(directory):  # XFS can ignore ASCII case, but its inode numbers show that
+            return any(os.path.samestat(os.lstat(path), os.lstat(each)) for each in twins)
+    except (UnicodeEncodeError, FileNotFoundError):  # the locale lacks that spelling, or it was just removed
         return True
+    return bool(twins)
 
 
 def _refuse_shortened(path: str, via: str) -> None:

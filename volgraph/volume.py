@@ -121,8 +121,9 @@ class Volume(VolumeFiles):
         The options and errors are those of `copy_in`. No local symlink below `target` is followed. An entry fails if
         the local directory cannot store its name, and with EEXIST if the name collides there with another spelling.
         """
-        copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(), choose, progress, on_error)
-        return await copy.run(host.fsdecode(path), host.fsdecode(os.fspath(target)))
+        local = host.fsdecode(os.fspath(target))
+        copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(local), choose, progress, on_error)
+        return await copy.run(host.fsdecode(path), local)
 
     @asynccontextmanager
     async def mounted(

@@ -67,6 +67,27 @@ def copy_file_range(
     return copied
 
 
+def is_ordinary_directory(path: str) -> bool:
+    """Return whether a directory is on one of Linux's own file systems, without `casefold`. False if unknown."""
+    import ctypes
+
+    ext4, xfs, btrfs, f2fs, tmpfs, overlay = 0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994, 0x794C7630
+    fs_ioc_getflags, fs_casefold_fl = 0x80006601 | struct.calcsize("l") << 16, 0x40000000
+    call, result = _function("statfs64", "statfs"), ctypes.create_string_buffer(256)
+    if call is None or call(os.fsencode(path), result):
+        return False
+    if struct.unpack_from("L", result)[0] not in (ext4, xfs, btrfs, f2fs, tmpfs, overlay):
+        return False
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            return not struct.unpack_from("I", fcntl.ioctl(fd, fs_ioc_getflags, bytes(8)))[0] & fs_casefold_fl
+        finally:
+            os.close(fd)
+    except OSError:
+        return False
+
+
 def birth_time_ns(fd: int) -> int:
     """Return when an open file was created, by statx(2). Return 0 if the system or file system does not record it."""
     import ctypes

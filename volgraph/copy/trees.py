@@ -385,6 +385,8 @@ class LocalTree:
     Use one instance for one copy: it remembers the names in the target's directories.
     """
 
+    given: str = ""
+    """The target, if the caller chose its name. It may then be an existing directory in any spelling."""
     _names: LocalNames = field(init=False, factory=LocalNames, eq=False)
 
     def named(self, path: str) -> str:
@@ -473,6 +475,8 @@ class LocalTree:
         return False
 
     async def mkdir(self, path: str) -> None:
+        if path == self.given and os.path.isdir(path):
+            raise FileExistsError(errno.EEXIST, host.strerror(errno.EEXIST), path)
         mode = 0o777 if host.IS_WINDOWS else 0o700  # there, 0o700 sets an ACL that no chmod removes
         self._names.create(path, lambda: os.mkdir(path, mode))
 

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, BinaryIO, Protocol
 
 from volgraph.graph import host
-from volgraph.graph.local_names import LocalNames, require_storable
+from volgraph.graph.local_names import NO_SUCH_NAME, LocalNames, NameCollision, require_storable
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..copy.trees import require_free_space
@@ -261,45 +261,63 @@ class StreamedFile:
             await self.close()
 
 
-def named_after(source: str, target: str) -> list[str]:
-    """Return those of a local path and its ancestors whose names come from a volume path, outermost first.
-
-    fsspec passes only the two paths, so these are the names that both end with. Raise OSError if one cannot be stored.
-    """
-    found: list[str] = []
-    for name in reversed(source.strip("/").split("/")):
-        if (
-            not name
-            or not f"/{target}".endswith((f"/{name}", os.sep + name))
-            or os.path.splitdrive(target)[0] == target
-        ):
-            break
-        require_storable(name, target)
-        found.insert(0, target)
-        target = target[: -len(name) - 1]
-    return found
-
-
 class Download:
-    """The local side of one `get`. `copied` is the result of `named_after` for the path."""
+    """The local side of one `get` to `root`, if the caller gave one target. `copied` is the result of `named_after`."""
 
-    def __init__(self) -> None:
+    def __init__(self, root: str = "") -> None:
+        self.refusals: set[OSError] = set()
+        """The errors that were raised for local names, and need not stop the other files."""
+        self._root = root.rstrip("/")
         self._names = LocalNames()
         self._directories: set[str] = set()
         """The copied directories that are known to exist under their own names."""
 
+    def named_after(self, source: str, target: str) -> list[str]:
+        """Return those of a local path and its ancestors whose names come from a volume path, outermost first.
+
+        These are the names below the root that both paths end with. Raise OSError if one cannot be stored.
+        """
+        found: list[str] = []
+        for name in reversed(source.strip("/").split("/")):
+            is_shared = name and f"/{target}".endswith((f"/{name}", os.sep + name))
+            if not is_shared or target in (self._root, os.path.splitdrive(target)[0]):
+                break
+            self._checked(require_storable, name, target)
+            found.insert(0, target)
+            target = target[: -len(name) - 1]
+        return found
+
+    def _checked(self, check: Callable[..., Any], *args: Any) -> Any:
+        """Call a function that applies the rule on names, and record its refusal."""
+        try:
+            return check(*args)
+        except OSError as error:
+            if isinstance(error, NameCollision) or error.errno in NO_SUCH_NAME:
+                self.refusals.add(error)
+            raise
+
+    def make_parents(self, source: str, target: str) -> None:
+        """Create the directories above a target. A refused name is left for the copy to report."""
+        try:
+            self.make_directories(os.path.dirname(target), self.named_after(source, target)[:-1])
+        except OSError as error:
+            if error not in self.refusals:
+                raise
+
     def make_directories(self, path: str, copied: list[str]) -> None:
-        if not copied or copied[0] not in self._directories:
-            os.makedirs((os.path.dirname(copied[0]) if copied else path) or ".", exist_ok=True)
-        for each in copied:
-            if each in self._directories:
-                continue
-            try:
-                self._names.create(each, partial(os.mkdir, each))
-            except FileExistsError:
-                if not os.path.isdir(each):
-                    raise
-            self._directories.add(each)
+        if copied and copied[-1] in self._directories:
+            return
+        if not copied:
+            os.makedirs(path or ".", exist_ok=True)
+            return
+        with suppress(FileExistsError):  # as in `os.makedirs`, the mkdir below it reports a parent that is a file
+            self.make_directories(os.path.dirname(copied[-1]), copied[:-1])
+        try:
+            self._checked(self._names.create, copied[-1], partial(os.mkdir, copied[-1]))
+        except FileExistsError:
+            if not os.path.isdir(copied[-1]):
+                raise
+        self._directories.add(copied[-1])
 
     @contextmanager
     def copying_to(self, path: str, copied: list[str], size: int) -> Iterator[BinaryIO]:
@@ -310,10 +328,10 @@ class Download:
         """
         self.make_directories(os.path.dirname(path), copied[:-1])
         try:
-            file, is_new = self._names.create(path, lambda: open(path, "xb")), True  # noqa: SIM115 (closed below)
+            file, is_new = self._checked(self._names.create, path, partial(open, path, "xb")), True
         except FileExistsError:
             require_free_space(path, True, size)
-            file, is_new = open(path, "wb"), False  # noqa: SIM115
+            file, is_new = open(path, "wb"), False  # noqa: SIM115 (closed below)
         made = os.fstat(file.fileno())
         try:
             with file:

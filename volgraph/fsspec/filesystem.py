@@ -47,7 +47,6 @@ from .files import (
     Uncommitted,
     closing_below,
     create_or_clean_up,
-    named_after,
     remove_if_same,
 )
 from .names import CopyQueue, NamespaceOps, blocking_method, on_volume_loop, with_blocking_methods
@@ -548,7 +547,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
             await self._copy_out(self._strip_protocol(rpath), lpath, callback, _download or Download())
 
     async def _copy_out(self, rpath: str, lpath: Any, callback: Any, download: Download) -> None:
-        copied = [] if isfilelike(lpath) else named_after(rpath, lpath)
+        copied = [] if isfilelike(lpath) else download.named_after(rpath, lpath)
         rpath = self._seen(rpath)
         data = await self._small(rpath)
         if data is None:

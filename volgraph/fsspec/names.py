@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mappin
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from glob import escape, has_magic
-from inspect import getmembers, iscoroutinefunction
+from inspect import CORO_CREATED, getcoroutinestate, getmembers, iscoroutinefunction
 from pathlib import PurePosixPath
 from stat import S_ISDIR, S_ISLNK
 from typing import Any, TypeVar
@@ -28,7 +28,6 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths
 
 from volgraph.graph import host
-from volgraph.graph.local_names import NO_SUCH_NAME
 from volgraph.graph.runtime.futures import running_loop
 
 from ..sync.volume import VolumeSync
@@ -367,22 +366,37 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
     ) -> None:
         """Copy to local paths. The error for a name that cannot be created is raised once the other files are copied.
 
-        fsspec's own `_get` creates all directories first, whatever their names mean on this host.
+        fsspec's own `_get` creates the directories whatever their names mean on this host.
         """
         sources, targets = await self._downloaded(rpath, lpath, recursive, kwargs.pop("maxdepth", None))
+        if not sources and isinstance(rpath, str):
+            return
+        root = make_path_posix(lpath) if isinstance(lpath, str | os.PathLike) else ""
+        if root:
+            _require_inside(root, targets)
+        download = Download(root)
+        for source, target in zip(sources, targets, strict=False):
+            download.make_parents(self._strip_protocol(source), host.fsdecode(os.fspath(target)))
         batch_size, errors = kwargs.pop("batch_size", self.batch_size), list[OSError]()
-        get_file = callback.branch_coro(functools.partial(self._get_file, _download=Download()))
+        get_file = callback.branch_coro(functools.partial(self._get_file, _download=download))
 
         async def get(source: str, target: str) -> None:
             try:
                 await get_file(source, target, **kwargs)
             except OSError as error:
-                if error.errno != errno.EEXIST and error.errno not in NO_SUCH_NAME:
+                if error not in download.refusals:
                     raise
                 errors.append(error)
 
         callback.set_size(len(targets))
-        await _run_coros_in_chunks(list(map(get, sources, targets)), batch_size=batch_size, callback=callback)
+        copies = list(map(get, sources, targets))
+        try:
+            await _run_coros_in_chunks(copies, batch_size=batch_size, callback=callback)
+        except OSError:
+            for each in copies:  # Python would warn of those that fsspec has not started
+                if getcoroutinestate(each) == CORO_CREATED:
+                    each.close()
+            raise
         if errors:
             for other in dict.fromkeys(map(str, errors[1:])):
                 errors[0].add_note(f"also not copied: {other}")
@@ -411,6 +425,14 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         if not looks_like_a_pattern(path) or not await (self._exists if recursive else self._isfile)(path):
             return []
         return await self._expand_path(path, recursive, options.get("maxdepth"), assume_literal=True)
+
+
+def _require_inside(root: str, targets: list[str]) -> None:
+    """Raise ValueError, as fsspec does, if a `..` leads out of `root`. A name with a backslash fails later, alone."""
+    inside = posixpath.join(posixpath.normpath(root), "")
+    for target in targets:
+        if not f"{posixpath.normpath(target or '/')}/".startswith(inside):
+            raise ValueError(f"path {target!r} is outside the destination {root!r}")
 
 
 def _goes_into(source: str, target: str, is_directory: bool) -> bool:

@@ -169,3 +169,52 @@ def test_removed_name_collides_with_its_successor(folding):
     names.refuse_collision(lower)
     with pytest.raises(NameCollision):
         names.refuse_collision(upper)
+
+
+@pytest.mark.skipif(not (host.IS_LINUX or host.IS_WINDOWS), reason="macOS needs the listing")
+def test_replacing_files_lists_no_directory(copy, out, monkeypatch):
+    names = ("写真1", "1~1", "a", "A" if host.IS_LINUX else "B")
+    copy(*names)
+    listed, listdir = [], os.listdir
+    monkeypatch.setattr(os, "listdir", lambda path: listed.append(path) or listdir(path))
+
+    assert (copy(*names), listed) == (set(), [])
+
+
+def test_name_created_after_the_listing_collides_only_with_other_spellings(folding):
+    names = LocalNames()
+    for name in ("a", "b"):
+        (folding / name).touch()
+        names.refuse_collision(str(folding / name))
+        with pytest.raises(NameCollision):
+            names.refuse_collision(str(folding / name.upper()))
+
+
+def test_directory_that_the_caller_names_may_have_any_spelling(fs, folding):
+    (folding / "Data").mkdir()
+    fs.pipe("/data/x", b"x")
+    fs.volume.copy_out("/data", folding / "data")
+    fs.pipe({"/data/y": b"y", "/data/z": b"z"})
+    fs.get("/data/y", str(folding / "data/y"))
+    fs.get("/data/z", str(folding / "data"))
+
+    assert files_in(folding) == {f"Data/{name}": name for name in "xyz"}
+    with pytest.raises(NameCollision):
+        fs.get("/data", str(folding), recursive=True)
+
+
+@pytest.mark.parametrize("top", ["/d", "/d[1]"])
+def test_get_writes_nothing_above_its_target(fs, out, top):
+    fs.pipe({f"{top}/e/f": b"f", f"{top}/g": b"g"})
+
+    with pytest.raises(ValueError, match="outside the destination"):
+        fs.get(f"{top}/e/..", str(out), recursive=True)
+    assert files_in(out.parent) == {}
+
+
+def test_missing_source_stops_a_get(fs, out):
+    fs.pipe("/f", b"f")
+
+    with pytest.raises(FileNotFoundError):
+        fs.get(["/missing", "/f"], [str(out / "missing"), str(out / "f")], batch_size=1)
+    assert files_in(out) == {}
