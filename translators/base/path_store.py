@@ -49,6 +49,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable
+from volgraph.graph.local_names import may_be_misread
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, duration, size
 from volgraph.graph.running import CHANGING_FOPS, RunningChanges
@@ -612,6 +613,9 @@ class Storage:
         own = (path for path in self.tree.paths_of(inode) if path.partition("/")[0] != PRIVATE)
         wanted = list(own) if row["pages"] is None else []
         self.refused.pop(inode, None)
+        if unsafe := [path for path in wanted if any(map(may_be_misread, path.split("/")))]:
+            self.refused[inode] = f"this system may take {unsafe[0]!a} for another path"
+            wanted = [path for path in wanted if path not in unsafe]  # even a delete could hit another file
         for path in wanted:
             if (holder := self._holders.get(path, key)) != key:  # a renamed file that has not been moved yet
                 await self._move(holder, [])

@@ -118,6 +118,25 @@ async def test_paths_refused_by_store_are_stored_under_other_keys():
         assert (problems_of(vol), bucket.files) == ([], {"plain": OLD})
 
 
+@pytest.mark.parametrize("odd", ["e\u0301", "é.", "é:b", "..\\é", "LONGNA~1.TXT"], ids=ascii)
+@pytest.mark.parametrize("is_linux", [False, pytest.param(True, marks=pytest.mark.linux)])
+async def test_path_that_the_host_may_misread_never_reaches_the_store(monkeypatch, odd, is_linux):
+    bucket, files = Bucket(), {"é": OLD, odd: NEW, f"d/{odd}/f": NEW}
+    deleted, delete = [], BucketBrick.delete
+    monkeypatch.setattr(BucketBrick, "delete", lambda self, path: deleted.append(path) or delete(self, path))
+    monkeypatch.setattr(host, "IS_LINUX", is_linux)
+    monkeypatch.setattr(host, "IS_WINDOWS", not is_linux)
+    async with opened(bucket) as vol:
+        await vol.makedirs(f"d/{odd}")
+        for path, data in files.items():
+            await vol.write_bytes(path, data)
+        assert (problems_of(vol), bucket.files) == (([], files) if is_linux else (["path-refused"], {"é": OLD}))
+
+    assert files.keys().isdisjoint(deleted)
+    async with opened(bucket) as vol:
+        assert await files_of(vol) == files
+
+
 async def test_index_is_compacted_and_reads_write_nothing():
     bucket = Bucket()
     async with opened(bucket) as vol:
