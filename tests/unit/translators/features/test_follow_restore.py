@@ -86,6 +86,18 @@ async def test_listed_version_is_restored_into_a_private_directory():
             await volume.restore_offsite(to="/old/1/f")
 
 
+async def test_directories_created_for_a_restore_belong_to_the_restoring_user(monkeypatch):
+    monkeypatch.setattr("volgraph.opening.chosen_user", lambda uid, gid: (1234, 5678))  # Linux refuses `uid=`
+    async with Site().open_over(Memory("disk")) as volume:
+        await send(volume, f=b"1")
+        await volume.restore_offsite("/f", to="/old/1")
+
+        for path in ("/old", "/old/1"):
+            st = await volume.stat(path)
+            assert (st.st_uid, st.st_gid, stat.S_IMODE(st.st_mode)) == (1234, 5678, 0o700)
+        assert await volume.read_bytes("/old/1/f") == b"1"
+
+
 async def test_listing_counts_the_files_and_changes_of_each_state():
     async with Site().open() as volume:
         await send(volume, a=b"1", b=b"22")
