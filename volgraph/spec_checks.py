@@ -57,12 +57,15 @@ def expiry_warnings(problems: Iterable[Problem], graph: Graph) -> list[str]:
 
 
 def _exposed_secrets(top: Translator) -> Iterator[str]:
+    reported = set[object]()
     for name, secrets in secrets_of(top).items():
         for secret in secrets:
             try:
                 mode = os.stat(secret.path).st_mode
                 if warning := privacy_warning(secret.path):
-                    yield f"volume {name}: {warning}"
+                    if secret.path not in reported:
+                        yield f"volume {name}: {warning}"
+                    reported.add(secret.path)
                 elif mode & stat.S_IROTH and not IS_WINDOWS:
                     fix = shlex.join(("chmod", "o-rwx", secret.path))
                     yield f"volume {name}: its secret is world-readable; run: {fix}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import glob
 import os
 import posixpath
 import stat as mode_bits
@@ -15,7 +16,7 @@ from typing import Any
 
 import anyio.lowlevel
 
-from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
+from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
@@ -55,7 +56,7 @@ from .common import (
     with_divider,
     with_slash,
 )
-from .files import is_directory, last_name
+from .files import is_directory, last_name, warn_of_backslash
 
 log = get_logger()
 
@@ -137,7 +138,7 @@ def register(commands: Any) -> None:
 
 async def cp(args: argparse.Namespace) -> int:
     """Copy each source. On an error, print it, continue with the rest, and return 1."""
-    sources, target = [any_path(text) for text in args.sources], any_path(args.target)
+    sources, target = [each for text in args.sources for each in _expanded(any_path(text))], any_path(args.target)
     if isinstance(target, str):
         _check_local_target(args, sources, target)
     mirrors = [
@@ -172,6 +173,16 @@ async def cp(args: argparse.Namespace) -> int:
     if args.summary or sys.stderr.isatty():  # scripts and cron expect silence on success
         print(_summary(counts, time.monotonic() - began), file=sys.stderr)
     return status
+
+
+def _expanded(source: VolumePath | str) -> Sequence[VolumePath | str]:
+    """Expand `*` and `?` in a local path on Windows, whose shells do not. A pattern without a match is kept."""
+    if not host.IS_WINDOWS or isinstance(source, VolumePath):
+        return [source]
+    drive, rest = os.path.splitdrive(source)
+    if "*" not in rest and "?" not in rest:
+        return [source]
+    return sorted(glob.glob(drive + rest.replace("[", "[[]"), include_hidden=True)) or [source]
 
 
 def _check_local_target(args: argparse.Namespace, sources: list[VolumePath | str], target: str) -> None:
@@ -271,6 +282,7 @@ async def _target(
     if isinstance(target, VolumePath):
         volume = await volume_of(target.spec)
         await warn_if_new(volume.graph, target.spec)
+        await warn_of_backslash(volume, target)
         tree = VolumeTree(volume)
         into = await is_directory(volume, target)
         is_there = into or await volume.exists(target)

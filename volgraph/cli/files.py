@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from time import localtime, strftime
 from typing import Any, TypeAlias
 
-from volgraph.graph import ROOT_GFID
+from volgraph.graph import ROOT_GFID, host
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 
@@ -234,6 +234,7 @@ def when(seconds: int) -> str:
 
 
 async def mkdir(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    await warn_of_backslash(volume, where)
     if args.p:
         await volume.makedirs(where, exist_ok=True)
         return
@@ -271,6 +272,7 @@ async def mv(args: argparse.Namespace) -> None:
         raise UsageError("mv works within one volume", "use cp, then rm")
     async with opened(args, old.spec) as volume:
         try:
+            await warn_of_backslash(volume, new)
             goal = await destination_of(volume, old, new)
             await refuse_link_onto_its_file(volume, old, goal)
             await volume.rename(old, goal)
@@ -278,6 +280,13 @@ async def mv(args: argparse.Namespace) -> None:
             await suggest_similar_path(volume, old, error)
             await suggest_mkdir(volume, new, error)
             raise
+
+
+async def warn_of_backslash(volume: Volume, typed: VolumePath) -> None:
+    """On Windows, warn if a name that does not exist yet has a backslash, which was probably meant as a separator."""
+    before, backslash, after = typed.path.rpartition("\\")
+    if host.IS_WINDOWS and backslash and not await volume.exists(before + backslash + after.partition("/")[0]):
+        report(f"warning: {typed}: in a volume, a backslash is part of the name", [Remedy("separate names with /")])
 
 
 async def destination_of(volume: Volume, source: VolumePath, target: VolumePath) -> VolumePath:

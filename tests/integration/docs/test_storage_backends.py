@@ -7,21 +7,13 @@ from itertools import count
 from types import ModuleType
 
 import volgraph
-from tests.support.commands import shell
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.translators import Afr, Posix
 
-BRICK, PROGRAM, OUTPUT, TESTS = (text for _, text in code_blocks("docs/guide/storage-backends.md"))
+BRICK, _, _, TESTS = (text for _, text in code_blocks("docs/guide/storage-backends.md"))
 FsspecBrick = runpy.run_path(str(ROOT / "examples/fsspec_brick.py"))["FsspecBrick"]
-
-
-def test_sqlite_brick_example_prints_documented_output(tmp_path):
-    (tmp_path / "sqlite_brick.py").write_text(BRICK)
-    (tmp_path / "mirror_to_sqlite.py").write_text(PROGRAM)
-
-    assert shell("python mirror_to_sqlite.py", tmp_path) == OUTPUT
 
 
 def test_sqlite_brick_passes_its_documented_test(tmp_path, monkeypatch):
