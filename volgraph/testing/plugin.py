@@ -32,10 +32,11 @@ def pytest_configure(config: pytest.Config) -> None:
     replay, seed, examples = (config.getoption(f"volgraph_{name}") for name in ("replay", "seed", "examples"))
     if examples is not None and examples < 1:
         raise pytest.UsageError(f"--volgraph-examples={examples} would try nothing: choose 1 or more")
-    if replay or seed is not None or examples is not None:
+    if replay and "<U+" in replay:
         from volgraph.graph.status.text import windows_unescaped
 
         replay = windows_unescaped(replay)  # on any system, since Windows may have printed it
+    if replay or seed is not None or examples is not None:
         _options.replay, _options.seed, _options.examples = replay, seed, examples
         if of_search := re.match(r"search (\d+): ", replay):
             _options.replay, _options.of_search = replay[of_search.end() :], int(of_search[1])

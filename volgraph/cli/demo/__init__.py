@@ -74,7 +74,7 @@ def register(commands: Any) -> None:
 
 
 def _run(args: Namespace) -> int:
-    host.require_linux("the demo", "try volgraph rehearse SPEC, which simulates failures, or the README's examples")
+    host.require_linux("the demo", "try volgraph rehearse SPEC, which simulates failures")
     if args.gluster:
         return demo_gluster()
     status: int
