@@ -20,8 +20,8 @@ from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.graph import Gfid
 from volgraph.graph.admin import Finding, MigrationReport, Unmoved
 from volgraph.graph.healing import Conflict, HealCode, NameChange, Version
+from volgraph.graph.runtime import processes
 from volgraph.graph.status import Remedy, remedies_of
-from volgraph.sharing import processes
 from volgraph.sharing.requests import REQUESTS
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"

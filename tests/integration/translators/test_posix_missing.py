@@ -13,7 +13,6 @@ from tests.support.paths import ROOT
 from tests.support.storage.bricks import in_both_modes, running
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Remedy, cause_of, remedies_of
-from volgraph.translators.common import mountpoints
 from volgraph.translators.common.mountpoints import IF_MOVED, create_on_empty_disk, diagnose_missing
 from volgraph.translators.storage.posix.disk.diagnose import check_no_nested_brick
 
@@ -63,7 +62,7 @@ def test_symlinked_brick_is_diagnosed_like_its_target(usb: Path) -> None:
     ],
 )
 def test_hint_infers_desktop_automount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mountpoints.pwd, "getpwnam", {"anna": 1}.__getitem__)
+    monkeypatch.setattr("pwd.getpwnam", {"anna": 1}.__getitem__)
     _, (mount, *others) = diagnose_missing(WithMounts(), directory)
 
     assert not point or mount.purpose.endswith(f" {os.path.relpath(directory, point)} at {point}")

@@ -58,7 +58,12 @@ def silence_link(run, victim, replicas):
 @fault
 def interrupt_append(run, victim, replicas):
     """An append reaches one replica, and its client loses the other two."""
-    stall(run, victim, replicas[:2], "log")
+    for _ in range(5):  # a heal of the log sends the same pattern
+        run.restore_links(victim)
+        stall(run, victim, replicas[:2], "log")
+        run.history.read()
+        if any((op.client, op.kind, op.outcome) == (victim.name, "append", None) for op in run.history.ops):
+            break
     for name in replicas[:2]:
         victim.links[name].cut()
     yield run.others(victim)
