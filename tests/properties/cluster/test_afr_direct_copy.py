@@ -14,6 +14,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, InterceptingDisk
+from tests.support.cases import soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
@@ -216,7 +217,7 @@ class FailingOneKind(Unsynced):
 
 
 @each_mode
-@pytest.mark.parametrize(("code", "done"), [(errno.ENOSPC, False), (errno.EIO, True), (SHORT, False)])
+@pytest.mark.parametrize(("code", "done"), [soak(errno.ENOSPC, False), (errno.EIO, True), (SHORT, False)])
 async def test_direct_copy_recovers_from_failure_of_any_system_call(tmp_path, monkeypatch, mode, code, done):
     async def healed(kind, number):
         directory, disk, once = tmp_path / f"{kind}-{number}", FailingOneKind(kind), [number]

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak_except
+from tests.support.cases import soak, soak_except
 from tests.support.cluster.shared_mirror import mirror, shared_mirror
 from volgraph.testing import FaultInjector
 from volgraph.translators import Memory
@@ -45,7 +45,7 @@ async def missed_by_c(writer):
 
 
 @pytest.mark.parametrize("lost", soak_except("abc", ci="a"))
-@pytest.mark.parametrize("state", [being_written, writer_died, write_reached_only_a, missed_by_c])
+@pytest.mark.parametrize("state", [being_written, writer_died, write_reached_only_a, soak(missed_by_c)])
 async def test_read_survives_loss_of_a_link_at_any_request(state, lost):
     failures = {}
     for request in itertools.count():

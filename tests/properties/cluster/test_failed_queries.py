@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak_except
+from tests.support.cases import soak, soak_except
 from tests.support.cluster.failed_queries import (
     Bricks,
     Ejectable,
@@ -54,9 +54,11 @@ def name_of(value):
     return getattr(value, "__name__", value)
 
 
-def cases(*groups):
+def cases(*groups, in_soak=()):
     """Parametrize a test by groups of a state and the stacks to which it applies."""
-    pairs = [(state, stack) for state, *stacks in groups for stack in stacks]
+    pairs = [
+        soak(state, stack) if stack in in_soak else (state, stack) for state, *stacks in groups for stack in stacks
+    ]
     return pytest.mark.parametrize(("state", "stack"), pairs, ids=name_of)
 
 
@@ -387,7 +389,7 @@ async def sweep_until_healthy(bricks, monkeypatch, only=None):
     assert_only("healthy", {fault: None if answer == "fails" else answer for fault, answer in answers.items()})
 
 
-@cases((stale, mirror_of_two, strict_mirror), (lost_file, pool), (unsent, follower))
+@cases((stale, mirror_of_two, strict_mirror), (lost_file, pool), (unsent, follower), in_soak=[strict_mirror])
 async def test_until_healthy_succeeds_only_on_healthy_volume(state, stack, monkeypatch):
     await sweep_until_healthy(await prepared(state, stack), monkeypatch)
 

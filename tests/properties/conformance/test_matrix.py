@@ -26,7 +26,15 @@ CI_TRIPLES = [
     "afr/server/shard",
     "shard/distribute/afr",
 ]
-WITHIN_CI_TRIPLES = {"afr/unify", "afr/server", "afr/cipher", "distribute/afr"}
+WITHIN_CI_TRIPLES = {
+    "afr/unify",
+    "afr/server",
+    "afr/cipher",
+    "distribute/afr",
+    "trash/afr",
+    "shard/afr",
+    "afr/read-ahead",
+}
 CI_PAIRS = [pair for pair in PAIRS if pair not in WITHIN_CI_TRIPLES]
 
 MISPLACED_BELOW = {
