@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, TypeAlias
 import attrs
 
 from volgraph.graph import Buffer, SecretFile, host
-from volgraph.graph.status.text import quoted
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import Cipher
@@ -314,5 +313,5 @@ def secret_problems(key_file: str | None, passphrase_file: str | None) -> list[t
         return [("passphrase-file", "both key-file and passphrase-file are given", "keep one of them")]
     if (key_file or passphrase_file) and find_spec("cryptography") is None:
         option = "key-file" if key_file else "passphrase-file"
-        return [(option, "encryption needs the package cryptography", f"run: pip install {quoted('volgraph[cipher]')}")]
+        return [(option, "encryption needs the package cryptography", 'run: pip install "volgraph[cipher]"')]
     return []

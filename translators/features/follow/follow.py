@@ -40,7 +40,6 @@ from volgraph.graph.options import Converted
 from volgraph.graph.placement import misplaced_nodes, placement_of
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Problem, Remedy, one_line, refusal
-from volgraph.graph.status.text import quoted
 from volgraph.graph.translator import FopTable, implementation_of
 from volgraph.translators.base.block_transform import is_transform
 from volgraph.translators.common.encryption import Secret, secret_file, secret_problems
@@ -192,7 +191,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
             yield "url", "both url and target are given", "keep one; for two copies, use two features/follow volumes"
         elif self.url:
             if find_spec("obstore") is None:
-                yield "url", "a bucket needs the package obstore", f"run: pip install {quoted('volgraph[bucket]')}"
+                yield "url", "a bucket needs the package obstore", 'run: pip install "volgraph[bucket]"'
         elif self.target:
             for key in {"endpoint", "region", "credentials-file", "instance-credentials"} & options_set(self).keys():
                 yield key, f"option '{key}' applies only to a bucket", "remove it"
