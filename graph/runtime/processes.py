@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from pathlib import Path
 
 from ..host import IS_LINUX
 
@@ -21,8 +20,7 @@ def why_unresponsive(pid: int) -> str:
 def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped by a signal or a debugger. `pid` is 0 if unknown."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as stat:
-            return stat.read().rpartition(b") ")[2][:1] in (b"T", b"t")
+        return _state(pid) in (b"T", b"t")
     except OSError:
         return False
 
@@ -32,5 +30,11 @@ def may_be_running(pid: str) -> bool:
     if not IS_LINUX:
         return True
     with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
+        return _state(pid) not in (b"T", b"t", b"Z")
     return False
+
+
+def _state(pid: int | str) -> bytes:
+    """Return the state letter of proc(5)."""
+    with open(f"/proc/{pid}/stat", "rb") as stat:
+        return stat.read().rpartition(b") ")[2][:1]

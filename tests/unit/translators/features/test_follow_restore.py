@@ -473,7 +473,7 @@ async def test_file_is_private_if_its_permissions_cannot_be_set(refused):
         await volume.write_bytes("/f", b"1")
         await volume.setxattr("/f", ACCESS, ACL)
         file = (await volume.graph.top.lookup(Call(), Loc(parent=ROOT_LOC.gfid, name=b"f"))).iatt
-        await volume.graph.top.setattr(Call(), Loc(file.gfid), NewAttributes(uid=0))  # whoever runs the test
+        await volume.graph.top.setattr(Call(), Loc(file.gfid), NewAttributes(uid=0))  # for any test user
         await send(volume)
 
     async with site.open_over(FailsChosenValues("new", [Memory("m")], refused=refused)) as volume:
