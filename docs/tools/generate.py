@@ -1,6 +1,7 @@
 """Write the reference pages that derive from the code: commands, fops, fields, contracts and translators.
 
 Run it with `make reference`. The pages are committed, so that they can be read and linked without building the site.
+The page of a command or a translator may continue with handwritten details, which are kept.
 """
 
 import argparse
@@ -16,7 +17,7 @@ from volgraph import translators
 from volgraph.cli import COMMAND_ALIASES, COMMANDS, GROUPS
 from volgraph.cli import pages as translator_pages
 from volgraph.cli.completion import parsers
-from volgraph.cli.pages import GENERATED, cell
+from volgraph.cli.pages import GENERATED, cell, write_page
 from volgraph.graph import FOPS, FopKind, Translator, fops, misplaced_nodes, replies, types
 from volgraph.testing.conformance import catalog
 
@@ -38,7 +39,7 @@ COMMANDS_INTRODUCTION = """\
 # Commands
 
 `SPEC` is the path of a spec file, or `gluster://HOST[:PORT]/ID` to fetch the spec from a server. `SPEC:/path` is a path
-inside its volume. `volgraph COMMAND --help` prints the text of each section, and `volgraph --version` the version.
+inside its volume. `volgraph COMMAND --help` prints its arguments, and `volgraph --version` the version.
 The [command line guide](../guide/command-line.md) has examples.
 """
 
@@ -48,7 +49,7 @@ EXIT_STATUS = """\
 | Status | Meaning |
 |---|---|
 | 0 | success |
-| 1 | an invalid spec, an I/O error, or a condition that the command's section names |
+| 1 | an invalid spec, an I/O error, or a condition that the command's page names |
 | 2 | an invalid command line |
 | 128 + N | signal N stopped the command; Ctrl-C gives 130 |
 """
@@ -145,18 +146,18 @@ def argument_table(actions: list[argparse.Action]) -> str:
     return table(("Argument", "Description"), rows)
 
 
-def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
+def command_page(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     own, shared = arguments(parser, shared=False), arguments(parser, shared=True)
     options = ["[options]"] if any(action.option_strings for action in own + shared) else []
     usage = ["volgraph", name, *options, *(syntax(action) for action in own if not action.option_strings)]
-    yield f"## {name}\n"
+    yield f"# volgraph {name}\n"
     yield f"```text\n{' '.join(usage)}\n```\n"
     yield prose(with_code_spans(parser.description))
     yield from (f"Alias: `{alias}`.\n" for alias, command in COMMAND_ALIASES.items() if command == name)
     yield argument_table(own)
     if shared:
         names = ", ".join(f"`{action.option_strings[0]}`" for action in shared)
-        yield f"[Spec options](#spec-options): {names}.\n"
+        yield f"[Spec options](../commands.md#spec-options): {names}.\n"
     if parser.epilog:
         yield prose(with_code_spans(parser.epilog))
     success, failure = EXIT_CONDITIONS[name]
@@ -164,17 +165,14 @@ def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]
 
 
 def commands_page() -> Iterator[str]:
-    commands = {name: parser for name, parser in parsers().items() if name in COMMANDS}
     yield COMMANDS_INTRODUCTION
     for task, group in GROUPS.items():
-        rows = [(f"[`{name}`](#{name})", each.help) for name, each in group.items()]
+        rows = [(f"[`{name}`](commands/{name}.md)", each.help) for name, each in group.items()]
         yield table((task.capitalize(), "Summary"), rows)
     yield EXIT_STATUS
     yield "## Spec options\n"
     yield "The commands that read a spec share these options.\n"
-    yield argument_table(arguments(commands["ls"], shared=True))
-    for name, parser in commands.items():
-        yield from command_section(name, parser)
+    yield argument_table(arguments(parsers()["ls"], shared=True))
 
 
 # --- fops -------------------------------------------------------------------------------------------------------------
@@ -337,9 +335,9 @@ def contracts_page() -> Iterator[str]:
         yield "".join(lines)
 
 
-# --- the table of orders in the guide ---------------------------------------------------------------------------------
+# --- the table of orders ----------------------------------------------------------------------------------------------
 
-STACKS_GUIDE = REFERENCE.parent / "guide" / "stacks.md"
+STACKING = REFERENCE / "stacking.md"
 STACKABLE: dict[str, Callable[[Translator], Translator]] = {
     "afr": lambda child: translators.Afr("", [child, translators.Memory("")]),
     "unify": lambda child: translators.Unify("", [child], namespace=translators.Memory("")),
@@ -354,20 +352,21 @@ STACKABLE: dict[str, Callable[[Translator], Translator]] = {
 }
 
 
-def stacks_guide() -> str:
-    """Return the guide with its table of orders, which is derived from the placement declarations."""
+def stacking_page() -> str:
+    """Return the page with its table of orders, which is derived from the placement declarations."""
     rows = []
     for name, upper in STACKABLE.items():
         stacks = [upper(lower(translators.Memory(""))) for lower in STACKABLE.values()]
         rows.append((name, *("**no**" if misplaced_nodes(stack) else "yes" for stack in stacks)))
     marked = r"(?s)(<!-- placement table.*?-->).*(<!-- end of placement table)"
-    return re.sub(marked, rf"\1\n\n{table(('above', *STACKABLE), rows)}\n\2", STACKS_GUIDE.read_text())
+    return re.sub(marked, rf"\1\n\n{table(('above', *STACKABLE), rows)}\n\2", STACKING.read_text())
 
 
 def pages() -> dict[str, str]:
-    """Return the text of every generated page, by its path below `REFERENCE`."""
+    """Return the generated text of every page, by its path below `REFERENCE`."""
     own = {
         "commands.md": commands_page(),
+        **{f"commands/{name}.md": command_page(name, each) for name, each in parsers().items() if name in COMMANDS},
         "fops.md": fops_page(),
         "fields.md": fields_page(),
         "contracts.md": contracts_page(),
@@ -380,5 +379,5 @@ def pages() -> dict[str, str]:
 
 if __name__ == "__main__":
     for path, page in pages().items():
-        (REFERENCE / path).write_text(page)
-    STACKS_GUIDE.write_text(stacks_guide())
+        write_page(REFERENCE / path, page)
+    STACKING.write_text(stacking_page())

@@ -142,7 +142,7 @@ ABOUT_OLD_FLAGS = {
     "volgraph/cli/heal.py": r'(?s)# --- flags of heal.*|\{"forget", "--forget"\}',
     "graph/status/compat.py": r"HEAL_FLAGS = .*",
     "volgraph/cli/parser.py": r'"heal": \{.*',
-    "docs/reference/commands.md": r"(?s)still accepted:.*?\n\n",
+    "docs/reference/commands/heal.md": r"(?s)still accepted:.*?\n\n",
     "docs/upgrading.md": r"(?s).*",
 }
 """The passages that implement or describe the released flags."""

@@ -1,15 +1,7 @@
 """The examples of the quickstart and of the pages on stacks, specs, Python and fsspec run as printed."""
 
-import os
-import random
 import re
 import shutil
-import signal
-import socket
-import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from pathlib import Path
 
 import pytest
 
@@ -17,10 +9,10 @@ import volgraph
 from benchmarks import tiers
 from tests.support.cases import soak
 from tests.support.commands import command as run_command
-from tests.support.commands import shell_environment
-from tests.support.docs import FENCE, code_blocks, contains_excerpt
+from tests.support.docs import code_blocks
 from tests.support.gluster.mounts import require_fuse
 from tests.support.paths import ROOT
+from tests.support.reader import Reader
 
 BUILDING, FAILURES = (ROOT / "docs/guide/stacks.md").read_text().split("\n## Failures in a tree\n")
 LOCAL, TREE = BUILDING.split("\n## A tiered tree\n")
@@ -28,76 +20,6 @@ IN_PYTHON, AS_SPECS = TREE.split("\n### As specs\n")
 QUICKSTART_SPEC = dict(code_blocks("docs/guide/quickstart.md"))[""]
 FOUR_LEAVES = ("east1", "east2", "west1", "west2")
 SIX_LEAVES = (*FOUR_LEAVES, "north1", "north2")
-
-
-def free_port_prefix() -> str:
-    """Return three digits to use instead of the examples' 241, below the range of ephemeral ports."""
-    for prefix in random.sample(range(200, 250), 50):
-        with suppress(OSError), ExitStack() as sockets:
-            for port in range(prefix * 100 + 10, prefix * 100 + 33):
-                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
-            return str(prefix)
-    raise AssertionError("no free ports")
-
-
-class Reader:
-    """Follows a page in a directory, on free ports."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.jobs: list[subprocess.Popen[str]] = []
-        self._starting: list[subprocess.Popen[str]] = []  # a job is listed once for each of its servers
-        self._prefix = free_port_prefix()
-
-    def save(self, name: str, text: str) -> None:
-        (self.directory / name).write_text(text.replace("241", self._prefix))
-
-    def follow(self, page: str) -> None:
-        """Save each block that starts with a file name, and run each console block."""
-        for kind, text in FENCE.findall(page):
-            if name := re.match(r"# (\S+\.\w+)\n", text):
-                self.save(name[1], text)
-            elif kind == "console":
-                for step in re.split(r"^\$ ", text.replace("\\\n", ""), flags=re.MULTILINE)[1:]:
-                    command, _, expected = step.partition("\n")
-                    output = self.run(command).replace(str(self.directory), "/tmp/demo")
-                    assert contains_excerpt(expected, output), f"{command}\n{output}"
-
-    def run(self, command: str) -> str:
-        """Return a command's output. A foreground command first waits for the servers that are starting."""
-        background, invalid = command.endswith("&"), command == "volgraph check typo.vol"
-        while self._starting and not background:
-            assert self._starting.pop().stdout.readline().startswith("serving ")
-        job = subprocess.Popen(
-            command.replace("241", self._prefix).removesuffix("&"),
-            shell=True,
-            cwd=self.directory,
-            env=shell_environment(),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT if invalid else None,
-            text=True,
-            start_new_session=True,
-        )
-        self.jobs.append(job)
-        if background:
-            self._starting += [job] * (9 if command == "./start.sh &" else 1)
-            return ""
-        output = job.stdout.read()
-        assert job.wait() == int(invalid), f"{command}\n{output}"
-        return output
-
-    def contents(self, name: str, *bricks: str) -> set[str]:
-        return {(self.directory / brick / name).read_text() for brick in bricks}
-
-
-@pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    reader = Reader(tmp_path)
-    yield reader
-    for job in reader.jobs:
-        with job:
-            if job.poll() is None:
-                os.killpg(job.pid, signal.SIGKILL)
 
 
 def test_quickstart_runs_as_documented(reader: Reader) -> None:

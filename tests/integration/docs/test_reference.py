@@ -14,7 +14,7 @@ from docs.tools import generate
 from tests.support.paths import ROOT
 from volgraph import Translator, link, parse, translators
 from volgraph.cli import COMMANDS
-from volgraph.cli.pages import GENERATED, by_class, example_of, home_of, pages
+from volgraph.cli.pages import DETAILS, GENERATED, by_class, example_of, home_of, pages, write_page
 from volgraph.command import main
 from volgraph.graph import FOPS, Types, options_of, replies
 from volgraph.testing.conformance import contracts
@@ -45,10 +45,19 @@ def section(page: str, heading: str) -> str:
 
 def test_generated_reference_pages_are_up_to_date() -> None:
     texts = {str(path.relative_to(REFERENCE)): path.read_text() for path in REFERENCE.rglob("*.md")}
-    committed = {name: text for name, text in texts.items() if text.startswith(GENERATED)}
+    committed = {name: text.partition(DETAILS)[0] for name, text in texts.items() if text.startswith(GENERATED)}
 
     assert committed == generate.pages(), "run: make reference"
-    assert generate.STACKS_GUIDE.read_text() == generate.stacks_guide(), "run: make reference"
+    assert generate.STACKING.read_text() == generate.stacking_page(), "run: make reference"
+
+
+def test_regenerating_a_page_keeps_its_handwritten_details(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(f"old\n{DETAILS}details\n")
+
+    write_page(page, "new\n")
+
+    assert page.read_text() == f"new\n{DETAILS}details\n"
 
 
 # --- the Python API ---------------------------------------------------------------------------------------------------
@@ -119,7 +128,7 @@ def test_every_command_is_listed_with_its_options_and_exit_status(
 ) -> None:
     assert main([command, "--help"]) == 0
     flags = set(re.findall(r"^  (--?[a-zA-Z][\w-]*)", capsys.readouterr().out, re.MULTILINE)) - {"-h"}
-    text = section("commands.md", command)
+    text = read(f"commands/{command}.md")
 
     assert flags <= set(re.findall(r"`(--?[a-zA-Z][\w-]*)", text))
     assert "**Exit status:**" in text

@@ -1,0 +1,80 @@
+"""Follow a page of the manual: save its files, run its commands, and compare their output."""
+
+import os
+import random
+import re
+import signal
+import socket
+import subprocess
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from tests.support.commands import shell_environment
+from tests.support.docs import FENCE, contains_excerpt
+
+
+def free_port_prefix() -> str:
+    """Return three digits to use instead of the examples' 241, below the range of ephemeral ports."""
+    for prefix in random.sample(range(200, 250), 50):
+        with suppress(OSError), ExitStack() as sockets:
+            for port in range(prefix * 100 + 10, prefix * 100 + 33):
+                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+            return str(prefix)
+    raise AssertionError("no free ports")
+
+
+class Reader:
+    """Follows a page in a directory, on free ports."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.jobs: list[subprocess.Popen[str]] = []
+        self._starting: list[subprocess.Popen[str]] = []  # a job is listed once for each of its servers
+        self._prefix = free_port_prefix()
+
+    def save(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text.replace("241", self._prefix))
+
+    def follow(self, page: str) -> None:
+        """Save each block that starts with a file name, and run each console block."""
+        for kind, text in FENCE.findall(page):
+            if name := re.match(r"# (\S+\.\w+)\n", text):
+                self.save(name[1], text)
+            elif kind == "console":
+                for step in re.split(r"^\$ ", text.replace("\\\n", ""), flags=re.MULTILINE)[1:]:
+                    command, _, expected = step.partition("\n")
+                    output = self.run(command).replace(str(self.directory), "/tmp/demo")
+                    assert contains_excerpt(expected, output), f"{command}\n{output}"
+
+    def run(self, command: str) -> str:
+        """Return a command's output. A foreground command first waits for the servers that are starting."""
+        background, invalid = command.endswith("&"), command == "volgraph check typo.vol"
+        while self._starting and not background:
+            assert self._starting.pop().stdout.readline().startswith("serving ")
+        job = subprocess.Popen(
+            command.replace("241", self._prefix).removesuffix("&"),
+            shell=True,
+            cwd=self.directory,
+            env=shell_environment(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT if invalid else None,
+            text=True,
+            start_new_session=True,
+        )
+        self.jobs.append(job)
+        if background:
+            self._starting += [job] * (9 if command == "./start.sh &" else 1)
+            return ""
+        output = job.stdout.read()
+        assert job.wait() == int(invalid), f"{command}\n{output}"
+        return output
+
+    def contents(self, name: str, *bricks: str) -> set[str]:
+        return {(self.directory / brick / name).read_text() for brick in bricks}
+
+    def close(self) -> None:
+        """Kill the commands that are still running."""
+        for job in self.jobs:
+            with job:
+                if job.poll() is None:
+                    os.killpg(job.pid, signal.SIGKILL)
