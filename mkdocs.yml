@@ -1,53 +1,63 @@
 # `make docs` builds the site into build/site. Its search needs a web server: python -m http.server -d build/site
 site_name: volgraph
-site_description: Storage stacks from async translators
+site_description: Files that stay available when a disk or a server fails
 site_dir: build/site
 use_directory_urls: false
 strict: true
 
+# The one table of contents: `make reference` copies it to docs/index.md and the README.
 nav:
-  - Overview: index.md
-  - Guide:
-      - Quickstart: guide/quickstart.md
-      - Concepts: guide/concepts.md
+  - Home: index.md
+  - Start:
+      - guide/why.md
+      - guide/install.md
+      - guide/tutorial.md
+      - guide/concepts.md
+      - guide/guarantees.md
+      - limits.md
       - guide/other-systems.md
-      - The library:
-          - guide/stacks.md
-          - guide/writing-translators.md
-          - guide/block-transform.md
-          - guide/replica-requirements.md
-          - guide/storage-backends.md
-          - guide/testing-kit.md
-          - guide/replicator.md
-          - guide/state-machine.md
-          - guide/crash-testing.md
-      - Using a volume:
-          - guide/python.md
-          - guide/command-line.md
-          - guide/mount.md
-          - guide/watch.md
-          - guide/fsspec.md
-      - Running a volume:
-          - guide/deploy.md
-          - guide/servers.md
-          - guide/strict-writes.md
-          - guide/unify.md
-          - guide/offsite.md
-          - guide/encryption.md
-          - guide/glusterfs.md
-          - guide/trash.md
-          - guide/operations.md
-          - guide/lost-spec.md
-          - guide/reload.md
-          - guide/troubleshooting.md
-          - upgrading.md
-      - What to expect:
-          - guide/guarantees.md
-          - guide/rehearse.md
-          - limits.md
-          - Security: repository/SECURITY.md
-          - Benchmarks: repository/benchmarks/README.md
-      - Examples: repository/examples/README.md
+      - repository/examples/README.md
+  - Assemble:
+      - guide/stacks.md
+      - guide/mirrors.md
+      - guide/servers.md
+      - guide/failover.md
+      - guide/trees.md
+      - guide/unify.md
+      - guide/encryption.md
+      - guide/glusterfs.md
+      - guide/python.md
+      - guide/timeouts.md
+      - guide/web-services.md
+      - guide/fsspec.md
+      - guide/watch.md
+  - Extend:
+      - guide/writing-translators.md
+      - guide/recipes.md
+      - guide/block-transform.md
+      - guide/storage-backends.md
+  - Test:
+      - guide/testing-apps.md
+      - guide/testing-kit.md
+      - guide/testing-replication.md
+      - guide/replicator.md
+      - guide/state-machine.md
+      - guide/crash-testing.md
+      - guide/rehearse.md
+  - Operate:
+      - guide/command-line.md
+      - guide/deploy.md
+      - guide/health.md
+      - guide/recovery.md
+      - guide/mount.md
+      - guide/disks.md
+      - guide/conflicts.md
+      - guide/trash.md
+      - guide/offsite.md
+      - guide/reload.md
+      - guide/strict-writes.md
+      - guide/troubleshooting.md
+      - upgrading.md
   - Reference:
       - Python API:
           - Overview: reference/api.md
@@ -60,14 +70,6 @@ nav:
           - reference/api/admin.md
           - reference/api/testing.md
           - reference/api/retired.md
-      - Interfaces:
-          - reference/commands.md
-          - reference/specs.md
-          - reference/options.md
-          - reference/fops.md
-          - reference/fields.md
-          - reference/contracts.md
-          - reference/glusterfs-differences.md
       - Translators:
           - Overview: reference/translators/README.md
           - reference/translators/cluster-afr.md
@@ -94,22 +96,86 @@ nav:
           - reference/translators/protocol-spec-watch.md
           - reference/translators/storage-memory.md
           - reference/translators/storage-posix.md
-  - Design:
+      - Commands:
+          - Overview: reference/commands.md
+          - reference/commands/accept.md
+          - reference/commands/adopt.md
+          - reference/commands/balance.md
+          - reference/commands/cat.md
+          - reference/commands/check.md
+          - reference/commands/completion.md
+          - reference/commands/convert.md
+          - reference/commands/cp.md
+          - reference/commands/demo.md
+          - reference/commands/df.md
+          - reference/commands/drain.md
+          - reference/commands/eject.md
+          - reference/commands/explain.md
+          - reference/commands/forget.md
+          - reference/commands/heal.md
+          - reference/commands/init.md
+          - reference/commands/keep.md
+          - reference/commands/keygen.md
+          - reference/commands/lost.md
+          - reference/commands/ls.md
+          - reference/commands/mkdir.md
+          - reference/commands/mount.md
+          - reference/commands/mv.md
+          - reference/commands/new.md
+          - reference/commands/rehearse.md
+          - reference/commands/reload.md
+          - reference/commands/renew.md
+          - reference/commands/resolve.md
+          - reference/commands/restore.md
+          - reference/commands/rm.md
+          - reference/commands/scrub.md
+          - reference/commands/serve.md
+          - reference/commands/show.md
+          - reference/commands/stat.md
+          - reference/commands/status.md
+          - reference/commands/top.md
+          - reference/commands/trash.md
+          - reference/commands/tree.md
+          - reference/commands/unmount.md
+          - reference/commands/versions.md
+          - reference/commands/watch.md
+      - reference/specs.md
+      - reference/stacking.md
+      - reference/consistency.md
+      - reference/volume.md
+      - reference/fsspec.md
+      - reference/platforms.md
+      - Plugins:
+          - reference/plugins.md
+          - reference/options.md
+          - reference/fops.md
+          - reference/fields.md
+          - reference/replica-requirements.md
+      - Testing kit:
+          - reference/checks.md
+          - reference/contracts.md
+      - GlusterFS:
+          - reference/glusterfs.md
+          - reference/glusterfs-differences.md
+      - repository/SECURITY.md
+      - repository/benchmarks/README.md
+  - Contribute:
+      - repository/CONTRIBUTING.md
       - architecture.md
-      - design/replication.md
-      - design/healing.md
-      - design/strict-writes.md
-      - design/durability.md
-      - design/bricks.md
-      - design/unify.md
-      - design/follow.md
-      - design/cipher.md
-      - design/wire.md
-      - design/failures.md
-      - design/fast-paths.md
-      - design/sharing.md
-      - design/reloading.md
-  - Contributing: repository/CONTRIBUTING.md
+      - Design:
+          - design/replication.md
+          - design/healing.md
+          - design/strict-writes.md
+          - design/durability.md
+          - design/bricks.md
+          - design/unify.md
+          - design/follow.md
+          - design/cipher.md
+          - design/wire.md
+          - design/failures.md
+          - design/fast-paths.md
+          - design/sharing.md
+          - design/reloading.md
 
 exclude_docs: /tools/
 not_in_nav: /repository/
@@ -125,7 +191,7 @@ theme:
   font: false # no requests to a font service
   icon:
     logo: material/file-tree
-  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, toc.follow]
+  features: [navigation.tabs, navigation.footer, content.code.copy, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default

@@ -1,7 +1,7 @@
 """MkDocs hooks that make the built site self-contained.
 
-Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown as
-it is, and any other text file as a highlighted listing.
+Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown and
+SVG as they are, and any other text file as a highlighted listing.
 
 The site also gets its own copy of Mermaid, which the theme would otherwise load from a CDN.
 """
@@ -20,6 +20,7 @@ DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
 MIRROR = "repository"
 IN_NAVIGATION = ("examples/README.md", "benchmarks/README.md", "CONTRIBUTING.md", "SECURITY.md")
+VERBATIM = (".md", ".svg")
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml", ".sh": "sh", ".service": "ini"}
 
 MERMAID_PACKAGE = Path(sys.prefix, "docs-js/node_modules/@mermaid-js/tiny")  # installed by `make docs`
@@ -37,7 +38,7 @@ def site_path(file: Path) -> str:
     if file.is_relative_to(DOCS) and not file.is_relative_to(DOCS / "tools"):
         return file.relative_to(DOCS).as_posix()
     visible = "/".join(part.lstrip(".") for part in file.relative_to(ROOT).parts)  # MkDocs skips dot files
-    return f"{MIRROR}/{visible}" + ("" if file.suffix == ".md" else ".md")
+    return f"{MIRROR}/{visible}" + ("" if file.suffix in VERBATIM else ".md")
 
 
 def target_of(link: re.Match[str], page: Path) -> Path | None:
@@ -61,7 +62,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             continue
         origins[path] = file
         if path.startswith(f"{MIRROR}/"):
-            files.append(File.generated(config, path, content=file.read_text() if is_page else listing(file)))
+            content = file.read_text() if file.suffix in VERBATIM else listing(file)
+            files.append(File.generated(config, path, content=content))
         if is_page:
             pending += filter(None, (target_of(link, file) for link in LINK.finditer(file.read_text())))
     for path, source in MERMAID_FILES.items():
