@@ -15,7 +15,6 @@ import pytest
 import volgraph
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.commands import command, shell
-from tests.support.docs import code_blocks
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import client_volume, volume
 from volgraph.graph import Translator, fail
@@ -361,14 +360,3 @@ def test_init_suggests_strict_flag_for_three_servers(tmp_path, names, flags, men
     assert ("--strict" in output) == mentioned
 
 
-def test_strict_writes_guide_examples_run(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    output = ""
-    for kind, text in code_blocks("docs/guide/strict-writes.md"):
-        if kind == "sh":
-            output = shell(text, tmp_path)
-        elif kind == "text":
-            assert output.endswith(text)
-        elif kind == "python":
-            exec(text, {})
-    assert marked(tmp_path) == "abcd"

@@ -46,14 +46,14 @@ def on_servers(count, *options):
 
 
 def guarantees():
-    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/guarantees.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/mirrors.md").read_text(), re.MULTILINE)
     assert len(lines) >= 6
     return [line.split(" | ") for line in lines]
 
 
 @pytest.mark.parametrize("layout", [on_disks, soak(on_servers)])
 @pytest.mark.parametrize("row", guarantees(), ids=lambda row: " ".join(row[:2]))
-def test_verdicts_match_the_guarantees_page(row, layout):
+def test_verdicts_match_the_mirrors_page(row, layout):
     count, options, stale, lost, split_brain, offline = row
     mirror = int(count), *([] if options.startswith("default") else re.findall("`(.*?)`", options))
 
