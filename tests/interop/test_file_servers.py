@@ -1,4 +1,4 @@
-"""The guide's recipes for NFS-Ganesha and Samba, on a mounted mirror and with real clients."""
+"""The manual's recipes for NFS-Ganesha and Samba, on a mounted mirror and with real clients."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ from tests.support.docs import code_blocks
 from tests.support.gluster.mounts import TIMEOUT_SECONDS, mounted
 from tests.support.waiting import wait_until
 
-RECIPES = dict(code_blocks("docs/guide/mount.md"))
+RECIPES = dict(code_blocks("docs/reference/commands/mount.md"))
 TREE = {f"wide/file-{number}": b"x" * (number % 3) for number in range(400)} | {"d/e/large": bytes(range(256)) * 999}
 SIZES = {path: len(data) for path, data in TREE.items()}
 

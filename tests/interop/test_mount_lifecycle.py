@@ -395,8 +395,9 @@ def test_missing_fusermount_gives_install_hint(user_base: Path) -> None:
 
 def test_mount_guide_examples_run_as_documented(tmp_path: Path) -> None:
     require_fuse()
-    blocks = dict(code_blocks("docs/guide/mount.md"))
-    script = f"{blocks['sh']}python -c {shlex.quote(blocks['python'])}"
+    blocks = code_blocks("docs/guide/mount.md")
+    commands = "".join(text for language, text in blocks if language == "sh")
+    script = f"{commands}python -c {shlex.quote(dict(blocks)['python'])}"
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     command = ["sh", "-ec", script]
     try:
@@ -439,6 +440,7 @@ def test_mount_helper_mounts_with_given_options(base: Path) -> None:
 def test_example_fstab_line_mounts_volume(base: Path) -> None:
     """In a mount namespace of its own, as mount(8) looks for its helpers only in /sbin."""
     line = (ROOT / "examples/mount/fstab").read_text()
+    assert line.endswith(dict(code_blocks("docs/guide/mount.md"))["text"])
     for example, ours in (("/etc/volgraph/photos.vol", "mirror.vol"), ("/srv/photos", "mnt")):
         line = line.replace(example, str(base / ours))
     (base / "fstab").write_text(line)

@@ -1,6 +1,5 @@
-"""The examples of docs/guide/writing-translators.md run, and print what the page shows."""
+"""The examples of the guides and the reference on writing translators run, and print what the pages show."""
 
-import shlex
 import sys
 from types import ModuleType
 
@@ -9,19 +8,22 @@ import pytest
 
 import volgraph
 from examples import quota
-from tests.support.commands import command
+from tests.support.commands import shell
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Assumption, Call, Graph, Loc, State
 from volgraph.graph.features import MASKED_BY
 from volgraph.translators import Client, Memory, Server
+from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
 
-PAGE = ROOT / "docs/guide/writing-translators.md"
+GUIDE = ROOT / "docs/guide/writing-translators.md"
+RECIPES = ROOT / "docs/guide/recipes.md"
+RULES = ROOT / "docs/reference/plugins.md"
 
 
 def blocks(language):
-    return [text for kind, text in code_blocks(PAGE) if kind == language]
+    return [text for page in (GUIDE, RECIPES, RULES) for kind, text in code_blocks(page) if kind == language]
 
 
 def program(containing):
@@ -29,40 +31,49 @@ def program(containing):
     return found
 
 
-@pytest.fixture
-def meter(tmp_path, monkeypatch):
-    """Make the page's module importable, and work in an empty directory."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", sys.path.copy())  # --plugin extends it
+def test_first_translator_runs_passes_its_test_and_installs(reader, install):
+    reader.follow(GUIDE.read_text())
+    assert "1 passed" in reader.run("pytest --volgraph-examples=1")
+
+    site = install(reader.directory)
+    (reader.directory / "write_log.py").unlink()
+    (commands,) = blocks("sh")
+    output = shell(f"PYTHONPATH={site}:$PYTHONPATH\n{commands}", reader.directory)
+
+    assert output.startswith("logged.vol: ok, 2 volumes, top log\n")
+    assert "the smallest write to report" in output
+
+
+@pytest.mark.parametrize(("name", "example"), [("Quota", "quota.py"), ("Meter", "plugin/meter.py")])
+def test_recipe_matches_example_file(name, example):
+    """The page has the file's name in place of its docstring."""
+    listing = program(f"class {name}").partition("\n")[2]
+
+    assert listing == (ROOT / "examples" / example).read_text().partition("\n\n")[2]
+
+
+def test_meter_reports_periodically_and_when_it_stops(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "meter", ModuleType("meter"))
     exec(program("class Meter"), vars(sys.modules["meter"]))
+    names = {}
+    exec(program("# test_meter.py"), names)
+
+    names["test_reports_every_minute"](tmp_path)
+
+    assert (tmp_path / "totals").read_text() == "read 0, written 5\n" * 3
 
 
-@pytest.mark.parametrize("name", ["meter.py", "test_meter.py", "pyproject.toml"])
-def test_guide_matches_files_of_example_plugin_package(name):
-    """The packaging tests install that package and run its tests."""
-    assert (ROOT / "examples/plugin" / name).read_text() in [text for _, text in code_blocks(PAGE)]
-
-
-def test_meter_example_prints_documented_counts(meter, capsys):
-    exec(program("from meter import Meter\nfrom volgraph.translators"), {})
-
-    assert capsys.readouterr().out in blocks("text")
-
-
-def test_quota_listing_matches_example_and_refuses_a_write(monkeypatch, capsys):
+def test_quota_example_refuses_a_write(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "quota", quota)
     exec(program("from quota import"), {})
 
-    assert program("class Quota") == (ROOT / "examples/quota.py").read_text()
     assert capsys.readouterr().out in blocks("text")
 
 
-def test_meter_spec_check_prints_documented_output(meter, tmp_path):
-    (spec,), (line,) = blocks("vol"), (text for text in blocks("sh") if "--plugin" in text)
-    (tmp_path / "meter.vol").write_text(spec)
+def test_replica_requirements_quote_the_journal_warning():
+    ((_, warning),) = code_blocks("docs/reference/replica-requirements.md")
 
-    assert command(*shlex.split(line)[1:]).stdout in blocks("text")
+    assert warning.strip() == no_journal_warning("b")
 
 
 def test_group_example_is_up_only_while_all_children_are():
@@ -90,7 +101,7 @@ def test_group_example_is_up_only_while_all_children_are():
 
 @pytest.mark.parametrize("feature", [each for each in MASKED_BY if each != "compound"])
 def test_feature_table_lists_the_masking_fops(feature):
-    (row,) = (line for line in PAGE.read_text().splitlines() if line.startswith("| `") and f"`{feature}`" in line)
+    (row,) = (line for line in RULES.read_text().splitlines() if line.startswith("| `") and f"`{feature}`" in line)
 
     assert row.endswith(f"| {', '.join(f'`{fop}`' for fop in MASKED_BY[feature])} |")
 
@@ -99,7 +110,7 @@ def test_placement_example_is_reported_and_every_assumption_is_listed(capsys):
     exec(program("class NoCase"), {})
 
     assert capsys.readouterr().out in blocks("text")
-    assert [each.name for each in Assumption if f"| `{each.name}` |" not in PAGE.read_text()] == []
+    assert [each.name for each in Assumption if f"| `{each.name}` |" not in RULES.read_text()] == []
 
 
 def test_cache_example_drops_only_what_another_client_changed():
