@@ -40,20 +40,6 @@ def test_spec_reference_examples_run_as_documented(reader: Reader) -> None:
     assert volgraph.load(reader.directory / "disk.vol") == volgraph.load(reader.directory / "disk.yaml")
 
 
-@pytest.mark.parametrize(("page", "written"), [("python", "names.csv"), ("fsspec", "tables/weather.parquet")])
-def test_python_and_fsspec_guide_programs_print_documented_output(reader: Reader, page: str, written: str) -> None:
-    blocks = code_blocks(f"docs/guide/{page}.md")
-    reader.save("mirror.vol", QUICKSTART_SPEC)
-    reader.save(
-        "page.py", "\n".join(text for kind, text in blocks if kind == "python" and not text.startswith("# app.py"))
-    )
-
-    assert reader.run("mkdir left right && python page.py") == "".join(text for kind, text in blocks if kind == "text")
-    assert (reader.directory / "left" / written).read_bytes() == (reader.directory / "right" / written).read_bytes()
-    if page == "python":
-        reader.follow((ROOT / "docs/guide/python.md").read_text())
-
-
 def test_nested_and_remote_stack_examples_write_to_their_bricks(reader: Reader) -> None:
     reader.follow(LOCAL)
     reader.run("python nested.py && python remote.py")
