@@ -219,7 +219,7 @@ def _print_specs(specs: Specs) -> None:
 
 def _print_layout_hints(args: argparse.Namespace, imported: Import | None) -> None:
     if args.offsite is not None and args.mount is None:
-        fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
+        fill = Remedy("a mount or keep fills the off-site copy; without one", ("volgraph", "heal", SPEC))
         print(*hints([fill], SpecWords(operand(args.spec))))
     servers = sum(bool(parse_member(text).host) for text in args.members)
     if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
@@ -574,7 +574,7 @@ class Root(NamedTuple):
 async def _bring_into_use(args: argparse.Namespace) -> bool:
     """Make every member's files part of the volume. Return whether nothing is left for the operator to do.
 
-    Only the cluster is opened, so that an off-site replica does not hold this up.
+    Only the cluster is opened, so that an off-site copy does not hold this up.
     """
     graph = await linked(args, args.spec)
     cluster = next(reversed(find_all(graph.nodes, Membership)), None)
