@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import command, shell
-from tests.support.docs import code_blocks
+from tests.support.commands import command
 from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
 
 
@@ -252,7 +251,3 @@ def test_old_trash_items_survive_the_import():
     succeeds("init", "--trash", "m.vol", "a", "b")
     succeeds("rm", "m.vol:/trip/beach.jpg")
     assert (last_year / "letter").read_text() == "dear"
-
-
-def test_lost_spec_guide_example_ends_healthy(tmp_path):
-    assert "healthy" in shell(dict(code_blocks("docs/guide/lost-spec.md"))["sh"], tmp_path)

@@ -11,14 +11,20 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.docs import code_blocks
+from tests.support.quick_reader import QuickReader, section
 
 BLOCKS = dict(code_blocks("docs/guide/trash.md"))
+SPEC = f"""
+volume a type storage/posix option directory a end-volume
+volume b type storage/posix option directory b end-volume
+volume mirror type cluster/afr subvolumes a b end-volume
+{BLOCKS["vol"]}"""
 
 
 @pytest.fixture
 def notes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "notes.vol").write_text(BLOCKS["vol"])
+    (tmp_path / "notes.vol").write_text(SPEC)
     for name in "ab":
         (tmp_path / name).mkdir()
 
@@ -31,12 +37,10 @@ def paths(*words):
     return [item["path"] for item in json.loads(trash(*words, "--format", "json").stdout)]
 
 
-def test_trash_guide_examples_print_documented_output(notes, tmp_path):
-    (tmp_path / "todo.txt").write_text("buy milk\n")
-    lines = [shlex.split(line)[1:] for line in BLOCKS["sh"].splitlines() if line.startswith("volgraph")]
-    output = "".join(command(*line).stdout for line in lines)
+def test_trash_guide_examples_print_documented_output(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    QuickReader(tmp_path).follow(section("guide/trash.md"))
 
-    assert re.sub(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "2026-12-29 16:55:21", output).endswith(BLOCKS["text"])
     exec(BLOCKS["python"], {})
     assert paths("list", "notes.vol") == []
 
@@ -133,7 +137,7 @@ def test_hint_names_the_backup_file_of_an_editor(notes):
 
 @pytest.mark.parametrize(("keep", "seconds", "warns"), [("14", 14, True), ("14s", 14, False), ("1d", 86400, False)])
 def test_check_and_open_warn_of_keep_without_a_unit(notes, tmp_path, caplog, keep, seconds, warns):
-    (tmp_path / "notes.vol").write_text(BLOCKS["vol"].replace("keep 14d", f"keep {keep}"))
+    (tmp_path / "notes.vol").write_text(SPEC.replace("keep 14d", f"keep {keep}"))
 
     checked = command("check", "notes.vol")
     with volgraph.open_sync("notes.vol") as volume:

@@ -1,15 +1,14 @@
 """The examples of the pages on encryption and on block transforms print what the pages show."""
 
 from tests.support.commands import shell
-from tests.support.docs import code_blocks, contains_excerpt
+from tests.support.docs import code_blocks
+from tests.support.quick_reader import QuickReader, section
 
 
 def test_encryption_guide_example_encrypts_one_replica(tmp_path):
-    blocks = dict(code_blocks("docs/guide/encryption.md"))
-    (tmp_path / "vault.vol").write_text(blocks["volfile"])
+    QuickReader(tmp_path).follow(section("guide/encryption.md"))
 
-    assert contains_excerpt(blocks["text"], output := shell(blocks["sh"], tmp_path))
-    assert "usb/note" not in output
+    assert b"combination" not in (tmp_path / "usb/note").read_bytes()
 
 
 def test_checksum_translator_passes_kit_and_repairs_replica(tmp_path):

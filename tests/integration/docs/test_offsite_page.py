@@ -1,22 +1,87 @@
-"""The examples in docs/guide/offsite.md do what the page shows."""
+"""The examples on off-site copies and on recovery do what the pages show, and replace no present file."""
 
 import re
+import shutil
+from pathlib import Path
 
-from tests.support.commands import shell
+import pytest
+
+from tests.support.commands import command
 from tests.support.docs import code_blocks
+from tests.support.quick_reader import TIME, QuickReader, section
 
-BLOCKS = code_blocks("docs/guide/offsite.md")
-TIME = re.compile(r"\d{4}-\d\d-\d\d [0-9:.]{12}")
+RECOVERY, RESTORE = "guide/recovery.md", "reference/commands/restore.md"
+BLOCKS = dict(code_blocks("docs/guide/offsite.md"))
+LETTER = "Dear reader\n"
 
 
-def test_offsite_guide_commands_print_documented_output(tmp_path, monkeypatch):
-    [spec] = [text for _, text in BLOCKS if text.startswith("# home.vol")]
-    (tmp_path / "home.vol").write_text(spec)
-    examples = [(text, BLOCKS[at + 1][1]) for at, (kind, text) in enumerate(BLOCKS) if kind == "sh"]
-
-    assert examples
-    for script, output in examples:
-        assert TIME.sub("", shell(script, tmp_path)) == TIME.sub("", output)
-    [program] = [text for kind, text in BLOCKS if kind == "python"]
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """A reader who has followed the off-site guide."""
     monkeypatch.chdir(tmp_path)
-    exec(program, {})
+    reader = QuickReader(tmp_path)
+    reader.follow(section("guide/offsite.md"))
+    return reader
+
+
+def write_new_letter(home):
+    home.save("letter.txt", "new")
+    home.run("volgraph cp letter.txt home.vol:/")
+    home.run("volgraph heal home.vol")
+
+
+def test_deleted_file_is_restored_beside_its_successor(home):
+    home.run("volgraph rm home.vol:/letter.txt")
+    write_new_letter(home)
+    home.follow(section(RECOVERY, "A full volume"))
+    home.follow(section(RECOVERY, "A deleted file"))
+
+    assert [path.read_text() for path in Path("saved-trash").glob("*/*/letter.txt")] == [LETTER]
+    assert home.contents("rescued/letter.txt", "a", "b") == {LETTER}
+    assert home.contents("letter.txt", "a", "b") == {"new"}
+
+
+def test_earlier_version_is_restored_beside_present_one(home):
+    write_new_letter(home)
+    listed = TIME.search(command("restore", "--list", "home.vol", "/letter.txt").stdout)[0]
+    home.follow(re.sub(r"'\d{4}-.*?'", f"'{listed}'", section(RECOVERY, "Yesterday's version")))
+    exec(dict(code_blocks(f"docs/{RESTORE}"))["python"], {})
+
+    assert home.contents("letter.txt", "a/yesterday", "a/oldest") == {LETTER}
+    assert home.contents("letter.txt", "a", "b", "far") == {"new"}
+
+
+def test_whole_volume_is_restored_and_backups_resume(home):
+    home.run("rm -r a b")
+    home.follow(section(RESTORE, "Restore without the spec"))
+    home.follow(section(RECOVERY, "The whole volume"))
+
+    assert home.contents("letter.txt", "a", "b", "far", "everything") == {LETTER}
+    write_new_letter(home)
+    assert home.contents("letter.txt", "far") == {"new"}
+
+
+def test_rewritten_spec_is_healthy(home):
+    home.run("rm home.vol")
+    home.follow(section(RECOVERY, "A lost spec"))
+
+    assert home.run("volgraph status home.vol").startswith("healthy")
+    assert home.run("volgraph cat home.vol:/letter.txt") == LETTER
+
+
+def test_bucket_example_is_a_valid_spec(tmp_path):
+    reader = QuickReader(tmp_path)
+    reader.save("s3.env", "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=secret\n")
+    mirror = "volume mirror type storage/memory end-volume\n"
+    reader.save("home.vol", mirror + BLOCKS["vol"].replace("/etc/volgraph/", ""))
+
+    assert "top offsite" in reader.run("volgraph check home.vol")
+
+
+@pytest.mark.skipif(not shutil.which("sqlite3"), reason="needs the sqlite3 command")
+def test_database_dump_is_complete(tmp_path):
+    reader = QuickReader(tmp_path)
+    reader.run("sqlite3 app.db 'CREATE TABLE t AS SELECT 7'")
+    reader.run(BLOCKS["sh"])
+
+    assert reader.run("sqlite3 dump.db 'SELECT * FROM t'") == "7\n"

@@ -4,21 +4,17 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from tests.support.commands import shell
 from tests.support.docs import code_blocks
+from tests.support.quick_reader import QuickReader, section
 from volgraph.translators.cluster.unify.scheduler import Capacity
 
-BLOCKS = code_blocks("docs/guide/unify.md")
+BLOCKS = code_blocks("docs/reference/translators/cluster-unify.md")
 
 
 def test_pool_guide_commands_print_documented_output(tmp_path: Path) -> None:
-    [spec] = [text for _, text in BLOCKS if text.startswith("# pool.vol")]
-    (tmp_path / "pool.vol").write_text(spec)
-    examples = [(text, BLOCKS[at + 1][1]) for at, (kind, text) in enumerate(BLOCKS) if kind == "sh"]
+    QuickReader(tmp_path).follow(section("guide/unify.md"))
 
-    assert examples
-    for script, output in examples:
-        assert shell(script, tmp_path) == output
+    assert sorted(path.stem for path in tmp_path.glob("a/films/*")) == ["one", "three", "two"]
 
 
 def test_example_placement_policy_prefers_smallest_child() -> None:
