@@ -147,8 +147,8 @@ def test_init_places_bucket_follower_below_the_trash():
     assert ([*trash.children], [*offsite.children], offsite.url) == ([offsite], [mirror], "s3://bucket/my photos")
 
 
-def test_init_examples_of_the_guide_create_their_specs(tmp_path):
-    shell(dict(code_blocks("docs/guide/command-line.md"))["sh"], tmp_path)
+def test_init_examples_of_the_reference_create_their_specs(tmp_path):
+    shell(next(text for kind, text in code_blocks("docs/reference/commands/init.md") if kind == "sh"), tmp_path)
 
     assert {path.stem for path in Path().glob("*.vol")} == {"photos", "films", "big", "work"}
 

@@ -1,95 +1,114 @@
 """The operator's guides: each example runs after the event that its section describes, and prints what is shown."""
 
-import os
 import re
 import shlex
-import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import attrs
 import pytest
 
-from tests.support.commands import shell_environment
-from tests.support.docs import FENCE, code_blocks
+from tests.support.docs import FENCE
 from tests.support.paths import ROOT
-from tests.support.waiting import HANG_SECONDS
+from tests.support.reloading import service
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 
-SECTION = re.compile(r"^## (.*?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
+SECTION = re.compile(r"^##? (.*?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*?)\n(.*?)(?=^\$ |\Z)", re.MULTILINE | re.DOTALL)
 VARIABLE = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d)?|<?[\d.]+ ms|[\d,.]+ [KMGTP]iB")
 """Dates, latencies and disk sizes."""
 
-SESSIONS = {
-    title: blocks
-    for page in ("operations", "command-line")
-    for title, text in SECTION.findall((ROOT / f"docs/guide/{page}.md").read_text())
-    if (blocks := [block for language, block in FENCE.findall(text) if language == "console"])
+GUIDES = ("command-line", "health", "disks", "conflicts", "troubleshooting")
+PAGES = [
+    *(f"guide/{name}" for name in GUIDES),
+    *(f"reference/commands/{name}" for name in ("accept", "cp", "forget", "scrub", "versions")),
+]
+BLOCKS = {
+    title: FENCE.findall(text)
+    for page in PAGES
+    for title, text in SECTION.findall((ROOT / f"docs/{page}.md").read_text())
+    if FENCE.search(text)
 }
-"""The console blocks, by section."""
+"""The code blocks, by section."""
 
 
-def spec_in(page: str, name: str) -> str:
-    (text,) = (text for _, text in code_blocks(f"docs/guide/{page}.md") if text.startswith(f"# {name}\n"))
-    return text
+def script(title: str) -> str:
+    return dict(BLOCKS[title])["sh"]
 
 
 @attrs.frozen
 class Scenario:
     before: str
-    """Shell lines to run before the first block. `/mnt` stands for the test's directory, as in the page."""
+    """Shell lines to run before the first block."""
     between: str = ""
     """The same before each further block."""
     failing: tuple[str, ...] = ()
     """The commands that exit with 1. All others exit with 0."""
     equal: bool = True
     """Whether all replicas exist and have the same files at the end."""
+    then: tuple[str, ...] = ()
+    """The sections that continue this one."""
+    kept: tuple[bytes, ...] = (b"beach\n", b"sunset\n")
+    """Contents that the volume must have at the end."""
 
 
-A, B = "/mnt/a/photos", "/mnt/b/photos"
+A, B = "a/photos", "b/photos"
 NEW = "echo new > new.jpg\nvolgraph cp new.jpg photos.vol:/"
 OFFLINE = f"mv {B} offline\n{NEW}"
 HEAL_INFO = "volgraph heal --info photos.vol"
 
+SETUP = ("Create a volume", "Copy files")
 SCENARIOS = {
-    "Volumes and paths": Scenario("", failing=("volgraph cat photos.vol:/missing",)),
-    "Check health": Scenario(OFFLINE, failing=(HEAL_INFO,), equal=False),
-    "Replace a failed disk": Scenario(OFFLINE),
-    "Heal a replica": Scenario(f"{OFFLINE}\nmv offline {B}"),
-    "Scrub": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
+    "List, move and remove files": Scenario(
+        "", then=("Use commands in a script",), failing=("volgraph cat photos.vol:/missing",)
+    ),
+    "Check health": Scenario("", then=("Heal a replica", "Scrub", "Get alerts"), failing=(HEAL_INFO,)),
+    "Troubleshooting": Scenario(OFFLINE, equal=False),
+    "Replace a failed disk": Scenario(OFFLINE, kept=(b"beach\n", b"sunset\n", b"new\n")),
+    "New disks": Scenario(f"{OFFLINE}\nmkdir {B}", equal=False),
+    "Suspect bricks": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
     "Unplug a disk": Scenario(""),
-    "Add a replica": Scenario("mkdir -p /mnt/c/photos"),
-    "Remove a replica": Scenario(OFFLINE, equal=False),
+    "Add a replica": Scenario("mkdir -p c/photos"),
+    "Remove a replica": Scenario(""),
+    "Forget a dead disk": Scenario(OFFLINE, equal=False),
     "Restore a disk from a backup": Scenario(
         f"volgraph cp trip/beach.jpg photos.vol:/trip/removed.jpg\ncp -a {B} backup\n{NEW}\n"
-        f"volgraph rm photos.vol:/trip/removed.jpg\nrm -r {B}; mv backup {B}; echo edited > {B}/trip/beach.jpg"
+        f"volgraph rm photos.vol:/trip/removed.jpg\nrm -r {B}; mv backup {B}; echo edited > {B}/trip/beach.jpg",
+        kept=(b"edited\n", b"sunset\n"),
     ),
     "Unmounted disks": Scenario(
         f"mv {A} disk; mv {B} lost; mkdir {A} {B}\n{NEW}\nrm -r {A}; mv disk {A}",
         failing=("volgraph status photos.vol",),
     ),
-    "Resolve conflicts": Scenario(
-        f"echo at noon > {B}/trip/beach.jpg\n! volgraph scrub photos.vol", failing=(HEAL_INFO,)
+    "Choose a version": Scenario(
+        script("Practise on a split-brain"),
+        then=("Review conflict copies",),
+        failing=(HEAL_INFO,),
+        kept=(b"Rome\n", b"Lisbon\n"),
     ),
-    "Review conflict copies": Scenario(
+    "Discard conflict copies": Scenario(
         f"mv {B} offline\necho of the volume > trip/beach.jpg\nvolgraph cp trip/beach.jpg photos.vol:/trip/\n"
-        f"mv offline {B}; echo edited on b > {B}/trip/beach.jpg\nvolgraph heal photos.vol"
+        f"mv offline {B}; echo edited on b > {B}/trip/beach.jpg\nvolgraph heal photos.vol",
+        kept=(b"of the volume\n", b"sunset\n"),
     ),
-    "Out-of-band edits": Scenario(
-        f"volgraph scrub photos.vol\necho new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg"
+    "Edits made on a brick": Scenario(
+        f"volgraph scrub photos.vol\necho new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg",
+        kept=(b"edited\n", b"sunset\n"),
     ),
     "Recover a deleted file": Scenario(f"mv {B} offline\nvolgraph rm photos.vol:/trip/beach.jpg\nmv offline {B}"),
     "Recover from an interrupted rebuild": Scenario(
-        f"rm -r {B}; mkdir {B}; cd /mnt; mv {A} old; mv {B} new\n"
-        f"cd /mnt; ! PYTHONPATH={ROOT} {sys.executable} -m tests.support.scenarios.killed_healer old new auto 3\n"
-        f"mv /mnt/new {B}\n! volgraph ls photos.vol\n! volgraph forget photos.vol a",
+        f"rm -r {B}; mkdir {B}; mv {A} old; mv {B} new\n"
+        f"(! PYTHONPATH={ROOT} {sys.executable} -m tests.support.scenarios.killed_healer old new auto 3)\n"
+        f"mv new {B}\n! volgraph ls photos.vol\n! volgraph forget photos.vol a",
         between="sed -i 's/subvolumes a b/subvolumes b/; /^volume a/,/^end-volume/d' photos.vol",
         equal=False,
+        kept=(),
     ),
     "Stop using volgraph": Scenario(""),
 }
@@ -103,17 +122,13 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFi
     monkeypatch.chdir(tmp_path)
 
     def run(line: str) -> tuple[int, str]:
-        line = line.replace("/mnt", str(tmp_path))
         program, *arguments = shlex.split(line)
         status = main(arguments) if program == "volgraph" else subprocess.run(["sh", "-ec", line]).returncode
-        return status, "".join(capfd.readouterr()).replace(str(tmp_path), "/mnt")
+        return status, "".join(capfd.readouterr()).replace(str(tmp_path), "/tmp/demo")
 
-    spec = spec_in("operations", "photos.vol")
-    third = "volume c\n type storage/posix\n option directory /mnt/c/photos\nend-volume\n"
-    for name, text in {"photos": spec, "three": third + spec.replace("subvolumes a b", "subvolumes c a b")}.items():
-        (tmp_path / f"{name}.vol").write_text(text.replace("/mnt", str(tmp_path)))
-    files = "printf beach > trip/beach.jpg; printf sunset > trip/sunset.jpg"
-    prepare(run, f"mkdir -p {A} {B} trip; {files}\nvolgraph cp -r trip photos.vol:/")
+    for title in SETUP:
+        for _, block in BLOCKS[title]:
+            follow(run, block)
     return run
 
 
@@ -139,20 +154,37 @@ def contents(brick: Path) -> dict[str, bytes]:
     return {str(path.relative_to(brick)): path.read_bytes() for path in files}
 
 
+def follow(run: Run, block: str, failing: tuple[str, ...] = ()) -> None:
+    for command, shown in COMMAND.findall(block):
+        status, output = run(command)
+        assert matches(shown, output), f"$ {command}\n{output}"
+        assert status == int(command in failing), f"$ {command}\n{output}"
+
+
+def edit_spec(diff: str) -> None:
+    spec = Path("photos.vol")
+    old, new = ("".join(line[1:] for line in diff.splitlines(True) if line[0] != other) for other in "+-")
+    assert old in spec.read_text()
+    spec.write_text(spec.read_text().replace(old, new))
+
+
 def test_every_console_example_has_a_scenario() -> None:
-    assert SESSIONS.keys() == SCENARIOS.keys()
+    continued = (title for scenario in SCENARIOS.values() for title in scenario.then)
+    assert {title for title, blocks in BLOCKS.items() if "console" in dict(blocks)} == {*SETUP, *SCENARIOS, *continued}
 
 
 @pytest.mark.parametrize("title", SCENARIOS)
 def test_console_example_has_documented_output_and_exit_status(title: str, run: Run, tmp_path: Path) -> None:
     scenario = SCENARIOS[title]
-    for number, block in enumerate(SESSIONS[title]):
+    blocks = [block for section in (title, *scenario.then) for block in BLOCKS[section]]
+    for number, (language, block) in enumerate(blocks):
         prepare(run, scenario.between if number else scenario.before)
-        for command, shown in COMMAND.findall(block):
-            status, output = run(command)
-            assert matches(shown, output), f"$ {command}\n{output}"
-            assert status == int(command in scenario.failing), f"$ {command}\n{output}"
-    first, *others = map(contents, tmp_path.glob("[abc]/photos"))
+        if language == "diff":
+            edit_spec(block)
+        elif language == "console":
+            follow(run, block, scenario.failing)
+    first, *others = map(contents, sorted(tmp_path.glob("[abc]/photos")))
+    assert set(scenario.kept) <= set(first.values())
     assert (bool(others) and all(each == first for each in others)) == scenario.equal
 
 
@@ -162,26 +194,22 @@ def test_working_replica_can_be_forgotten_after_removal_from_spec(run: Run) -> N
     assert run("volgraph status --check photos.vol") == (0, "")
 
 
-def test_two_server_guide_example_runs_as_documented(tmp_path: Path) -> None:
-    script = next(text for language, text in code_blocks("docs/guide/servers.md") if language == "sh")
-    client = spec_in("servers", "client.vol")
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-        for shown, free in {"24101": one, "24102": two}.items():
-            script, client = (text.replace(shown, str(free.getsockname()[1])) for text in (script, client))
-    (tmp_path / "server.vol").write_text(spec_in("servers", "server.vol"))
-    (tmp_path / "client.vol").write_text(client)
-    with subprocess.Popen(
-        ["sh", "-ec", script],
-        cwd=tmp_path,
-        env=shell_environment(),
-        stdout=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    ) as shell:
-        try:
-            output, _ = shell.communicate(timeout=2 * HANG_SECONDS)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
-    assert shell.returncode == 0
-    assert output.endswith("hello\nhello\n")
+def test_keeper_example_serves_the_metric_to_alert_on(run: Run, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+
+    def is_healthy() -> bool:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=HANG_SECONDS)) as connection:
+            connection.request("GET", "/metrics")
+            return b'volgraph_verdict{verdict="healthy"} 1' in connection.getresponse().read()
+
+    with service(*shlex.split(script("Monitor with keep").replace("8080", str(port)))[1:], cwd=tmp_path):
+        wait_until(is_healthy, "the metrics report a healthy volume")
+
+
+def test_event_hook_example_logs_an_outage(run: Run, tmp_path: Path) -> None:
+    write_hook, keep = script("Get alerts").splitlines()
+    prepare(run, f"{write_hook}\ntouch alerts.log")
+    with service(*shlex.split(keep)[1:], cwd=tmp_path):
+        prepare(run, "volgraph eject photos.vol b")
+        wait_until(lambda: "lost: mirror: replica b went offline" in Path("alerts.log").read_text(), "the hook runs")

@@ -38,5 +38,7 @@ def test_architecture_page_lists_every_control_protocol():
     assert first_column("architecture.md", "The control plane") == protocols | refinements
 
 
-def test_command_line_guide_lists_every_command():
-    assert first_column("guide/command-line.md", "Commands") == set(COMMANDS)
+def test_command_reference_lists_every_command():
+    page = (ROOT / "docs/reference/commands.md").read_text()
+
+    assert set(re.findall(r"^\| \[`(\w+)`\]", page, re.MULTILINE)) == set(COMMANDS)
