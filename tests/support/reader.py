@@ -35,8 +35,9 @@ class Reader:
     def save(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text.replace("241", self._prefix))
 
-    def follow(self, page: str) -> None:
-        """Save each block that starts with a file name, and run each console block."""
+    def follow(self, page: str) -> str:
+        """Save each block that starts with a file name, and run each console block. Return the output."""
+        outputs = []
         for kind, text in FENCE.findall(page):
             if name := re.match(r"# (\S+\.\w+)\n", text):
                 self.save(name[1], text)
@@ -45,12 +46,14 @@ class Reader:
                     command, _, expected = step.partition("\n")
                     output = self.run(command).replace(str(self.directory), "/tmp/demo")
                     assert contains_excerpt(expected, output), f"{command}\n{output}"
+                    outputs.append(output)
+        return "".join(outputs)
 
     def run(self, command: str) -> str:
         """Return a command's output. A foreground command first waits for the servers that are starting."""
         background, invalid = command.endswith("&"), command == "volgraph check typo.vol"
         while self._starting and not background:
-            assert self._starting.pop().stdout.readline().startswith("serving ")
+            assert self._starting.pop().stdout.readline().startswith(("serving ", "keeping "))
         job = subprocess.Popen(
             command.replace("241", self._prefix).removesuffix("&"),
             shell=True,

@@ -8,12 +8,12 @@ import threading
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.docs import FENCE, code_blocks
+from tests.support.docs import FENCE
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 
-PAGE = (ROOT / "docs/guide/reload.md").read_text()
+PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/commands"))
 RECIPES = {
     "Add a replica": "abc",
     "Replace a replica": "ac",
@@ -99,7 +99,9 @@ def service(*argv, cwd, before=(), **options):
 
 
 def write_photos_spec(workdir: Path) -> Path:
-    (text,) = (text for _, text in code_blocks("docs/guide/operations.md") if text.startswith("# photos.vol\n"))
+    brick = "volume {0}\n  type storage/posix\n  option directory /mnt/{0}/photos\nend-volume\n"
+    mirror = "volume mirror\n  type cluster/afr\n  subvolumes a b\nend-volume\n"
+    text = "# photos.vol\n" + brick.format("a") + brick.format("b") + mirror
     for directory in ("a/photos", "b/photos", "c"):
         (workdir / directory).mkdir(parents=True)
     (workdir / "photos.vol").write_text(text.replace("/mnt", str(workdir)))
@@ -116,7 +118,10 @@ def follow_recipe(title: str, workdir: Path, writer: Writer, capfd, name: str = 
         assert status == 0, f"$ {line}\n{output}"
         return output
 
-    section = re.search(rf"^## {title}\n(.*?)^## ", PAGE, re.MULTILINE | re.DOTALL)[1].replace("/mnt", str(workdir))
+    if title == "Move a replica":
+        follow_recipe("Add a replica", workdir, writer, capfd, name)
+    section = re.search(rf"^## {title}\n(.*?)^## ", PAGES, re.MULTILINE | re.DOTALL)[1]
+    section = re.sub("/mnt|/tmp/demo", str(workdir), section)
     for language, block in FENCE.findall(section):
         if language == "diff":
             old, new = ("".join(line[1:] for line in block.splitlines(True) if line[0] != other) for other in "+-")

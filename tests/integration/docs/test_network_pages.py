@@ -1,0 +1,92 @@
+"""The examples of the pages on stacks, specs, servers, failover, trees and reloads run as printed."""
+
+import re
+import shutil
+
+import pytest
+
+import volgraph
+from benchmarks import tiers
+from tests.support.cases import soak
+from tests.support.docs import code_blocks
+from tests.support.paths import ROOT
+from tests.support.reader import Reader
+from tests.support.reloading import Writer, follow_recipe
+
+LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
+FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
+
+
+def page(name: str) -> str:
+    return (ROOT / f"docs/{name}.md").read_text()
+
+
+def test_spec_reference_examples_run_as_documented(reader: Reader) -> None:
+    reader.follow(page("reference/specs"))
+
+    assert volgraph.load(reader.directory / "disk.vol") == volgraph.load(reader.directory / "disk.yaml")
+
+
+def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
+    reader.follow(page("guide/stacks"))
+
+    assert reader.contents("hello", "a", "b", "c") == {"hello\n"}
+    assert volgraph.load(reader.directory / "data.vol").volumes["mirror"].option_map == {"strict-writes": "on"}
+    assert reader.run("volgraph status data.vol").startswith("healthy")
+
+
+def test_server_examples_write_to_all_their_bricks(reader: Reader) -> None:
+    reader.follow(page("guide/servers"))
+
+    assert reader.contents("hello", "a", "b", "c", "export", "local") == {"hello\n"}
+
+
+def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader) -> None:
+    """A busy machine takes longer, so the times on the page are only checked as lower bounds."""
+    text = page("guide/failover")
+    output = reader.follow(re.sub(r"(?<=write: )[\d.]+ s", "\n...", text))
+
+    for shown, measured in zip(FIRST_WRITE.findall(text), FIRST_WRITE.findall(output), strict=True):
+        assert float(measured) >= float(shown) / 2
+    assert reader.contents("hello", *LEAVES) == {"hello\n"}
+    assert reader.contents("log", *LEAVES) == {"still here\n" * 6}
+
+
+def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> None:
+    """The specs open the bricks that the program wrote, so both describe the same tree."""
+    shutil.copytree(ROOT / "examples/tree", reader.directory, dirs_exist_ok=True)
+    for path in reader.directory.iterdir():
+        reader.save(path.name, path.read_text())
+
+    failures, power_loss = page("guide/trees").split("## Restart after a power loss")
+    reader.follow(failures)
+    reader.follow(page("reference/stacking"))
+    reader.run("rm east.pid west.pid north.pid")  # the reference has killed the inner servers
+
+    assert "third" in reader.follow(power_loss)
+    for name in ("hello", "second", "third"):
+        assert reader.contents(name, *LEAVES) == {"hello\n"}
+
+
+def test_reload_guide_runs_from_top_to_bottom(reader: Reader, monkeypatch, capfd) -> None:
+    monkeypatch.chdir(reader.directory)
+    reader.follow(page("guide/reload").partition("\n## ")[0])
+    reader.run("true")  # waits for the keeper
+    with volgraph.open_sync("photos.vol") as vol, vol.open("/log", "a") as log, Writer(log.write) as writer:
+        for title in ("Change an option", "Add a replica"):
+            follow_recipe(title, reader.directory, writer, capfd)
+    exec(dict(code_blocks("docs/guide/reload.md"))["python"], {})
+
+    assert reader.contents("photos/log", "a", "b", "c") == {writer.data.decode() + "before\nafter\n"}
+
+
+@pytest.mark.parametrize("replicas", [2, 4, soak(8), soak(16)])
+@pytest.mark.parametrize("shape", tiers.SHAPES)
+def test_documented_tree_figures_match_the_benchmark(shape: str, replicas: int) -> None:
+    lines = (ROOT / "benchmarks/README.md").read_text().splitlines()
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if " / " in line]
+    header, *rows = [row for row in rows if len(row) == 3]
+    column, index = 1 + tiers.SHAPES.index(shape), re.findall(r"\d+", header[1]).index(str(replicas))
+    printed = {row[0]: float(row[column].split(" / ")[index]) for row in rows}
+
+    assert printed == pytest.approx(tiers.measure(shape, replicas), rel=0.05)
