@@ -1,6 +1,7 @@
-"""The web application of the Python guide runs under uvicorn with several workers."""
+"""The web application of docs/guide/web-services.md runs under uvicorn with several workers."""
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -12,20 +13,27 @@ import pytest
 
 from tests.support.docs import code_blocks
 from tests.support.gluster.glusterd import is_alive
+from tests.support.paths import ROOT
 from tests.support.sharing.stacks import owner_pid, stop_successor
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 pytest.importorskip("starlette")
 pytest.importorskip("uvicorn")
 
+PAGE = "docs/guide/web-services.md"
+EXAMPLES = dict(code_blocks(PAGE))
 WORKERS = 3
+LOCAL_STACK = """
+import os
+from volgraph.translators import Afr, Posix
+stack = Afr("mirror", [Posix(name, directory=os.path.abspath(name)) for name in ("left", "right")])
+"""
 
 
 @pytest.fixture
 def workers(tmp_path):
     """The port of each worker, by pid. With a shared port, the test could not choose which worker replies."""
-    (app,) = (text for _, text in code_blocks("docs/guide/python.md") if text.startswith("# app.py\n"))
-    (tmp_path / "app.py").write_text(app)
+    (tmp_path / "app.py").write_text(LOCAL_STACK + EXAMPLES["python"].replace('"data.vol"', "stack"))
     for name in ("left", "right"):
         (tmp_path / name).mkdir()
     ports = {}
@@ -51,13 +59,44 @@ def request(port, method, path, body=None):
 def test_web_workers_continue_after_the_owner_exits(workers, tmp_path, how):
     assert [request(port, "GET", "/1")[0] for port in workers.values()] == [404] * WORKERS
     owner = owner_pid(tmp_path / "left")
-    assert request(workers.pop(owner), "PUT", "/1", b"before")[0] == 204
+    assert request(workers.pop(owner), "PUT", "/1", b"before")[0] == 200
 
     os.kill(owner, how)
     wait_until(lambda: not is_alive(owner), "the owner to exit")
 
     one, other = workers.values()
     assert request(one, "GET", "/1") == (200, b"before")
-    assert request(one, "PUT", "/1", b"after")[0] == 204
+    assert request(one, "PUT", "/1", b"after")[0] == 200
     assert request(other, "GET", "/1") == (200, b"after")
     assert {(tmp_path / brick / "1").read_bytes() for brick in ("left", "right")} == {b"after"}
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+def test_service_stores_uploads_while_two_of_three_servers_run(reader, tmp_path, monkeypatch):
+    def curl(arguments):
+        return reader.run(f"curl -s {arguments} http://127.0.0.1:24120/2 || true")
+
+    def kill(server):
+        os.killpg(server.pid, signal.SIGKILL)
+        server.stdout.read()  # ends when the server has exited, and not only its shell
+
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    setup, upload = (ROOT / PAGE).read_text().split(f"```sh\n{EXAMPLES['sh']}```")
+    reader.follow(setup)
+    a, b, c = (job for job in reader.jobs if job.args.startswith("volgraph serve"))
+    reader.run(f"echo serving uploads; {EXAMPLES['sh'].strip()} &")  # the reader waits for such a line
+    wait_until(lambda: curl("") == "not found\n", "uvicorn to start")
+
+    reader.follow(upload)
+    assert "  option strict-reads on\n  option laggard-timeout 2\n" in (tmp_path / "data.vol").read_text()
+
+    kill(a)
+    assert (curl("-T hello.txt"), curl("")) == ("stored\n", "hello\n")
+    assert reader.contents("2", "b", "c") == {"hello\n"}
+
+    reader.run("volgraph serve data.a.vol &")
+    wait_until(lambda: (tmp_path / "a/2").exists() and reader.contents("2", "a") == {"hello\n"}, "the heal")
+
+    kill(b)
+    kill(c)
+    assert curl("-T hello.txt -w '%{http_code}'") == "try again\n503"
