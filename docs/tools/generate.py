@@ -13,6 +13,7 @@ from pathlib import Path
 
 import attrs
 
+from docs.tools import contents
 from volgraph import translators
 from volgraph.cli import COMMAND_ALIASES, COMMANDS, GROUPS
 from volgraph.cli import pages as translator_pages
@@ -337,7 +338,6 @@ def contracts_page() -> Iterator[str]:
 
 # --- the table of orders ----------------------------------------------------------------------------------------------
 
-STACKING = REFERENCE / "stacking.md"
 STACKABLE: dict[str, Callable[[Translator], Translator]] = {
     "afr": lambda child: translators.Afr("", [child, translators.Memory("")]),
     "unify": lambda child: translators.Unify("", [child], namespace=translators.Memory("")),
@@ -352,14 +352,31 @@ STACKABLE: dict[str, Callable[[Translator], Translator]] = {
 }
 
 
-def stacking_page() -> str:
-    """Return the page with its table of orders, which is derived from the placement declarations."""
+def placement_table() -> str:
+    """Return the table of orders, which is derived from the placement declarations."""
     rows = []
     for name, upper in STACKABLE.items():
         stacks = [upper(lower(translators.Memory(""))) for lower in STACKABLE.values()]
         rows.append((name, *("**no**" if misplaced_nodes(stack) else "yes" for stack in stacks)))
-    marked = r"(?s)(<!-- placement table.*?-->).*(<!-- end of placement table)"
-    return re.sub(marked, rf"\1\n\n{table(('above', *STACKABLE), rows)}\n\2", STACKING.read_text())
+    return table(("above", *STACKABLE), rows)
+
+
+# --- all pages --------------------------------------------------------------------------------------------------------
+
+
+def pages_with_tables() -> dict[Path, str]:
+    """Return the handwritten pages that have a generated table between two comments."""
+
+    def filled(page: Path, name: str, text: str) -> tuple[Path, str]:
+        marked = rf"(?s)(<!-- {name}.*?-->).*(<!-- end of {name})"
+        return page, re.sub(marked, rf"\1\n\n{text}\n\2", page.read_text())
+
+    tables = [
+        (REFERENCE / "stacking.md", "placement table", placement_table()),
+        (contents.DOCS / "index.md", "contents", contents.home_contents()),
+        (contents.ROOT / "README.md", "contents", contents.readme_contents()),
+    ]
+    return dict(filled(*each) for each in tables)
 
 
 def pages() -> dict[str, str]:
@@ -380,4 +397,5 @@ def pages() -> dict[str, str]:
 if __name__ == "__main__":
     for path, page in pages().items():
         write_page(REFERENCE / path, page)
-    STACKING.write_text(stacking_page())
+    for file, page in pages_with_tables().items():
+        file.write_text(page)

@@ -22,7 +22,8 @@ def test_readme_examples_run(other_python, tmp_path):
         if name := re.match(r"# (\w+\.py)\n", text):
             (tmp_path / name[1]).write_text(text, "utf-8")
 
-    assert output(other_python.run("stack.py")).splitlines() == [f"{brick} hello, world" for brick in "abc"]
+    assert output(other_python.run("stack.py")).splitlines() == ["hello, world"]
+    assert output(other_python.run("mirror.py")).splitlines() == ["healthy"]
     assert "\n2 passed in " in output(other_python.run("-m", "pytest", *PYTEST, "test_counter.py"))
 
 

@@ -66,3 +66,9 @@ def test_packages_mentioned_in_architecture_page_exist() -> None:
     packages = [f"/{path.parent.relative_to(ROOT)}/" for top in SOURCE for path in (ROOT / top).rglob("__init__.py")]
 
     assert [name for name in named if not any(path.endswith(f"/{name}") for path in packages)] == []
+
+
+def test_no_page_or_hint_installs_volgraph_from_an_index() -> None:
+    files = [*PAGES, *(file for top in SOURCE for file in (ROOT / top).rglob("*.py"))]
+
+    assert [file for file in files if re.search(r"""pipx? install ["']?volgraph""", file.read_text())] == []

@@ -88,7 +88,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
           subvolumes brick
         end-volume
 
-    It needs `pip install "volgraph[cipher]"`, and `volgraph keygen FILE` creates the key. The child must be empty at
+    It needs the `cipher` extra, and `volgraph keygen FILE` creates the key. The child must be empty at
     first. The node works above a mirror and as one of its replicas. A wrong key stops the start, or keeps the node
     offline if the child comes online later. Reading damaged data fails with EBADMSG. The format has had no
     cryptographic review.

@@ -127,6 +127,8 @@ README = """\
 
 A translator for volgraph: `{type}`.
 
+In the environment where volgraph is installed, run:
+
 ```sh
 pip install -e ".[test]"
 pytest

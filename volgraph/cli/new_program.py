@@ -104,6 +104,8 @@ README = """\
 
 Notes in a file that survive a power loss.
 
+In the environment where volgraph is installed, run:
+
 ```sh
 pip install -e ".[test]"
 pytest

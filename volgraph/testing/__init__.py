@@ -216,7 +216,7 @@ def _load(name: str) -> Any:
     except ModuleNotFoundError as error:
         if str(error.name).startswith("volgraph"):
             raise
-        message = f'volgraph.testing.{name} needs {error.name}: pip install "volgraph[test]"'
+        message = f'volgraph.testing.{name} needs {error.name}; in the volgraph checkout, run: pip install ".[test]"'
         raise ModuleNotFoundError(message, name=error.name) from error
     value = globals()[name] = getattr(home, name)
     return value

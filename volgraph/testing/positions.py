@@ -170,7 +170,7 @@ WITH_CIPHER = ("above-cipher", "below-cipher")
 def obstacles(subject: Subject, position: str) -> Iterator[str]:
     """Yield the reasons why a position cannot be tested. Apart from a missing package, these are declarations."""
     if position in WITH_CIPHER and find_spec("cryptography") is None:
-        yield 'a cipher needs the package cryptography: pip install "volgraph[cipher]"'
+        yield 'a cipher needs the package cryptography; in the volgraph checkout, run: pip install ".[cipher]"'
         return
     top = POSITIONS[position].stack(subject)
     yield from (problem.message for problem in misplaced_nodes(top))

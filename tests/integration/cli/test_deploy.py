@@ -115,7 +115,7 @@ def test_dry_run_writes_nothing():
 
 def test_missing_cryptography_names_the_extra(monkeypatch):
     monkeypatch.setattr(layout, "find_spec", lambda name: None)
-    assert "volgraph[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
+    assert ".[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
 @pytest.mark.parametrize("shape", [(), ("--strict",), ("--pool",), ("d:/x", "--tree")])

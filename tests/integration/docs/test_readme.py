@@ -21,7 +21,7 @@ def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pyt
         elif kind == "sh":
             output += shell(text, tmp_path)
 
-    assert output.startswith("".join(f"{brick} hello, world\n" for brick in "abc"))
+    assert output.startswith("healthy\nhello, world\n")
     assert re.search(r"^2 passed in ", output, re.MULTILINE)
 
 

@@ -48,7 +48,8 @@ def test_generated_reference_pages_are_up_to_date() -> None:
     committed = {name: text.partition(DETAILS)[0] for name, text in texts.items() if text.startswith(GENERATED)}
 
     assert committed == generate.pages(), "run: make reference"
-    assert generate.STACKING.read_text() == generate.stacking_page(), "run: make reference"
+    for page, text in generate.pages_with_tables().items():
+        assert page.read_text() == text, "run: make reference"
 
 
 def test_regenerating_a_page_keeps_its_handwritten_details(tmp_path: Path) -> None:

@@ -32,3 +32,18 @@ def test_installation_page_lists_every_extra_for_users():
     listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/guide/install.md").read_text())
 
     assert set(listed) == set(extras) - {"programs", "dev", "docs"}
+
+
+def test_glossary_has_only_terms_that_other_guides_use():
+    guides = {page.name: page.read_text().lower() for page in ROOT.glob("docs/guide/*.md")}
+    terms = re.findall(r"(?m)^\| (.+?) \|", guides.pop("concepts.md"))[1:]
+
+    assert terms
+    assert [term for term in terms if not re.search(rf"\b{term}s?\b", "".join(guides.values()))] == []
+
+
+def test_guides_stay_short():
+    words = {page.name: len(page.read_text().split()) for page in ROOT.glob("docs/guide/*.md")}
+
+    assert {name: count for name, count in words.items() if count > 1500} == {}
+    assert 0 < sum(words.values()) <= 27_000, "move corner cases to the reference"

@@ -172,7 +172,7 @@ def test_like_a_directory_without_hypothesis_has_install_hint():
 
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
 
-    assert 'needs hypothesis: pip install "volgraph[test]"' in result.stderr
+    assert 'needs hypothesis; in the volgraph checkout, run: pip install ".[test]"' in result.stderr
 
 
 class CorruptsCarriageReturns(Translator):

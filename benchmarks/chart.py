@@ -1,0 +1,102 @@
+"""Draw the headline ratios from the JSON of `make bench`, as an SVG bar chart with a logarithmic axis."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from html import escape
+from pathlib import Path
+from typing import Any
+
+CREATE = "create + 4 KiB write + close"
+HEADLINES = {
+    "Two local replicas, against GlusterFS": {
+        "read 4 KiB": ("afr beside GlusterFS", "4 KiB random read, Volume API"),
+        "overwrite 4 KiB": ("afr beside GlusterFS", "4 KiB random write, one writer, Volume API"),
+        "write 1 MiB": ("afr beside GlusterFS", "1 MiB sequential write, Volume API"),
+        "stat": ("paths", "stat"),
+        "create a small file": ("paths", CREATE),
+    },
+    "Two servers, against GlusterFS": {
+        "rename": ("served paths", "rename"),
+        "stat": ("served paths", "stat"),
+        "create a small file": ("served paths", CREATE),
+        "heal 2,000 small files": ("served heal", "against GlusterFS"),
+    },
+    "A GlusterFS cluster, against libgfapi": {
+        "read 1 MiB": ("cluster paths", "1 MiB read"),
+        "create a small file": ("cluster paths", CREATE),
+    },
+    "Small files, against rsync -a": {
+        "copy into two local replicas": ("trees", "copy_in of 750 files"),
+        "heal a local replica": ("trees", "heal of 2000 files"),
+        "heal a server": ("served heal", "against rsync -a"),
+    },
+}
+"""The table and row of each bar, by group and label."""
+
+WIDTH, LINE = 760, 22
+PARITY, REACH = 505, 215  # the x of ratio 1, and the longest bar
+FASTER, SLOWER = "#2b7bba", "#d9822b"
+
+Ratios = Mapping[str, Mapping[str, float]]
+
+
+def headline_ratios(tables: Sequence[Mapping[str, Any]]) -> Ratios:
+    """Raise ValueError if a headline was not measured, so that a chart never omits one."""
+    measured = {(table["name"], row["name"]): row["paired_ratio"] for table in tables for row in table["rows"]}
+    if missing := [": ".join(row) for bars in HEADLINES.values() for row in bars.values() if not measured.get(row)]:
+        raise ValueError(f"not measured: {'; '.join(missing)}\nhint: run all tables as root, with GlusterFS and rsync")
+    return {group: {label: measured[row] for label, row in bars.items()} for group, bars in HEADLINES.items()}
+
+
+def text(x: float, y: float, content: str, anchor: str = "start", weight: str = "normal") -> str:
+    return f'<text x="{x:.0f}" y="{y}" text-anchor="{anchor}" font-weight="{weight}">{escape(content)}</text>'
+
+
+def svg_lines(ratios: Ratios) -> Iterator[str]:
+    doublings = max(1, *(math.ceil(abs(math.log2(ratio))) for bars in ratios.values() for ratio in bars.values()))
+    step, y = REACH / doublings, 2.5 * LINE
+    bottom = y + LINE * sum(len(bars) + 1.5 for bars in ratios.values())
+    size = f'width="{WIDTH}" viewBox="0 0 {WIDTH} {bottom + 1.5 * LINE}"'
+    yield f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="#222">'
+    yield '<rect width="100%" height="100%" fill="#fff"/>'
+    yield text(PARITY, LINE, "volgraph's time divided by the peer's", "middle", "bold")
+    yield text(PARITY - 10, 2 * LINE, "← faster", "end")
+    yield text(PARITY + 10, 2 * LINE, "slower →")
+    for power in range(-doublings, doublings + 1):
+        x = PARITY + power * step
+        yield f'<path d="M{x:.0f} {y}V{bottom}" stroke="{"#e8e8e8" if power else "#666"}"/>'
+        yield text(x, bottom + LINE, f"1/{2**-power}" if power < 0 else str(2**power), "middle")
+    for group, bars in ratios.items():
+        y += LINE
+        yield text(10, y, group, weight="bold")
+        for label, ratio in bars.items():
+            y += LINE
+            end = PARITY + math.log2(ratio) * step
+            colour, gap, anchor = (FASTER, -5, "end") if ratio < 1 else (SLOWER, 5, "start")
+            yield text(24, y, label)
+            yield f'<path d="M{PARITY} {y - 4}H{end:.0f}" stroke="{colour}" stroke-width="14"/>'
+            yield text(end + gap, y, f"{ratio:.2f}" if ratio < 1 else f"{ratio:.1f}", anchor)
+        y += LINE / 2
+    yield "</svg>"
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.chart", description=__doc__)
+    parser.add_argument("json", type=Path, help="the file from make bench ARGS='--json FILE'")
+    parser.add_argument("svg", type=Path, help="the chart to write")
+    options = parser.parse_args(arguments)
+    try:
+        ratios = headline_ratios(json.loads(options.json.read_text()))
+        options.svg.write_text("\n".join(svg_lines(ratios)) + "\n", "utf-8")
+    except (OSError, ValueError) as error:
+        parser.exit(1, f"{error}\n")
+    except (KeyError, TypeError):
+        parser.exit(1, f"{options.json} was not written by make bench\n")
+
+
+if __name__ == "__main__":
+    main()

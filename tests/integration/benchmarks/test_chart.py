@@ -1,0 +1,34 @@
+"""`python -m benchmarks.chart` draws what was measured, or nothing."""
+
+import json
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks import chart
+
+ROWS = [row for bars in chart.HEADLINES.values() for row in bars.values()]
+
+
+def draw(directory, *first_ratios):
+    ratios = dict(zip(ROWS, first_ratios, strict=False))
+    tables = [{"name": row[0], "rows": [{"name": row[1], "paired_ratio": ratios.get(row, 1)}]} for row in ROWS]
+    (directory / "bench.json").write_text(json.dumps(tables))
+    chart.main([str(directory / "bench.json"), str(directory / "chart.svg")])
+    return ElementTree.parse(directory / "chart.svg").getroot()
+
+
+def test_bars_are_logarithmic_and_labelled_with_their_ratios(tmp_path):
+    svg = draw(tmp_path, 0.25, 2, 4)
+    lengths = [int(each.get("d").partition("H")[2]) - chart.PARITY for each in svg if each.get("stroke-width")]
+
+    assert lengths[:4] == pytest.approx([-chart.REACH, chart.REACH / 2, chart.REACH, 0], abs=1)
+    assert {"0.25", "2.0", "4.0"} <= {each.text for each in svg}
+
+
+def test_unmeasured_headline_is_named_and_no_chart_is_written(tmp_path, capsys):
+    with pytest.raises(SystemExit, match="1"):
+        draw(tmp_path, None)
+
+    assert f"not measured: {': '.join(ROWS[0])}\n" in capsys.readouterr().err
+    assert not (tmp_path / "chart.svg").exists()
