@@ -75,7 +75,7 @@ SCENARIOS = {
     "Suspect bricks": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
     "Unplug a disk": Scenario(""),
     "Add a replica": Scenario("mkdir -p c/photos"),
-    "Remove a replica": Scenario(""),
+    "Remove a replica": Scenario("", between="sed -i '/^volume b/,/^end-volume/d' photos.vol"),
     "Forget a dead disk": Scenario(OFFLINE, equal=False),
     "Restore a disk from a backup": Scenario(
         f"volgraph cp trip/beach.jpg photos.vol:/trip/removed.jpg\ncp -a {B} backup\n{NEW}\n"
