@@ -1,7 +1,6 @@
-"""The examples of docs/guide/testing-kit.md run, and the kit reports the failures that the page shows."""
+"""The examples of docs/guide/testing-kit.md and docs/reference/checks.md run, and fail as those pages show."""
 
 import errno
-import re
 import sys
 from types import ModuleType
 
@@ -9,14 +8,14 @@ import pytest
 
 from examples.plugin_mirror import Backup
 from examples.quota import Quota
-from tests.support.docs import code_blocks, contains_excerpt, without_contract_count
+from tests.support.commands import shell
+from tests.support.docs import code_blocks, contains_excerpt
 from tests.support.paths import ROOT
-from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
 from volgraph.testing.translator import STAGES
-from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
+from volgraph.translators import Afr
 
-BLOCKS = code_blocks("docs/guide/testing-kit.md")
+BLOCKS = code_blocks("docs/guide/testing-kit.md") + code_blocks("docs/reference/checks.md")
 
 
 def block(containing):
@@ -26,39 +25,48 @@ def block(containing):
 
 CACHE, TESTS = block("class Cached"), block("def test_translator")
 STALE_CACHE = CACHE.replace("offset, version", "offset")
-SHORT_TESTS = re.sub(r"\bexamples=\d+", "examples=1", TESTS)
-DIFFERENCE, TIMELINE = block("the stack returned"), block("was acknowledged at")
+DIFFERENCE = block("the stack returned")
 
 
 @pytest.fixture
 def load(monkeypatch):
     """A function that imports the page's tests with a version of the cache, and returns their names."""
 
-    def run(cache, tests=TESTS):
+    def run(cache):
         monkeypatch.setitem(sys.modules, "cached", ModuleType("cached"))
         exec(cache, vars(sys.modules["cached"]))
         names = {"__name__": "test_cached"}
-        exec(tests, names)
+        exec(TESTS, names)
         return names
 
     return run
 
 
-@pytest.mark.parametrize(
-    "tests", [pytest.param(SHORT_TESTS, id="short"), pytest.param(TESTS, id="as shown", marks=pytest.mark.soak)]
-)
-@pytest.mark.parametrize("name", re.findall(r"def (test_\w+)", TESTS))
-def test_example_cache_passes_its_documented_tests(load, name, tests):
-    load(CACHE, tests)[name]()
+def over_mirror(names):
+    return lambda bricks: names["over_child"](Afr("mirror", bricks))
 
 
-def test_conformance_reports_the_stale_cache(load):
-    with pytest.raises(testing.CheckFailed) as caught:
-        testing.check_conformance(load(STALE_CACHE)["over_child"])
+def test_example_cache_passes_its_documented_test(load):
+    load(CACHE)["test_translator"]()
 
-    assert contains_excerpt(
-        without_contract_count(block("contracts are violated")), without_contract_count(str(caught.value))
-    )
+
+@pytest.mark.parametrize("examples", [1, pytest.param(20, marks=pytest.mark.soak)])
+def test_example_cache_passes_the_replication_checks(load, examples):
+    names = load(CACHE)
+    tree = testing.node(names["Cached"], testing.afr("mirror", *map(testing.brick, "abc")))
+
+    testing.check_faults(over_mirror(names), testing.WRITEV, faults_max=1)
+    testing.check_consistency(over_mirror(names), copies=3, examples=examples)
+    testing.check_simulation(tree, examples=examples)
+
+
+def test_pytest_reports_the_stale_cache(tmp_path):
+    (tmp_path / "cached.py").write_text(STALE_CACHE)
+    (tmp_path / "test_cached.py").write_text(TESTS)
+    command, _, report = block("$ pytest").removeprefix("$ ").partition("\n")
+    output = shell(f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {command} -p volgraph.testing.plugin || true", tmp_path)
+
+    assert contains_excerpt(report, output), output
 
 
 def replayed(report, arguments, names):
@@ -73,20 +81,14 @@ def test_documented_directory_comparison_failure_replays(load):
     assert replayed(DIFFERENCE, "over_child", load(STALE_CACHE)) == DIFFERENCE
 
 
-def test_documented_consistency_failure_replays(load):
-    assert whole_seconds(replayed(TIMELINE, "over_mirror, copies=3", load(STALE_CACHE))) == whole_seconds(TIMELINE)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("name", ["test_translator", "test_acknowledged_writes"])
-def test_searches_find_stale_cache(load, name):
-    with pytest.raises(testing.CheckFailed):
-        load(STALE_CACHE)[name]()
+def test_consistency_search_finds_the_stale_cache(load):
+    with pytest.raises(testing.CheckFailed, match=r"read x1 .* although 'put x2' was acknowledged"):
+        testing.check_consistency(over_mirror(load(STALE_CACHE)), copies=3, examples=20)
 
 
 @pytest.mark.parametrize(
     ("program", "output"),
-    [("class Retry", "replay: check_faults"), ("scene = ", "cannot be read"), ("class NoXdata", "no-resurrection")],
+    [("class Retry", "replay: check_faults"), ("class NoXdata", "no-resurrection")],
 )
 def test_buggy_examples_fail_with_documented_reports(program, output):
     with pytest.raises(testing.CheckFailed) as caught:
@@ -108,17 +110,19 @@ def test_simulation_example_passes(argument):
     exec(block(argument), {"__name__": "page"})
 
 
-def test_kit_guide_lists_every_stage():
-    page = (ROOT / "docs/guide/testing-kit.md").read_text()
+def test_reference_lists_every_stage():
+    page = (ROOT / "docs/reference/checks.md").read_text()
 
     assert [stage for stage in STAGES if f"`{stage}`" not in page] == []
 
 
-@pytest.mark.parametrize(("page", "name"), [("quickstart", "Audit"), ("testing-kit", "Scratch")])
+@pytest.mark.parametrize(("page", "name"), [("guide/tutorial", "Audit"), ("reference/checks", "Scratch")])
 def test_guide_translators_pass_check_translator(page, name):
     """The other pages call `check_translator` themselves."""
     names = {"__name__": "page"}
-    exec(next(text for _, text in code_blocks(f"docs/guide/{page}.md") if f"class {name}(" in text), names)
+    program = next(text for _, text in code_blocks(f"docs/{page}.md") if f"class {name}(" in text)
+    imports, definition, *_ = program.split("\n\n\n")
+    exec(f"{imports}\n{definition}", names)
 
     assert not testing.check_translator(lambda child: names[name]("example", [child]), examples=1).left_out
 
@@ -129,11 +133,3 @@ def test_quota_example_passes_although_it_fills_up():
 
 def test_mirror_example_passes_check_translator():
     testing.check_translator(lambda children: Backup("backup", children), children=2, examples=1)
-
-
-def test_replica_requirements_example_passes_its_contracts(capsys):
-    (_, program), (_, warning) = code_blocks("docs/guide/replica-requirements.md")
-    exec(program, {"__name__": "page"})
-
-    assert "contracts passed" in capsys.readouterr().out
-    assert warning.strip() == no_journal_warning("b")

@@ -335,11 +335,12 @@ def test_rehearsal_runs_and_draws_inside_an_event_loop():
     assert "DESTROYED" in story.svg()
 
 
-def test_guide_examples_run_as_shown(monkeypatch):
-    monkeypatch.chdir(ROOT)
+def test_guide_examples_run_as_shown(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (_, session), (_, program) = code_blocks(PAGE)
-    line, _, output = session.partition("\n")
+    init, _, line, output = session.split("\n", 3)
 
+    assert command(*init.split()[2:]).returncode == 0
     assert command(*line.split()[2:], "--seconds", "inf").stdout == output
     exec(program, {})
 
