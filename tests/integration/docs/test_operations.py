@@ -98,7 +98,8 @@ SCENARIOS = {
         kept=(b"of the volume\n", b"sunset\n"),
     ),
     "Edits made on a brick": Scenario(
-        f"volgraph scrub photos.vol\necho new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg",
+        f"volgraph scrub photos.vol\n"
+        f"echo new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg",
         kept=(b"edited\n", b"sunset\n"),
     ),
     "Recover a deleted file": Scenario(f"mv {B} offline\nvolgraph rm photos.vol:/trip/beach.jpg\nmv offline {B}"),
