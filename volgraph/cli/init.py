@@ -144,8 +144,7 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "--offsite",
         metavar="URL",
-        help="keep an off-site copy in a bucket, such as s3://BUCKET/PREFIX, or in an empty DIR or"
-        " HOST[:PORT]:/DIR",
+        help="keep an off-site copy in a bucket, such as s3://BUCKET/PREFIX, or in an empty DIR or HOST[:PORT]:/DIR",
     )
     parser.add_argument(
         "--deploy",
