@@ -43,7 +43,7 @@ def test_programs_print_documented_output(reader, page, written):
 
 
 def test_timeout_table_has_every_timeout_option_with_its_declared_default():
-    classes = {cls.type_name: cls for cls in by_class(Types()) if cls.__module__.startswith("volgraph.")}
+    classes = {names[0]: cls for cls, names in by_class(Types()).items() if cls.__module__.startswith("volgraph.")}
     classes["PathStore"] = PathStore
     declared = {(each.key, name): each.default for name, cls in classes.items() for each in options_of(cls)}
     rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| (\S+)", (GUIDE / "timeouts.md").read_text(), re.MULTILINE)

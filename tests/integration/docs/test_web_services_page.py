@@ -1,21 +1,25 @@
 """The web application of docs/guide/web-services.md runs under uvicorn with several workers."""
 
+import asyncio
 import os
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 
 import pytest
 
+import volgraph
 from tests.support.docs import code_blocks
 from tests.support.gluster.glusterd import is_alive
 from tests.support.paths import ROOT
 from tests.support.sharing.stacks import owner_pid, stop_successor
 from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph import testing
+from volgraph.translators import Afr, DelayGen, Memory
 
 pytest.importorskip("starlette")
 pytest.importorskip("uvicorn")
@@ -100,3 +104,26 @@ def test_service_stores_uploads_while_two_of_three_servers_run(reader, tmp_path,
     kill(b)
     kill(c)
     assert curl("-T hello.txt -w '%{http_code}'") == "try again\n503"
+
+
+def test_cancelled_upload_leaves_the_old_or_the_new_contents():
+    app, seen = {}, set()
+    exec(EXAMPLES["python"], app)
+
+    async def chunks():
+        yield b"ne"
+        yield b"w"
+
+    async def main():
+        bricks = [DelayGen(name, [Memory(f"{name}-disk")], delay_percentage=100) for name in "ab"]
+        async with volgraph.open(Afr("mirror", bricks), seams=testing.simulated(0)) as vol:
+            await vol.write_bytes("/1", b"old")
+            for tenths in range(50):  # each fop takes a tenth of a virtual second
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(tenths / 10):
+                        await app["store"](vol, "/1", chunks())
+                seen.add(await vol.read_bytes("/1"))
+
+    testing.run(main, seed=0)
+
+    assert seen == {b"old", b"new"}
