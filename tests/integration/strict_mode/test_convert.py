@@ -358,5 +358,3 @@ def test_init_strict_refuses_two_members_and_a_default_volume(tmp_path):
 def test_init_suggests_strict_flag_for_three_servers(tmp_path, names, flags, mentioned):
     output = succeeds("init", *flags, tmp_path / "new.vol", *(f"127.0.0.1:{tmp_path / name}" for name in names))
     assert ("--strict" in output) == mentioned
-
-
