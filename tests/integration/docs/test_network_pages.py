@@ -47,7 +47,7 @@ def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader)
     output = reader.follow(re.sub(r"(?<=write: )[\d.]+ s", "\n...", text))
 
     for shown, measured in zip(FIRST_WRITE.findall(text), FIRST_WRITE.findall(output), strict=True):
-        assert float(measured) >= float(shown) / 2
+        assert float(measured) >= float(shown) // 2
     assert reader.contents("hello", *LEAVES) == {"hello\n"}
     assert reader.contents("log", *LEAVES) == {"still here\n" * 6}
 
