@@ -78,7 +78,8 @@ def documented() -> dict[str, list[object]]:
         for path in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
             module, _, name = path.rpartition(".")
             found.setdefault(name, []).append(getattr(import_module(module), name))
-    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", read("api/retired.md"), re.MULTILINE):
+    aliases = read("api/retired.md").partition("## Aliases")[2]
+    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", aliases, re.MULTILINE):
         found[alias] = found[name]
     return found
 
