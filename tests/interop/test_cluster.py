@@ -200,6 +200,10 @@ def test_glusterfs_guide_examples_print_documented_output(cluster: Cluster, tmp_
     assert (tmp_path / "copy/beach.jpg").read_text() == "sand"
     assert run(sys.executable, "-c", program) == printed
 
+    (disable,) = re.findall(r"^gluster (volume heal .*)$", PAGE.read_text(), re.MULTILINE)
+    cluster.gluster(*disable.replace("photos", volume.name).split())
+    assert "granular-entry-heal disable" in volume.volfile
+
 
 OWN_SPEC = PAGE.read_text().partition("## Use a volume in your own spec\n")[2].partition("\n## ")[0]
 
