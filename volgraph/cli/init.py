@@ -300,7 +300,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
         _check_member_count(args)
         top = (specs.pool if args.pool else specs.tree if args.tree else specs.mirror)(members)
     if target is not None:
-        top = specs.offsite(top, target)
+        top = specs.offsite(top, target, has_history=imported is not None and imported.has_offsite)
     if args.trash:
         specs.trash(top, has_items=imported is not None and imported.has_trash)
 
@@ -395,6 +395,8 @@ def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> N
         limit = Remedy("set keep and max-size in the spec")
         report("warning: the limits of the trash are unknown, so items expire only when space runs out", [limit])
     if imported.has_offsite and args.offsite is not None:
+        keep = Remedy("set keep in the spec's volume offsite")
+        report("warning: the retention of the off-site history is unknown, so it does not expire", [keep])
         key = Remedy("if it was encrypted, add its key to the spec before you use the volume")
         report("warning: the new spec does not encrypt the off-site copy", [key])
     if imported.needs_namespace:

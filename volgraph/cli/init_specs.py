@@ -134,8 +134,8 @@ IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
 STRICT_MEMBERS_MIN = 3
 STRICT = {"strict-writes": "on"}
-NO_EXPIRY = {"keep": "36500d", "max-size": "100%"}
-"""The options of an existing trash. The defaults could remove items that its lost limits kept."""
+NO_EXPIRY = {"keep": "36500d"}
+"""For an existing trash or off-site copy. The default could remove versions that the lost spec kept."""
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
 
 
@@ -215,14 +215,15 @@ class Specs:
     def tree(self, members: Sequence[Member]) -> str:
         return self._top_mirror([self._pair(f"pair{n}", pair) for n, pair in enumerate(_pairs(members), 1)])
 
-    def offsite(self, child: str, target: Member | str) -> str:
+    def offsite(self, child: str, target: Member | str, has_history: bool = False) -> str:
         options = {"url": target} if isinstance(target, str) else {"target": self.attach(self.main, target)}
         comment = "Copies changes off site in the background. To encrypt them, see `volgraph explain follow`."
-        return self.main.add(comment, "offsite", "features/follow", options, child)
+        return self.main.add(comment, "offsite", "features/follow", options | (NO_EXPIRY if has_history else {}), child)
 
     def trash(self, child: str, has_items: bool = False) -> str:
         comment = "Keeps deleted files; see `volgraph trash --help`."
-        return self.main.add(comment, "trash", "features/trash", NO_EXPIRY if has_items else {}, child)
+        options = {**NO_EXPIRY, "max-size": "100%"} if has_items else {}
+        return self.main.add(comment, "trash", "features/trash", options, child)
 
     def _top_mirror(self, children: Sequence[str]) -> str:
         comment = "Every file is on every replica. Change files through the volume, never in the directories above."

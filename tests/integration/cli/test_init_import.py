@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support import follow_clocks
 from tests.support.commands import command
 from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
 
@@ -238,6 +239,21 @@ def test_trash_and_offsite_copy_are_reported_and_can_be_kept(shape):
     succeeds("trash", "restore", "m.vol", "/letter")
     succeeds("heal", "m.vol")
     assert Path("far/letter").read_text() == "dear"
+
+
+def test_old_offsite_versions_survive_the_import():
+    create("--offsite", "far", "a", "b")
+    succeeds("heal", "lost.vol")
+    assert "it does not expire" in command("init", "--offsite", "far", "m.vol", "a", "b").stderr
+    keep = volgraph.link(volgraph.load("m.vol")).top.keep
+
+    async def scenario(hosts):
+        await hosts.send(b"old", keep="90d")
+        await hosts.send(b"new", keep="90d", pause=30 * 86400)
+        await hosts.send(keep=keep)
+        assert await hosts.versions() == [b"old", b"new"]
+
+    follow_clocks.run(scenario, "bucket")
 
 
 def test_old_trash_items_survive_the_import():
