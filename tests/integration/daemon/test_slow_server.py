@@ -1,6 +1,7 @@
 """One of three server processes delays writes and syncs. `top`, the status page and the metrics must name it."""
 
 import json
+import re
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -9,6 +10,7 @@ import volgraph
 from tests.support.commands import command
 from tests.support.daemon.browser import CHROMIUM, browser
 from tests.support.daemon.profiles import fetch, page_url, samples, top_frames
+from tests.support.docs import code_blocks
 from tests.support.reloading import Writer, service
 from tests.support.waiting import HANG_SECONDS, wait_until
 
@@ -48,6 +50,15 @@ def three_servers(directory, options):
         yield spec + volume("mirror", "cluster/afr", *options, below="a b c"), address
 
 
+def form_of(frame):
+    """Return the title, column headings and `slow:` line for replica c of a frame, without the values that vary."""
+    title, headings, *lines = frame.splitlines()
+    [slow] = [line for line in lines if line.startswith("slow: replica c ")]
+    title = re.sub(r"^[^,]+|\d+", "*", title)  # the process's role, and numbers
+    slow = re.sub(r"[\w.]+:\d+|[\d.]+ [um]?s\b|(?<= for )\w+", "*", slow)  # the address, latencies and fop
+    return title, headings.split(), slow
+
+
 def check_page(url, address, directory):
     """The page marks the slow server, lists the client, and withdraws its verdict when no reply comes."""
     with browser(directory) as tab:
@@ -75,7 +86,12 @@ def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
             found = samples(fetch(url + "metrics"))
             return [found[f'volgraph_slow{{node="{name}"}}'] for name in "abc"] == [0, 0, 1] and found
 
-        wait_until(lambda: f"c ({address}) SLOW" in command("top", "-n", "1", "--interval", "1", str(spec)).stdout)
+        def frame_that_flags_c():
+            frame = command("top", "-n", "1", "--interval", "1", str(spec)).stdout
+            return f"c ({address}) SLOW" in frame and frame
+
+        [example] = [text for _, text in code_blocks("docs/guide/health.md") if text.startswith("$ volgraph top ")]
+        assert form_of(wait_until(frame_that_flags_c)) == form_of(example.partition("\n")[2])
         wait_until(lambda: [each["name"] for each in json.loads(fetch(url + "profile.json"))["slow"]] == ["c"])
         found = wait_until(metrics_that_flag_c)
         seconds, calls = (found[f'volgraph_fop_seconds_{part}{{node="c",fop="writev"}}'] for part in ("sum", "count"))
