@@ -47,7 +47,9 @@ end-volume
 async def demo_offsite() -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
     if find_spec("cryptography") is None:
-        raise UsageError("demo --offsite needs the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"')
+        raise UsageError(
+            "demo --offsite needs the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
+        )
     workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
         return await Demo(workdir).run()

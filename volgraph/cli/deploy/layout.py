@@ -38,7 +38,9 @@ FORMAT_FILE, FORMAT = "format", b"1\n"
 
 def require_cryptography() -> None:
     if find_spec("cryptography") is None:
-        raise UsageError("certificates need the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"')
+        raise UsageError(
+            "certificates need the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
+        )
 
 
 @define
