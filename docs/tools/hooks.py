@@ -1,7 +1,7 @@
 """MkDocs hooks that make the built site self-contained.
 
-Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown and
-SVG as they are, and any other text file as a highlighted listing.
+Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown
+and SVG as they are, and any other text file as a highlighted listing.
 
 The site also gets its own copy of Mermaid, which the theme would otherwise load from a CDN.
 """
