@@ -22,8 +22,13 @@ HEAL_BOUND = 5.0
 """The maximum time of a heal, relative to one run."""
 
 
+def file_counts(scale: Scale) -> tuple[int, int]:
+    """Return the number of files to copy, and the number to heal."""
+    return max(scale.calls // 4, 1), max(scale.calls * 2 // 3, 1)
+
+
 async def trees(scale: Scale) -> Table:
-    files, missed = max(scale.calls // 4, 1), max(scale.calls * 2 // 3, 1)
+    files, missed = file_counts(scale)
     copied, healed, rsync_twice, rsync_once, cp_twice = Series(), Series(), Series(), Series(), Series()
     with_sidecar = Series()
     rsync = shutil.which("rsync")

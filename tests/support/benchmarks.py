@@ -7,6 +7,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from benchmarks.chart import HEADLINES
+from benchmarks.measure import FULL, QUICK
+from benchmarks.trees import file_counts
 from tests.support.paths import ROOT
 
 Tables = dict[str, dict[str, Any]]
@@ -24,4 +27,16 @@ def quick_run(directory: Path, *tables: str, path: str | None = None) -> tuple[s
     )
     assert done.returncode == 0, done.stderr
     found = json.loads(figures.read_text())
-    return done.stdout, {table["name"]: {row["name"]: row for row in table["rows"]} for table in found}
+    rows = {table["name"]: {row["name"]: row for row in table["rows"]} for table in found}
+    check_headlines(rows, tables)
+    return done.stdout, rows
+
+
+def check_headlines(rows: Tables, requested: tuple[str, ...]) -> None:
+    """Assert that the requested tables have the rows that the chart draws."""
+    for table, name in (row for bars in HEADLINES.values() for row in bars.values()):
+        if table in requested and "all" not in rows[table]:  # a table that cannot run has only that row
+            quick_name = name
+            for full, quick in zip(file_counts(FULL), file_counts(QUICK), strict=True):
+                quick_name = quick_name.replace(f" {full} files", f" {quick} files")
+            assert quick_name in rows[table], f"benchmarks/chart.py draws a missing row: {table}: {name}"

@@ -12,6 +12,12 @@ def code_blocks(page):
     return FENCE.findall((ROOT / page).read_text("utf-8"))
 
 
+def section(page, heading=""):
+    """Return the text below a second-level heading of a page in docs, or by default the whole page."""
+    text = (ROOT / "docs" / page).read_text("utf-8")
+    return text.split(f"\n## {heading}\n")[1].split("\n## ")[0] if heading else text
+
+
 def contains_excerpt(excerpt, output):
     """Return whether `output` contains `excerpt`, in which a line `...` stands for any lines."""
     parts = [re.escape(part.strip("\n")) for part in re.split(r"^\.\.\.$", excerpt, flags=re.MULTILINE)]

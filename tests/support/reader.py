@@ -11,11 +11,20 @@ from pathlib import Path
 
 from tests.support.commands import shell_environment
 from tests.support.docs import FENCE, contains_excerpt
+from tests.support.gluster.real_gluster import WORKER, WORKERS
+from tests.support.waiting import HANG_SECONDS
+
+PORT_PREFIX = re.compile(r"\b241(?=[1-3]\d?\b)")
+"""The start of an example's port. A spec may append the last digit itself."""
 
 
 def free_port_prefix() -> str:
-    """Return three digits to use instead of the examples' 241, below the range of ephemeral ports."""
-    for prefix in random.sample(range(200, 250), 50):
+    """Return three digits to use instead of the examples' 241.
+
+    A page binds its ports long after this probe, so they overlap neither another worker's nor those of `free_port`.
+    """
+    prefixes = range(150 + WORKER % 50, 200, WORKERS)
+    for prefix in random.sample(prefixes, len(prefixes)):
         with suppress(OSError), ExitStack() as sockets:
             for port in range(prefix * 100 + 10, prefix * 100 + 33):
                 sockets.enter_context(socket.create_server(("127.0.0.1", port)))
@@ -33,7 +42,7 @@ class Reader:
         self._prefix = free_port_prefix()
 
     def save(self, name: str, text: str) -> None:
-        (self.directory / name).write_text(text.replace("241", self._prefix))
+        (self.directory / name).write_text(PORT_PREFIX.sub(self._prefix, text))
 
     def follow(self, page: str) -> str:
         """Save each block that starts with a file name, and run each console block. Return the output."""
@@ -55,7 +64,7 @@ class Reader:
         while self._starting and not background:
             assert self._starting.pop().stdout.readline().startswith(("serving ", "keeping "))
         job = subprocess.Popen(
-            command.replace("241", self._prefix).removesuffix("&"),
+            PORT_PREFIX.sub(self._prefix, command).removesuffix("&"),
             shell=True,
             cwd=self.directory,
             env=shell_environment(),
@@ -68,7 +77,7 @@ class Reader:
         if background:
             self._starting += [job] * (9 if command == "./start.sh &" else 1)
             return ""
-        output = job.stdout.read()
+        output = job.communicate(timeout=3 * HANG_SECONDS)[0]
         assert job.wait() == int(invalid), f"{command}\n{output}"
         return output
 

@@ -38,6 +38,11 @@ def edit(spec: Path, old: str, new: str) -> None:
     spec.write_text(spec.read_text().replace(old, new))
 
 
+def apply_diff(spec: Path, diff: str) -> None:
+    old, new = ("".join(line[1:] for line in diff.splitlines(True) if line[0] != other) for other in "+-")
+    edit(spec, old, new)
+
+
 class Writer:
     """Appends numbered lines to an open file from a thread. `data` is what has been acknowledged."""
 
@@ -124,8 +129,7 @@ def follow_recipe(title: str, workdir: Path, writer: Writer, capfd, name: str = 
     section = re.sub("/mnt|/tmp/demo", str(workdir), section)
     for language, block in FENCE.findall(section):
         if language == "diff":
-            old, new = ("".join(line[1:] for line in block.splitlines(True) if line[0] != other) for other in "+-")
-            edit(workdir / "photos.vol", old, new)
+            apply_diff(workdir / "photos.vol", block)
         for line, shown in COMMAND.findall(re.sub(r"(?<!/)photos\.vol", name, block)):
             while (output := run(line)).startswith("healing") and " status " in line:  # as just after a start
                 writer.advance()

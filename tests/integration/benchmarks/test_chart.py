@@ -6,6 +6,7 @@ from xml.etree import ElementTree
 import pytest
 
 from benchmarks import chart
+from benchmarks.__main__ import LOCAL
 
 ROWS = [row for bars in chart.HEADLINES.values() for row in bars.values()]
 
@@ -32,3 +33,8 @@ def test_unmeasured_headline_is_named_and_no_chart_is_written(tmp_path, capsys):
 
     assert f"not measured: {': '.join(ROWS[0])}\n" in capsys.readouterr().err
     assert not (tmp_path / "chart.svg").exists()
+
+
+def test_every_headline_names_an_existing_table():
+    """`quick_run` checks the rows whenever a test runs their table."""
+    assert {table for table, _ in ROWS} <= set(LOCAL)

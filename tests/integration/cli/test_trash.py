@@ -10,8 +10,8 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
-from tests.support.docs import code_blocks
-from tests.support.quick_reader import QuickReader, section
+from tests.support.docs import code_blocks, section
+from tests.support.quick_reader import QuickReader
 
 BLOCKS = dict(code_blocks("docs/guide/trash.md"))
 SPEC = f"""

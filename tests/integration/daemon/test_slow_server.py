@@ -88,7 +88,7 @@ def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
 
         def frame_that_flags_c():
             frame = command("top", "-n", "1", "--interval", "1", str(spec)).stdout
-            return f"c ({address}) SLOW" in frame and frame
+            return f"c ({address}) SLOW" in frame and "has not replied" not in frame and frame
 
         [example] = [text for _, text in code_blocks("docs/guide/health.md") if text.startswith("$ volgraph top ")]
         assert form_of(wait_until(frame_that_flags_c)) == form_of(example.partition("\n")[2])

@@ -1,8 +1,8 @@
 """The examples of the pages on encryption and on block transforms print what the pages show."""
 
 from tests.support.commands import shell
-from tests.support.docs import code_blocks
-from tests.support.quick_reader import QuickReader, section
+from tests.support.docs import code_blocks, section
+from tests.support.quick_reader import QuickReader
 
 
 def test_encryption_guide_example_encrypts_one_replica(tmp_path):

@@ -1,7 +1,7 @@
 """The examples of the pages on mirrors, strict writes and guarantees run as printed."""
 
 from tests.support.commands import shell
-from tests.support.docs import code_blocks
+from tests.support.docs import code_blocks, section
 from tests.support.paths import ROOT
 
 ADD_REPLICA = r"""
@@ -13,17 +13,13 @@ volgraph convert data.vol
 """
 
 
-def guide(name):
-    return (ROOT / "docs/guide" / name).read_text()
-
-
 def strict_bricks(directory):
     markers = sorted(directory.glob("*/.glusterfs/volgraph.metadata"))
     return "".join(marker.parts[-3] for marker in markers if "strict" in marker.read_text())
 
 
 def test_mirrors_guide_writes_to_three_strict_bricks(reader):
-    reader.follow(guide("mirrors.md"))
+    reader.follow(section("guide/mirrors.md"))
 
     assert reader.contents("hello", *"abc") == {"hello\n"}
     assert strict_bricks(reader.directory) == "abc"
@@ -32,7 +28,7 @@ def test_mirrors_guide_writes_to_three_strict_bricks(reader):
 def test_strict_writes_guide_keeps_files_through_conversions_and_new_disks(reader):
     (reader.directory / "a").mkdir()
     reader.save("a/note.txt", "hello\n")
-    replace, resize = guide("strict-writes.md").split("## Change the number of replicas")
+    replace, resize = section("guide/strict-writes.md").split("## Change the number of replicas")
 
     reader.follow(replace)
     assert reader.contents("note.txt", "c") == {"hello\n"}
@@ -48,7 +44,7 @@ def test_strict_writes_guide_keeps_files_through_conversions_and_new_disks(reade
 
 def test_strict_volume_of_guarantees_guide_runs_reference_examples(reader, monkeypatch):
     monkeypatch.chdir(reader.directory)
-    reader.follow(guide("guarantees.md"))
+    reader.follow(section("guide/guarantees.md"))
 
     exec(dict(code_blocks("docs/reference/commands/convert.md"))["python"], {})
     shell(dict(code_blocks("docs/reference/translators/cluster-afr.md"))["sh"], reader.directory)

@@ -8,27 +8,29 @@ import pytest
 import volgraph
 from benchmarks import tiers
 from tests.support.cases import soak
-from tests.support.docs import code_blocks
+from tests.support.docs import code_blocks, section
 from tests.support.paths import ROOT
 from tests.support.reader import Reader
 from tests.support.reloading import Writer, follow_recipe
+from volgraph.translators import Afr, Memory
 
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
 FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
 
 
-def page(name: str) -> str:
-    return (ROOT / f"docs/{name}.md").read_text()
-
-
 def test_spec_reference_examples_run_as_documented(reader: Reader) -> None:
-    reader.follow(page("reference/specs"))
+    reader.follow(section("reference/specs.md"))
 
     assert volgraph.load(reader.directory / "disk.vol") == volgraph.load(reader.directory / "disk.yaml")
 
 
+def test_spec_reference_quotes_the_warning_about_an_unused_option(caplog) -> None:
+    with volgraph.open_sync(Afr("mirror", [Memory("a"), Memory("b")], quorum_count=2)):
+        assert dict(code_blocks("docs/reference/specs.md"))["text"].strip() in caplog.text
+
+
 def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
-    reader.follow(page("guide/stacks"))
+    reader.follow(section("guide/stacks.md"))
 
     assert reader.contents("hello", "a", "b", "c") == {"hello\n"}
     assert volgraph.load(reader.directory / "data.vol").volumes["mirror"].option_map == {"strict-writes": "on"}
@@ -36,14 +38,14 @@ def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
 
 
 def test_server_examples_write_to_all_their_bricks(reader: Reader) -> None:
-    reader.follow(page("guide/servers"))
+    reader.follow(section("guide/servers.md"))
 
     assert reader.contents("hello", "a", "b", "c", "export", "local") == {"hello\n"}
 
 
 def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader) -> None:
     """A busy machine takes longer, so the times on the page are only checked as lower bounds."""
-    text = page("guide/failover")
+    text = section("guide/failover.md")
     output = reader.follow(re.sub(r"(?<=write: )[\d.]+ s", "\n...", text))
 
     for shown, measured in zip(FIRST_WRITE.findall(text), FIRST_WRITE.findall(output), strict=True):
@@ -58,9 +60,9 @@ def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> N
     for path in reader.directory.iterdir():
         reader.save(path.name, path.read_text())
 
-    failures, power_loss = page("guide/trees").split("## Restart after a power loss")
+    failures, power_loss = section("guide/trees.md").split("## Restart after a power loss")
     reader.follow(failures)
-    reader.follow(page("reference/stacking"))
+    reader.follow(section("reference/stacking.md"))
     reader.run("rm east.pid west.pid north.pid")  # the reference has killed the inner servers
 
     assert "third" in reader.follow(power_loss)
@@ -70,7 +72,7 @@ def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> N
 
 def test_reload_guide_runs_from_top_to_bottom(reader: Reader, monkeypatch, capfd) -> None:
     monkeypatch.chdir(reader.directory)
-    reader.follow(page("guide/reload").partition("\n## ")[0])
+    reader.follow(section("guide/reload.md").partition("\n## ")[0])
     reader.run("true")  # waits for the keeper
     with volgraph.open_sync("photos.vol") as vol, vol.open("/log", "a") as log, Writer(log.write) as writer:
         for title in ("Change an option", "Add a replica"):

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import command
-from tests.support.docs import code_blocks
-from tests.support.quick_reader import TIME, QuickReader, section
+from tests.support.docs import code_blocks, section
+from tests.support.quick_reader import TIME, QuickReader
 
 RECOVERY, RESTORE = "guide/recovery.md", "reference/commands/restore.md"
 BLOCKS = dict(code_blocks("docs/guide/offsite.md"))
@@ -78,7 +78,7 @@ def test_bucket_example_is_a_valid_spec(tmp_path):
     assert "top offsite" in reader.run("volgraph check home.vol")
 
 
-@pytest.mark.skipif(not shutil.which("sqlite3"), reason="needs the sqlite3 command")
+@pytest.mark.skipif(not shutil.which("sqlite3"), reason="NOT RUN: sqlite3")
 def test_database_dump_is_complete(tmp_path):
     reader = QuickReader(tmp_path)
     reader.run("sqlite3 app.db 'CREATE TABLE t AS SELECT 7'")

@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,14 +12,14 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.support.docs import FENCE
+from tests.support.docs import FENCE, code_blocks
+from tests.support.gluster.real_gluster import free_port
 from tests.support.paths import ROOT
-from tests.support.reloading import service
+from tests.support.reloading import COMMAND, apply_diff, service
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 
 SECTION = re.compile(r"^##? (.*?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
-COMMAND = re.compile(r"^\$ (.*?)\n(.*?)(?=^\$ |\Z)", re.MULTILINE | re.DOTALL)
 VARIABLE = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d)?|<?[\d.]+ ms|[\d,.]+ [KMGTP]iB")
 """Dates, latencies and disk sizes."""
 
@@ -162,16 +161,11 @@ def follow(run: Run, block: str, failing: tuple[str, ...] = ()) -> None:
         assert status == int(command in failing), f"$ {command}\n{output}"
 
 
-def edit_spec(diff: str) -> None:
-    spec = Path("photos.vol")
-    old, new = ("".join(line[1:] for line in diff.splitlines(True) if line[0] != other) for other in "+-")
-    assert old in spec.read_text()
-    spec.write_text(spec.read_text().replace(old, new))
-
-
 def test_every_console_example_has_a_scenario() -> None:
     continued = (title for scenario in SCENARIOS.values() for title in scenario.then)
     assert {title for title, blocks in BLOCKS.items() if "console" in dict(blocks)} == {*SETUP, *SCENARIOS, *continued}
+    total = sum(len(code_blocks(f"docs/{page}.md")) for page in PAGES)
+    assert sum(map(len, BLOCKS.values())) == total, "two sections have the same title"
 
 
 @pytest.mark.parametrize("title", SCENARIOS)
@@ -181,7 +175,7 @@ def test_console_example_has_documented_output_and_exit_status(title: str, run: 
     for number, (language, block) in enumerate(blocks):
         prepare(run, scenario.between if number else scenario.before)
         if language == "diff":
-            edit_spec(block)
+            apply_diff(tmp_path / "photos.vol", block)
         elif language == "console":
             follow(run, block, scenario.failing)
     first, *others = map(contents, sorted(tmp_path.glob("[abc]/photos")))
@@ -196,8 +190,7 @@ def test_working_replica_can_be_forgotten_after_removal_from_spec(run: Run) -> N
 
 
 def test_keeper_example_serves_the_metric_to_alert_on(run: Run, tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
 
     def is_healthy() -> bool:
         with closing(HTTPConnection("127.0.0.1", port, timeout=HANG_SECONDS)) as connection:

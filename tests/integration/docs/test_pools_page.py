@@ -4,8 +4,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from tests.support.docs import code_blocks
-from tests.support.quick_reader import QuickReader, section
+from tests.support.docs import code_blocks, section
+from tests.support.quick_reader import QuickReader
 from volgraph.translators.cluster.unify.scheduler import Capacity
 
 BLOCKS = code_blocks("docs/reference/translators/cluster-unify.md")

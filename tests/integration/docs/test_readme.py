@@ -1,5 +1,6 @@
 """The README's examples run as printed."""
 
+import os
 import re
 import tomllib
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 from tests.support.commands import shell
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 
 
 def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,6 +25,30 @@ def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pyt
 
     assert output.startswith("healthy\nhello, world\n")
     assert re.search(r"^2 passed in ", output, re.MULTILINE)
+
+
+async def read_hello(brick):
+    """Return the contents of /hello on one brick, or None if it is missing."""
+    try:
+        found = await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"hello"))
+    except FileNotFoundError:
+        return None
+    fd = Fd(gfid=found.iatt.gfid)
+    await brick.open(Call(), Loc(gfid=fd.gfid), os.O_RDONLY, fd)
+    try:
+        return bytes((await brick.readv(Call(), fd, 100, 0)).data)
+    finally:
+        brick.release(fd)
+
+
+def test_first_example_puts_the_file_on_c_by_healing() -> None:
+    program, seen = code_blocks("README.md")[0][1], []
+    probe = r"\1seen.append([await read_hello(brick) for brick in (a, b, c)])\n"
+    probed = re.sub(r"( +)await vol\.heal.*\n", rf"{probe}\g<0>{probe}", program)
+    exec(probed, {"seen": seen, "read_hello": read_hello})
+
+    hello = b"hello, world"
+    assert seen == [[hello, hello, None], [hello, hello, hello]]
 
 
 def test_install_commands_name_existing_extras_and_targets() -> None:

@@ -1,19 +1,13 @@
 """The code of docs/guide/replicator.md runs, and produces the report and the picture that the page shows."""
 
-import re
-
 import pytest
 
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
+from tests.support.whole_seconds import whole_seconds
 from volgraph.testing import CheckFailed, check_consistency
 
 BLOCKS = code_blocks("docs/guide/replicator.md")
-
-
-def whole_seconds(text):
-    """Drop fractions, which depend on the number of simulated packets."""
-    return re.sub(r"(?<=\d)\.\d+", "", text.rstrip())
 
 
 def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
@@ -24,7 +18,7 @@ def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
         if language == "python":
             exec(text, names)
         else:
-            assert whole_seconds(str(names["failure"])) == whole_seconds(text)
+            assert whole_seconds(str(names["failure"])) == whole_seconds(text.rstrip())
 
     drawn, shown = tmp_path / "replicator.svg", ROOT / "docs/guide/replicator.svg"
     assert whole_seconds(drawn.read_text()) == whole_seconds(shown.read_text()), f"outdated: cp {drawn} {shown}"

@@ -75,7 +75,7 @@ def test_web_workers_continue_after_the_owner_exits(workers, tmp_path, how):
     assert {(tmp_path / brick / "1").read_bytes() for brick in ("left", "right")} == {b"after"}
 
 
-@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+@pytest.mark.skipif(not shutil.which("curl"), reason="NOT RUN: curl")
 def test_service_stores_uploads_while_two_of_three_servers_run(reader, tmp_path, monkeypatch):
     def curl(arguments):
         return reader.run(f"curl -s {arguments} http://127.0.0.1:24120/2 || true")
