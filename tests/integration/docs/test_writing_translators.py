@@ -1,6 +1,7 @@
 """The examples of the guides and the reference on writing translators run, and print what the pages show."""
 
 import sys
+from functools import partial
 from types import ModuleType
 
 import anyio
@@ -14,7 +15,7 @@ from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Assumption, Call, Graph, Loc, State
 from volgraph.graph.features import MASKED_BY
-from volgraph.translators import Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
 
 GUIDE = ROOT / "docs/guide/writing-translators.md"
@@ -61,6 +62,25 @@ def test_meter_reports_periodically_and_when_it_stops(tmp_path, monkeypatch):
     names["test_reports_every_minute"](tmp_path)
 
     assert (tmp_path / "totals").read_text() == "read 0, written 5\n" * 3
+
+
+def test_name_recipe_refuses_every_way_to_name_a_file():
+    names = {}
+    exec(program("class NoExe"), names)
+
+    with volgraph.open_sync(names["NoExe"]("no-exe", [Afr("mirror", [Memory("a"), Memory("b")])])) as vol:
+        vol.write_text("/old", "text")
+        ways = {
+            "written": lambda path: vol.write_text(path, "text"),
+            "opened": lambda path: vol.open(path, "w").close(),
+            **{name: partial(getattr(vol, name), "/old") for name in ("symlink", "link", "rename")},
+        }
+        for name, way in ways.items():
+            with pytest.raises(PermissionError):
+                way(f"/{name}.EXE")
+            way(f"/{name}")
+
+        assert sorted(vol.listdir("/")) == sorted(ways)
 
 
 def test_quota_example_refuses_a_write(monkeypatch, capsys):
