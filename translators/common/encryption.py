@@ -313,11 +313,6 @@ def secret_problems(key_file: str | None, passphrase_file: str | None) -> list[t
         return [("passphrase-file", "both key-file and passphrase-file are given", "keep one of them")]
     if (key_file or passphrase_file) and find_spec("cryptography") is None:
         option = "key-file" if key_file else "passphrase-file"
-        return [
-            (
-                option,
-                "encryption needs the package cryptography",
-                'in the volgraph checkout, run: pip install ".[cipher]"',
-            )
-        ]
+        install = 'in the volgraph checkout, run: pip install ".[cipher]"'
+        return [(option, "encryption needs the package cryptography", install)]
     return []

@@ -191,11 +191,8 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
             yield "url", "both url and target are given", "keep one; for two copies, use two features/follow volumes"
         elif self.url:
             if find_spec("obstore") is None:
-                yield (
-                    "url",
-                    "a bucket needs the package obstore",
-                    'in the volgraph checkout, run: pip install ".[bucket]"',
-                )
+                install = 'in the volgraph checkout, run: pip install ".[bucket]"'
+                yield "url", "a bucket needs the package obstore", install
         elif self.target:
             for key in {"endpoint", "region", "credentials-file", "instance-credentials"} & options_set(self).keys():
                 yield key, f"option '{key}' applies only to a bucket", "remove it"
