@@ -2,7 +2,7 @@
 
 This is the only place that tests wording; other tests assert on codes, commands or JSON. After rewording a message, run
 `python -m tests.support.wording` and review the diff of that file. The `--help` texts are pinned by the generated
-`docs/reference/commands.md`.
+pages in `docs/reference/commands/`.
 
 To add a situation, write a function with `@situation`. It gets a `Terminal` in a new directory, sets things up with
 `terminal.quietly(...)`, and calls `terminal.show(...)` for each command whose output is to be pinned.
