@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators.cluster.afr import recommended_options
 
 
 def disk_mirror(*directories, name="mirror", **options):
@@ -23,3 +24,17 @@ def mirror_volfile(*directories, name="mirror", options=()):
     lines += [f"volume {name}", "  type cluster/afr", *(f"  option {option}" for option in options)]
     lines += ["  subvolumes " + " ".join(Path(each).name for each in directories), "end-volume", ""]
     return "\n".join(lines)
+
+
+def recommended_disk_mirror(*directories, name="mirror", **options):
+    """Like `disk_mirror`, for three or more directories."""
+    return Afr.recommended(name, [Posix(Path(each).name, directory=str(each)) for each in directories], **options)
+
+
+def recommended_memory_mirror(replicas="abc", name="mirror", **options):
+    return Afr.recommended(name, [Memory(each) for each in replicas], **options)
+
+
+def recommended_lines(*, over_servers=False):
+    """Return the options of the recommended mirror, in the form that `mirror_volfile` takes."""
+    return [f"{key} {value}" for key, value in recommended_options(over_servers=over_servers).items()]

@@ -56,6 +56,7 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, lines, sh_quoted
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
 from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
 from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
 from volgraph.volspec import parse
@@ -98,7 +99,7 @@ from .init_local import (
     no_space,
 )
 from .init_specs import (
-    STRICT_MEMBERS_MIN,
+    STRICT,
     Member,
     SpecFile,
     Specs,
@@ -116,10 +117,7 @@ ABOUT = (
     " rewrites the lost spec."
 )
 TREE_MEMBERS_MIN = 4
-CONSIDER_STRICT = Remedy(
-    "with --strict, servers may fail or restart in turn without waiting for a heal; to get that now, add"
-    f" `option strict-writes on` to the mirror in {SPEC}"
-)
+CONSIDER_RECOMMENDED = Remedy("with init --recommended, every change is on a majority and no read is stale")
 
 
 def register(commands: Any) -> None:
@@ -127,6 +125,12 @@ def register(commands: Any) -> None:
     parser.add_argument("spec", metavar="SPEC", help="the spec file to write, such as photos.vol")
     parser.add_argument("members", nargs="*", metavar="MEMBER", help="a directory, or HOST[:PORT]:/DIR")
     shape = parser.add_mutually_exclusive_group()
+    shape.add_argument(
+        "--recommended",
+        action="store_true",
+        help="make the recommended mirror, in which every acknowledged change is on a majority and no read is stale; it"
+        " needs three or more members",
+    )
     shape.add_argument("--pool", action="store_true", help="make a pool, which stores each file on one member")
     shape.add_argument(
         "--tree",
@@ -137,8 +141,7 @@ def register(commands: Any) -> None:
     shape.add_argument(
         "--strict",
         action="store_true",
-        help="make a mirror with strict-writes, which acknowledges a change only when a majority has it; it needs three"
-        " or more members",
+        help="make a mirror with only strict-writes, whose reads may be stale; it needs three or more members",
     )
     parser.add_argument("--trash", action="store_true", help="keep deleted files in a trash")
     parser.add_argument(
@@ -190,11 +193,13 @@ def init(args: argparse.Namespace) -> int:
         _check_mount_point(args.mount, graph_of(args.spec, serve=False))
     else:
         specs, members, imported = _plan(args)
+        if _could_be_recommended(args, imported):
+            print(*hints([CONSIDER_RECOMMENDED]), file=sys.stderr)
         if args.dry_run:
             _print_specs(specs)
             return 0
         _create(specs, [member.directory for member in members if not member.host])
-        _print_layout_hints(args, imported)
+        _print_offsite_hint(args)
         if specs.servers:
             print(*_server_steps(args, specs), sep="\n")
             return 0
@@ -216,13 +221,28 @@ def _print_specs(specs: Specs) -> None:
         print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
 
 
-def _print_layout_hints(args: argparse.Namespace, imported: Import | None) -> None:
+def _print_offsite_hint(args: argparse.Namespace) -> None:
     if args.offsite is not None and args.mount is None:
         fill = Remedy("a mount or keep fills the off-site copy; without one", ("volgraph", "heal", SPEC))
         print(*hints([fill], SpecWords(operand(args.spec))))
-    servers = sum(bool(parse_member(text).host) for text in args.members)
-    if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
-        print(*hints([CONSIDER_STRICT], SpecWords(operand(args.spec))))
+
+
+def _could_be_recommended(args: argparse.Namespace, imported: Import | None) -> bool:
+    """Return whether `--recommended` is absent, and would be accepted for these members."""
+    if args.recommended or args.pool or args.tree or len(args.members) < STRICT_REPLICAS_MIN:
+        return False
+    return imported is None or imported.is_strict
+
+
+def _strict_flag(args: argparse.Namespace) -> str | None:
+    """Return the flag that asks for strict writes, if one is given."""
+    return "--recommended" if args.recommended else "--strict" if args.strict else None
+
+
+def _mirror_options(args: argparse.Namespace, members: Sequence[Member]) -> dict[str, str]:
+    if args.recommended:
+        return recommended_options(over_servers=any(member.host for member in members))
+    return STRICT if args.strict else {}
 
 
 def _resume(args: argparse.Namespace, purpose: str, merge: bool = False) -> Remedy:
@@ -257,7 +277,7 @@ def _deploy(args: argparse.Namespace) -> int:
 
 
 def _has_layout(args: argparse.Namespace) -> bool:
-    return bool(args.members or args.pool or args.tree or args.strict or args.trash or args.offsite is not None)
+    return bool(args.members or args.pool or args.tree or _strict_flag(args) or args.trash or args.offsite is not None)
 
 
 def _new_deployment(args: argparse.Namespace) -> Specs:
@@ -272,7 +292,7 @@ def _new_deployment(args: argparse.Namespace) -> Specs:
         if member.is_here and os.path.lexists(os.path.join(member.directory, STATE_DIRECTORY)):
             existing = Remedy("to deploy its volume, give that volume's spec, without members")
             raise refusal(errno.EEXIST, f"{member} is a brick", existing, Remedy(f"if that is lost, {DEPLOY_LATER}"))
-    specs = Specs(args.spec, args.strict)
+    specs = Specs(args.spec, _mirror_options(args, members))
     top = (specs.tree if args.tree else specs.mirror)(members)
     if target is not None:
         top = specs.offsite(top, target)
@@ -291,7 +311,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     """Return the specs, their new members, and the existing volume, if any. Raise an error if a check fails."""
     _check_arguments(args)
     members, target = _members_and_target(args)
-    specs = Specs(args.spec, args.strict)
+    specs = Specs(args.spec, _mirror_options(args, members))
     _check_new_file(args.spec)
     _check_nesting(members, args.spec, args.mount)
     if imported := run(_existing_volume, args, specs, members):
@@ -355,7 +375,7 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
     others = [member for member in members if all(brick.member != member for brick in bricks)]
     imported = Import(specs, await with_namespace(bricks, specs, args.wait), others, args.merge)
     fact = f"{bricks[0].member} is a brick of another volume"
-    _require_same_layout(args, imported, fact)
+    _require_same_layout(args, specs, imported, fact)
     if imported.others or any(each.is_here and has_files(each.directory) for each in others):
         names = ", ".join(map(str, others))
         rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
@@ -363,14 +383,15 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
     return imported
 
 
-def _require_same_layout(args: argparse.Namespace, imported: Import, fact: str) -> None:
+def _require_same_layout(args: argparse.Namespace, specs: Specs, imported: Import, fact: str) -> None:
     """Raise EEXIST, with a message that starts with `fact`, if the options contradict the existing volume."""
     if (args.pool and not imported.is_pool) or (args.tree and imported.is_pool):
         remedy = Remedy(f"to rewrite its lost spec, omit {'--pool' if args.pool else '--tree'}")
         raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
-    if args.strict and not imported.is_strict:
-        later = Remedy("then add `option strict-writes on` to the mirror", ("volgraph", "convert", operand(args.spec)))
-        rewrite = Remedy("to rewrite its lost spec, omit --strict")
+    if (flag := _strict_flag(args)) and not imported.is_strict:
+        options = ", ".join(f"`option {key} {value}`" for key, value in specs.mirror_options.items())
+        later = Remedy(f"then add {options} to the mirror", ("volgraph", "convert", operand(args.spec)))
+        rewrite = Remedy(f"to rewrite its lost spec, omit {flag}")
         raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", rewrite, later)
 
 
@@ -429,8 +450,8 @@ def _check_arguments(args: argparse.Namespace) -> None:
 
 
 def _check_member_count(args: argparse.Namespace) -> None:
-    if args.strict and len(args.members) < STRICT_MEMBERS_MIN:
-        raise UsageError(f"a mirror with --strict needs at least {STRICT_MEMBERS_MIN} members")
+    if (flag := _strict_flag(args)) and len(args.members) < STRICT_REPLICAS_MIN:
+        raise UsageError(f"a mirror with {flag} needs at least {STRICT_REPLICAS_MIN} members")
     needed = TREE_MEMBERS_MIN if args.tree else 1 if args.pool or args.trash or args.offsite else 2
     if len(args.members) < needed:
         shape = "tree" if args.tree else "pool" if args.pool else "mirror"

@@ -247,7 +247,7 @@ class Import:
     def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
         if any(each.is_strict for each in _labels_of(name, bricks).values()):
             self.is_strict = True
-            return STRICT
+            return STRICT | self._specs.mirror_options
         if "" in label.names and any(brick.blamed or brick.has_arbiters for brick in bricks):
             self.gaps[f"{name} has pending counters, but has not recorded the names of its replicas"] = [
                 Remedy("give the replicas their former names, or a stale one will count as current"),

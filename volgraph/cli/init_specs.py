@@ -132,7 +132,6 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
-STRICT_MEMBERS_MIN = 3
 STRICT = {"strict-writes": "on"}
 NO_EXPIRY = {"keep": "36500d"}
 """For an existing trash or off-site copy. The default could remove versions that the lost spec kept."""
@@ -188,8 +187,9 @@ class SpecFile:
 class Specs:
     """Composes the specs of a new volume. Each method adds nodes, and returns the name of their top."""
 
-    def __init__(self, path: str, strict: bool = False) -> None:
-        self._mirror_options = STRICT if strict else {}
+    def __init__(self, path: str, mirror_options: Mapping[str, str] | None = None) -> None:
+        self.mirror_options = dict(mirror_options or {})
+        """The options that the command line asks for in the top mirror."""
         self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
         self.servers: list[SpecFile] = []
         """In the order in which to start them."""
@@ -227,7 +227,7 @@ class Specs:
 
     def _top_mirror(self, children: Sequence[str]) -> str:
         comment = "Every file is on every replica. Change files through the volume, never in the directories above."
-        return self.main.add(comment, "mirror", "cluster/afr", self._mirror_options, *children)
+        return self.main.add(comment, "mirror", "cluster/afr", self.mirror_options, *children)
 
     def _pair(self, name: str, members: Sequence[Member]) -> str:
         """Add an inner mirror. It runs on the server of its first member if that can reach the others."""

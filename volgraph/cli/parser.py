@@ -17,7 +17,7 @@ NEGATIVE = re.compile(r"-\.?\d")
 RELEASED_ABBREVIATIONS = {
     "cp": {"--s": "--set"},
     "heal": {"--a": "--accept", "--d": "--dialect", "--di": "--dialect", "--f": "--full"},
-    "init": {"--d": "--dry-run"},
+    "init": {"--d": "--dry-run", "--r": "--resume", "--re": "--resume"},
     "mount": {"--h": "--help"},
     "restore": {"--a": "--anyway", "--o": "--overwrite", "--t": "--top"},
     "serve": {"--h": "--help"},

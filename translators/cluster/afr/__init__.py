@@ -13,11 +13,13 @@ from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
 from .conversion import HEAL_FIRST, Converter, mirrors_of_bricks
+from .mirror.options import STRICT_REPLICAS_MIN, recommended_options
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
 
 __all__ = [
     "HEAL_FIRST",
+    "STRICT_REPLICAS_MIN",
     "Afr",
     "Converter",
     "HealItem",
@@ -25,4 +27,5 @@ __all__ = [
     "blamed_replicas",
     "mirror_labels",
     "mirrors_of_bricks",
+    "recommended_options",
 ]

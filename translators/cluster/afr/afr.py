@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 import attrs
 
@@ -39,6 +39,7 @@ from volgraph.graph import (
     Written,
     XattropKind,
     Xattrs,
+    children_first,
 )
 from volgraph.graph.features import Features
 from volgraph.graph.quorum_wait import QuorumSource
@@ -53,6 +54,7 @@ from .mirror.changelog import hide_own, refuse_hidden, refuse_own
 from .mirror.journal import upper_journal_page
 from .mirror.lock_types import EntryLock, InodeLock
 from .mirror.membership.resync import trusted_from_above
+from .mirror.options import STRICT_REPLICAS_MIN, recommended_options
 from .mirror.protocol import ReplicationProtocol
 from .mirror.resolve import afr_features
 from .mirror.scan import INDEX_AT, INDICES
@@ -113,6 +115,22 @@ class Afr(Assembly, QuorumSource):
             quorum_wait: float | str = 0.0,
             wait_for_peer: bool = False,
         ) -> None: ...
+
+    @classmethod
+    def recommended(cls, name: str, children: Iterable[Translator], **options: Any) -> Self:
+        """Build the recommended mirror: every acknowledged change is on a majority, and no read is stale.
+
+        It sets `strict_writes`, `strict_reads` and, if any replica is on a server, `laggard_timeout=2`. `options` are
+        further keywords of `Afr`, and take precedence. Raise ValueError if there are fewer than three children.
+        """
+        replicas = Afr(name, children).children  # validated and converted
+        if len(replicas) < STRICT_REPLICAS_MIN:
+            raise ValueError(
+                f"{name}: the recommended mirror needs at least {STRICT_REPLICAS_MIN} replicas, not {len(replicas)}"
+            )
+        over_servers = any(node.remote for replica in replicas for node in children_first(replica))
+        preset = {key.replace("-", "_"): value for key, value in recommended_options(over_servers=over_servers).items()}
+        return cls(name, replicas, **(preset | options))
 
     @cached_property
     def protocol(self) -> ReplicationProtocol:

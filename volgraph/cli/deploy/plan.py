@@ -17,11 +17,12 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
 from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..common import UsageError
-from ..init_specs import REMOTE, STRICT, STRICT_MEMBERS_MIN, Member, SpecFile, Specs, parse_member, with_ports
+from ..init_specs import REMOTE, Member, SpecFile, Specs, parse_member, with_ports
 
 AUTHORITY, CLIENT = "ca", "client"
 """The stems of their .pem and .key files. `CLIENT` is also the name in its certificate."""
@@ -30,7 +31,6 @@ NAME = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
 SPEC_SUFFIXES = (".vol", *YAML_SUFFIXES)
 MIRRORS = ("cluster/afr", "cluster/replicate")
 QUORUM_WAIT_SECONDS = 300
-MAJORITY_RULES = STRICT | {"strict-reads": "on", "laggard-timeout": "2"}
 PAIR_RULES = {"wait-for-peer": "on"}
 
 
@@ -169,8 +169,8 @@ def _choose_rules(plan: Plan) -> Iterator[str]:
         yield "a tree keeps the default rules"
     elif bricks_in(main):
         yield "a mirror with a local member keeps its rules"
-    elif count >= STRICT_MEMBERS_MIN:
-        options.update(MAJORITY_RULES)
+    elif count >= STRICT_REPLICAS_MIN:
+        options.update(recommended_options(over_servers=True))
         yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no read is stale"
         yield f"laggard-timeout {options['laggard-timeout']}: calls continue without a server that stops replying"
     elif count > 1:

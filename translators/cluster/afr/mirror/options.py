@@ -95,6 +95,14 @@ STRICT_REPLICAS_MIN = 3
 SERVER_EACH = "give each replica its own server, or a different volume of this server"
 
 
+def recommended_options(*, over_servers: bool) -> dict[str, str]:
+    """Return the options of the recommended mirror, as a spec writes them. This is its only definition."""
+    options = {"strict-writes": "on", "strict-reads": "on"}
+    if over_servers:
+        options["laggard-timeout"] = "2"
+    return options
+
+
 def loses_journal(child: Translator) -> bool:
     """Return whether a child, or a node below it, declares that it does not keep the journal."""
     return Capability.JOURNAL not in all_capabilities(children_first(child))[child]
