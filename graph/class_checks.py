@@ -123,10 +123,13 @@ def _accepts(function: FunctionType, parameters: Collection[Parameter]) -> bool:
     return True
 
 
+_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")  # Python 3.15 loads None with the last
+
+
 def _returns_a_value(function: FunctionType) -> bool:
     """Return whether a plain function may return something other than a constant, such as an awaitable."""
     steps = pairwise(each.opname for each in dis.get_instructions(function))
-    return any(second == "RETURN_VALUE" and first != "LOAD_CONST" for first, second in steps)
+    return any(second == "RETURN_VALUE" and first not in _CONSTANT_LOADS for first, second in steps)
 
 
 def _purpose(base: type, name: str) -> str:
