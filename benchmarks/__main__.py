@@ -75,7 +75,7 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
 WIRE = "wire"
 SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "jobs": jobs.jobs,
-    "strict-writes": strict.strict_writes,
+    "recommended": strict.recommended_mirror,
     "tiers": tiers.tiers,
     "slow link": slow_link.slow_link,
     "mount messages": mount_messages.mount_messages,

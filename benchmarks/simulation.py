@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
@@ -93,17 +93,23 @@ def client_of(host: str) -> Client:
 
 @asynccontextmanager
 async def served_volume(
-    shape: str, replicas: int, network: SimNetwork, write_behind: bool = False, **options: Any
+    shape: str,
+    replicas: int,
+    network: SimNetwork,
+    write_behind: bool = False,
+    build: Callable[..., Afr] = Afr,
+    **options: Any,
 ) -> AsyncIterator[volgraph.Volume]:
     """Start a `flat` mirror or a binary `tree`. Yield the client's volume, idle and with the directory /d.
 
-    Each server has its own host. Those of the first level are n0, n1 and so on. `options` apply to every mirror.
+    Each server has its own host. Those of the first level are n0, n1 and so on. `build` creates each mirror,
+    with `options`.
     """
     async with AsyncExitStack() as stack:
 
         async def mirror(name: str, leaves: int) -> Translator:
             sizes = [1] * leaves if shape == "flat" else [leaves // 2] * 2
-            return Afr(name, [await served(f"{name}{index:x}", size) for index, size in enumerate(sizes)], **options)
+            return build(name, [await served(f"{name}{index:x}", size) for index, size in enumerate(sizes)], **options)
 
         async def served(name: str, leaves: int) -> Translator:
             exported = Memory(name) if leaves == 1 else await mirror(name, leaves)

@@ -1,4 +1,4 @@
-"""`strict-writes` against the default rules, on three replicas."""
+"""The recommended mirror against the default rules, on three replicas."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ CREATE, MOVE = "create + 4 KiB write + close", "move between directories"
 OUTAGE, OUTAGE_STEPS = "local bricks, one offline", (CREATE, "mkdir")
 BOUND, MOVE_BOUND = 1.1, 2.0
 
+Build = Callable[..., Afr]
 Step = Callable[[int], Awaitable[object]]
 
 
@@ -81,17 +82,17 @@ def _rows(where: str, ours: Contender, peer: Contender, only: Collection[str] = 
     ]
 
 
-def _local(directory: Path, **options: bool) -> Afr:
+def _local(directory: Path, build: Build = Afr.recommended, **options: bool) -> Afr:
     for name in "abc":
         (directory / name).mkdir(parents=True, exist_ok=True)
-    return Afr("top", [Posix(name, directory=directory / name) for name in "abc"], **options)
+    return build("top", [Posix(name, directory=directory / name) for name in "abc"], **options)
 
 
-async def _degraded(directory: Path, **options: bool) -> Afr:
+async def _degraded(directory: Path, build: Build = Afr.recommended) -> Afr:
     """Return a mirror whose third brick has gone offline."""
-    async with volgraph.open(_local(directory, **options)) as volume:
+    async with volgraph.open(_local(directory, build)) as volume:
         await volume.mkdir("/d")
-    mirror = _local(directory, **options)
+    mirror = _local(directory, build)
     (directory / "c").rename(directory / "offline")
     return mirror
 
@@ -99,8 +100,8 @@ async def _degraded(directory: Path, **options: bool) -> Afr:
 async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = False) -> list[Row]:
     async with AsyncExitStack() as stack:
         contenders = []
-        for strict in (True, False):
-            directory = workdir / f"{served}-{outage}-{strict}"
+        for build in (Afr.recommended, Afr):
+            directory = workdir / f"{served}-{outage}-{build.__name__}"
             directory.mkdir()
             if served:
                 remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
@@ -108,11 +109,11 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = Fa
                     Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
                     for name, (port, subvolume) in remotes.items()
                 ]
-                mirror = Afr("top", clients, strict_writes=strict)
+                mirror = build("top", clients)
             elif outage:
-                mirror = await _degraded(directory, strict_writes=strict)
+                mirror = await _degraded(directory, build)
             else:
-                mirror = _local(directory, strict_writes=strict)
+                mirror = _local(directory, build)
             contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
         for turn in range(min(scale.turns, 6)):
             for contender in contenders[:: -1 if turn % 2 else 1]:
@@ -131,9 +132,9 @@ class SyncCounter(Disk):
 
 
 async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
-    """Count the syncs of strict-writes. The first call is left out, since it may begin a term of its directory."""
+    """Count the syncs of each brick. The first call is left out, since it may begin a term of its directory."""
     directory, disk, calls, figures = workdir / f"syncs-{outage}", SyncCounter(), scale.fewer(30).calls, {}
-    mirror = await _degraded(directory, strict_writes=True) if outage else _local(directory, strict_writes=True)
+    mirror = await _degraded(directory) if outage else _local(directory)
     where, bricks, names = (OUTAGE, 2, OUTAGE_STEPS) if outage else ("local bricks", 3, (MOVE,))
     async with volgraph.open(mirror, seams=Seams(blocking=Pool(disk=disk))) as volume, volume.open("/f", "w+") as file:
         for path in ("/d", "/e"):
@@ -148,20 +149,19 @@ async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
     return [Row(f"{where}: {name}, syncs per brick", figure=f"{figures[name]:.1f}") for name in names]
 
 
-async def _distant(scale: Scale, strict: bool) -> Contender:
-    async with served_volume("flat", 3, LimitedUplinks(DISTANT_ROUND_TRIP_SECONDS / 2), strict_writes=strict) as volume:
+async def _distant(scale: Scale, build: Build) -> Contender:
+    async with served_volume("flat", 3, LimitedUplinks(DISTANT_ROUND_TRIP_SECONDS / 2), build=build) as volume:
         await (contender := contender_of(volume)).take_turn(scale.fewer(15).calls)
     return contender
 
 
 async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
     """Time a write to a large file that finds one current and one stale copy."""
-    options = {"strict_writes": True, "self_heal_daemon": False}
-    async with volgraph.open(_local(workdir, **options)) as volume:
+    async with volgraph.open(_local(workdir, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/large", os.urandom(scale.copied))
         await volume.fsync("/large")
     for offline in "ca":
-        mirror = _local(workdir, **options)
+        mirror = _local(workdir, self_heal_daemon=False)
         (workdir / offline).rename(workdir / "offline")
         async with volgraph.open(mirror) as volume, volume.open("/large", "r+") as file:
             began = anyio.current_time()
@@ -173,8 +173,8 @@ async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
     )
 
 
-def strict_writes(scale: Scale) -> Table:
-    rows = _rows("20 ms away, simulated", simulate(_distant(scale, True)), simulate(_distant(scale, False)))
+def recommended_mirror(scale: Scale) -> Table:
+    rows = _rows("20 ms away, simulated", simulate(_distant(scale, Afr.recommended)), simulate(_distant(scale, Afr)))
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         for served in (True, False):
             rows += anyio.run(_on_disks, scale, Path(name), served)
@@ -182,4 +182,4 @@ def strict_writes(scale: Scale) -> Table:
         for outage in (True, False):
             rows += anyio.run(_syncs, scale, Path(name), outage)
         rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
-    return Table("strict-writes", "three replicas, against the default rules (wall time)", "wall", rows)
+    return Table("recommended", "three replicas, against the default rules (wall time)", "wall", rows)
