@@ -3,7 +3,7 @@
 # To take over newer ones: `make newest` tries them, then `make pins` writes them into pins.txt.
 PYTHON ?= python3
 # The interpreters of `make matrix`: names to find on the PATH, or paths.
-PYTHONS ?= python3.11 python3.12 python3.13 python3.14
+PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 # More tests at once than there are processors: those of servers wait for most of their time.
 JOBS ?= $(shell n=$$(nproc 2>/dev/null || echo 2); echo $$((n + (n + 1) / 2)))
 
@@ -17,7 +17,10 @@ TEST_READY := $(VENV)/test-ready
 READY := $(VENV)/ready
 DOCS_READY := $(VENV)/docs-ready
 DOCS_JS := $(VENV)/docs-js
-PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
+PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS) --dist worksteal
+# The interop tests of one file share a cluster or a mount, so they stay together.
+INTEROP_TESTS := --maxprocesses 8 --dist loadfile tests/interop
+NIGHTLY := -m 'nightly and not soak'
 PIP := python -m pip --disable-pip-version-check
 # A plain path entry, because type checkers cannot follow an import hook. It needs the symlinks, which an sdist lacks.
 EDITABLE := $(if $(wildcard volgraph/graph/__init__.py),--config-settings editable_mode=compat) -e
@@ -33,7 +36,7 @@ VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing
 FSSPEC_TESTS := tests/integration/fsspec
 SOURCE := graph translators volgraph volspec
 
-.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop portable soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop portable nightly soak matrix oldest newest pins
 # Targets install into the same environment.
 .NOTPARALLEL:
 
@@ -78,13 +81,22 @@ reference: $(READY)
 bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-# The tests of one file share a cluster or a mount, so they stay together.
 interop: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) --maxprocesses 8 --dist loadfile tests/interop $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(INTEROP_TESTS) $(ARGS)
 
 # The portable layers on the Python of Windows, under Wine, and on Pyodide. Names what this machine cannot run.
 portable: $(READY)
-	@HYPOTHESIS_PROFILE=ci tests/portable/run $(VENV) $(JOBS) $(ARGS)
+	@HYPOTHESIS_PROFILE=ci tests/portable/run ci $(VENV) $(JOBS) $(ARGS)
+
+# What CI leaves out for time: the cases marked `nightly`, and the whole unit tier under Wine. Every part runs even if
+# one fails. pytest exits with 5 if ARGS select nothing in a part.
+nightly: $(READY)
+	@export HYPOTHESIS_PROFILE=ci; status=0; \
+	for tests in '--ignore tests/interop --ignore tests/portable' '$(INTEROP_TESTS)'; do \
+	    $(PYTEST) $(NIGHTLY) -o faulthandler_timeout=600 $$tests $(ARGS) $(if $(ARGS),|| [ $$? = 5 ]) || status=1; \
+	done; \
+	tests/portable/run nightly $(VENV) $(JOBS) $(ARGS) || status=1; \
+	exit $$status
 
 # The cases marked `soak` in addition to the others, and 50 times as many Hypothesis examples, with new seeds.
 soak: $(READY)

@@ -6,7 +6,8 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 3 * * 0"
+    - cron: "17 1 * * *" # only the nightly job
+    - cron: "17 3 * * 0" # all other jobs
   workflow_dispatch:
 
 permissions:
@@ -18,6 +19,7 @@ concurrency:
 
 jobs:
   make:
+    if: github.event.schedule != '17 1 * * *'
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -36,13 +38,14 @@ jobs:
       - run: make ${{ matrix.target }}
 
   matrix:
+    if: github.event.schedule != '17 1 * * *'
     name: make matrix (${{ matrix.python }})
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -54,6 +57,7 @@ jobs:
 
   # The tests that `make portable` runs under Wine. These runners have no Linux server, so the servers use memory bricks.
   portable:
+    if: github.event.schedule != '17 1 * * *'
     name: portable layers (${{ matrix.os }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
@@ -75,6 +79,7 @@ jobs:
 
   # In a Debian container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
   as-root:
+    if: github.event.schedule != '17 1 * * *'
     name: make ${{ matrix.target }} as root
     runs-on: ubuntu-24.04
     container:
@@ -101,9 +106,29 @@ jobs:
           persist-credentials: false
       - run: make ${{ matrix.target }}
 
+  nightly:
+    name: make nightly
+    if: github.event.schedule == '17 1 * * *' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:12
+      options: --privileged --init
+    timeout-minutes: 75
+    steps:
+      - name: Install git
+        run: |
+          apt-get -qq update
+          apt-get -qq -y install git
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: .ci/run nightly # installs the programs that the tests run
+
   weekly:
     name: make ${{ matrix.target }}
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    if: github.event.schedule == '17 3 * * 0' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:

@@ -10,13 +10,13 @@ from volgraph import testing
 from volgraph.testing.simulation import consistency
 from volgraph.translators import Afr
 
-RULES = {"default": {}, "strict": {"strict_writes": True, "strict_reads": True}}
+RULES = {"default": Afr, "recommended": Afr.recommended}
 BRICK = "volume {0}\n type storage/posix\n option directory /srv/{0}\nend-volume\n"
 MIRROR = "".join(map(BRICK.format, "ab")) + "volume mirror\n type cluster/afr\n subvolumes a b\nend-volume\n"
 STALE_READ = "0 one put x; 1 one loses b; 2 one put x; 3 two loses a; 5 two get x"
 
 
-def scenes(examples, **options):
+def scenes(examples, build):
     """Return each scene of a search: its calls with their exact times, and a hash of every task step and packet."""
     played = []
 
@@ -28,7 +28,7 @@ def scenes(examples, **options):
 
     consistency.run = recorded
     try:
-        mirror = partial(Afr, "mirror", **options)
+        mirror = partial(build, "mirror")
         stats = testing.check_consistency(mirror, copies=3, host_faults="all", examples=examples, seed=7)
     finally:
         consistency.run = testing.run
@@ -45,7 +45,7 @@ def failure():
 def results(examples):
     rehearsal = testing.rehearse(MIRROR, situations=["in-turn"], seconds=0, remedies=False)
     return {
-        **{name: scenes(examples, **options) for name, options in RULES.items()},
+        **{name: scenes(examples, build) for name, build in RULES.items()},
         "failure": failure(),
         "rehearsal": rehearsal.to_json(),
     }

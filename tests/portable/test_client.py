@@ -8,13 +8,14 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import REPLICAS, volume_block
 from tests.support.protocol.authority import Authority
 from tests.support.scenarios import portable_client
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import host
 
-MODES = {"default": (), "strict": ("strict-writes on", "strict-reads on")}
+MODES = {"default": (), "recommended": recommended_lines(over_servers=True)}
 
 
 def tls_options(name):

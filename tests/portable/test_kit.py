@@ -17,6 +17,7 @@ def output(done):
     return done.stdout
 
 
+@pytest.mark.nightly
 def test_readme_examples_run(other_python, tmp_path):
     for _, text in code_blocks("README.md"):
         if name := re.match(r"# (\w+\.py)\n", text):
