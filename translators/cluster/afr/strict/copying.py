@@ -33,6 +33,7 @@ from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, Rewrite
+from volgraph.translators.common.cluster import range_checksums
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
@@ -487,9 +488,9 @@ class Copier:
 
     async def _is_block_equal(self, replica: int, offset: int) -> bool:
         ours, theirs = await self._ask_both(
-            replica, lambda node: node.rchecksum(self._call, self._fd, offset, BLOCK_BYTES)
+            replica, lambda node: range_checksums([node], self._call, self._fd, offset, BLOCK_BYTES)
         )
-        return ours.strong == theirs.strong
+        return ours == theirs
 
     async def _copy_block(self, sink: int, old_size: int, offset: int) -> bool:
         hold, call, fd, is_hole = self._hold, self._call, self._fd, offset >= old_size
