@@ -102,3 +102,18 @@ def shell(script: str, directory: Path) -> str:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def shell_words(line: str) -> list[str]:
+    """Split a command line as bash does."""
+    output = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {line}"], timeout=HANG_SECONDS)
+    return os.fsdecode(output).split("\0")[:-1]
+
+
+def run_printed(line: str) -> str:
+    """Like `shell`, for one `volgraph` command. Bash parses it, and this process runs it."""
+    program, *argv = shell_words(line)
+    assert program == "volgraph", line
+    done = command(*argv)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout

@@ -1,7 +1,11 @@
 """Helpers for the tests of `volgraph init`. Paths are relative to the current directory."""
 
+import os
+import socket
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import volgraph
 from tests.support.commands import command
 
 FILES = {"letter": "dear", "trip/beach.jpg": "sand"}
@@ -33,3 +37,20 @@ def refused(*argv, status=1):
     assert (done.returncode, done.stdout) == (status, ""), done.stderr
     assert snapshot() == before
     return done.stderr
+
+
+def remote(*directories):
+    """Return members on free loopback ports."""
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in directories]
+    return [f"127.0.0.1:{port}:{os.path.abspath(each)}" for port, each in zip(ports, directories, strict=True)]
+
+
+@contextmanager
+def serving(*names):
+    """Run the servers that `init m.vol` has written for these members, in this process."""
+    with ExitStack() as stack:
+        for name in names:
+            os.makedirs(name, exist_ok=True)
+            stack.enter_context(volgraph.open_sync(f"m.{name}.vol"))
+        yield

@@ -56,9 +56,9 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, lines, sh_quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, recommended_options
 from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
-from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
+from volgraph.translators.storage.strict_mode import MODE_KEY
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
@@ -118,6 +118,12 @@ ABOUT = (
 )
 TREE_MEMBERS_MIN = 4
 CONSIDER_RECOMMENDED = Remedy("with init --recommended, every change is on a majority and no read is stale")
+RESTORE_RECOMMENDED = Remedy(
+    "if the mirror had strict-reads, discard the new spec and repeat the command with --recommended"
+)
+SUSPEND_STRICT_WRITES = Remedy(
+    "for the commands that resolve it, turn strict-writes off in the spec, and on again before init --resume"
+)
 
 
 def register(commands: Any) -> None:
@@ -193,7 +199,7 @@ def init(args: argparse.Namespace) -> int:
         _check_mount_point(args.mount, graph_of(args.spec, serve=False))
     else:
         specs, members, imported = _plan(args)
-        if _could_be_recommended(args, imported):
+        if imported is None and _could_be_recommended(args):
             print(*hints([CONSIDER_RECOMMENDED]), file=sys.stderr)
         if args.dry_run:
             _print_specs(specs)
@@ -227,11 +233,9 @@ def _print_offsite_hint(args: argparse.Namespace) -> None:
         print(*hints([fill], SpecWords(operand(args.spec))))
 
 
-def _could_be_recommended(args: argparse.Namespace, imported: Import | None) -> bool:
-    """Return whether `--recommended` is absent, and would be accepted for these members."""
-    if args.recommended or args.pool or args.tree or len(args.members) < STRICT_REPLICAS_MIN:
-        return False
-    return imported is None or imported.is_strict
+def _could_be_recommended(args: argparse.Namespace) -> bool:
+    """Return whether `--recommended` is absent, and would be accepted for this new volume."""
+    return len(args.members) >= STRICT_REPLICAS_MIN and not (args.recommended or args.pool or args.tree)
 
 
 def _strict_flag(args: argparse.Namespace) -> str | None:
@@ -392,7 +396,9 @@ def _require_same_layout(args: argparse.Namespace, specs: Specs, imported: Impor
         options = ", ".join(f"`option {key} {value}`" for key, value in specs.mirror_options.items())
         later = Remedy(f"then add {options} to the mirror", ("volgraph", "convert", operand(args.spec)))
         rewrite = Remedy(f"to rewrite its lost spec, omit {flag}")
-        raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", rewrite, later)
+        can_convert = any(len(node.children) >= STRICT_REPLICAS_MIN for node in specs.main.of_type("cluster/afr"))
+        remedies = [rewrite, later] if can_convert else [rewrite]
+        raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", *remedies)
 
 
 def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> None:
@@ -404,7 +410,8 @@ def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> N
             Remedy("if the namespace still exists, add its directory to the members"),
             Remedy("only if it is lost for good, add --pool to rebuild it"),
         )
-    report(f"the members do not record these options, so defaults apply: {', '.join(imported.unknown_options())}")
+    unknown = f"the members do not record these options, so defaults apply: {', '.join(imported.unknown_options())}"
+    report(unknown, [RESTORE_RECOMMENDED] if imported.is_strict and not args.recommended else [])
     for name, is_left_out, option in (
         ("a trash", imported.has_trash and not args.trash, "--trash"),
         ("an off-site copy", imported.has_offsite and args.offsite is None, "--offsite URL"),
@@ -639,15 +646,18 @@ def _refuse_other_volumes(args: argparse.Namespace, nodes: Sequence[Translator],
 async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root], empty: Sequence[str]) -> bool:
     """Run the first heal, then convert to strict-writes if the spec asks for it. Return whether both succeeded."""
     graph, is_strict = without_self_heal(await linked(args, args.spec)), False
-    if isinstance(graph.top, ModeUser):  # only the default rules merge existing files, so the conversion comes last
-        is_strict, graph.top.strict_writes = graph.top.strict_writes, False
+    if isinstance(graph.top, Afr) and graph.top.strict_writes:
+        # Only the default rules merge existing files, so the conversion comes last. Unlike the strict rules, they
+        # would fence a replica that is merely slow.
+        is_strict = True
+        graph.top.strict_writes, graph.top.laggard_timeout = False, 0.0
     if not (is_strict and any(root.is_strict for root in roots.values())):
         async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
             try:
                 await _warn_of_owners(volume.graph)
                 if not await _first_heal(args, volume, empty):
                     if is_strict:
-                        print(*hints([Remedy("to run the commands that resolve it, turn strict-writes off meanwhile")]))
+                        print(*hints([SUSPEND_STRICT_WRITES]))
                     return False
             except anyio.get_cancelled_exc_class():
                 report("interrupted: the volume is incomplete", [_resume(args, "to continue")])
