@@ -8,12 +8,16 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
 from tests.support.mirrors import memory_mirror
 from volgraph import Graph, Seams, Translator
 from volgraph.testing.runtime.network import SimNetwork
-from volgraph.translators import Client, Memory, Posix, Server, Unify
+from volgraph.translators import Afr, Client, Memory, Posix, Server, Unify
 
 PORT = 24007
+
+each_mirror = pytest.mark.parametrize("build", [Afr.recommended, Afr], ids=["recommended", "default"])
+"""Run a test with the constructor of the recommended mirror, and with that of the default one."""
 
 
 def memory(workdir: Path) -> Translator:
@@ -33,12 +37,24 @@ def remote(workdir: Path) -> Translator:
     return Client("far", remote_host="server", remote_port=PORT, remote_subvolume="brick")
 
 
-STACKS = {"memory": memory, "posix": posix, "mirror": lambda _: memory_mirror(), "unify": unified, "remote": remote}
+def recommended(workdir: Path) -> Translator:
+    """One replica is served, so that the calls also cross the wire."""
+    return Afr.recommended("mirror", (remote(workdir), Memory("a"), Memory("b")), read_subvolume="far")
 
 
-@pytest.fixture(params=STACKS)
+STACKS = {
+    "memory": memory,
+    "posix": posix,
+    "recommended": recommended,
+    "mirror": lambda _: memory_mirror(),
+    "unify": unified,
+    "remote": remote,
+}
+
+
+@pytest.fixture(params=nightly_except(STACKS, ci=STACKS.keys() - {"remote"}))
 async def vol(request: pytest.FixtureRequest, tmp_path: Path, anyio_backend: str) -> AsyncIterator[volgraph.Volume]:
-    """An empty volume over each stack. The server is for the stack `remote`."""
+    """An empty volume over each stack. The server is for the stacks `recommended` and `remote`."""
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     server = Server("server", (Memory("brick"),), listen_port=PORT, auth={"brick": "*"})
     async with Graph(server, Seams(network=network.at("server"))):

@@ -169,7 +169,7 @@ async def trees(do: Do, vol: Any, directory: Path) -> list[Any]:
 
 def make_mirror(kind: str, directory: Path) -> Any:
     if kind == "memory":
-        return Afr("mirror", (Memory("a"), Memory("b")))
+        return Afr.recommended("mirror", map(Memory, "abc"))
     for name in "ab":
         (directory / name).mkdir(parents=True)
     return Afr("mirror", [Posix(name, directory=str(directory / name)) for name in "ab"])

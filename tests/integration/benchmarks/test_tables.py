@@ -8,7 +8,7 @@ from benchmarks.inodes import as_row, by_name, synthetic_target
 from benchmarks.jobs import jobs
 from benchmarks.measure import FULL, QUICK
 from benchmarks.paths import LABELS
-from benchmarks.strict import strict_writes
+from benchmarks.strict import recommended_mirror
 from tests.support.benchmarks import quick_run
 
 
@@ -121,6 +121,7 @@ WIRE_TABLES = ("protocol/client", "protocol/server")
 WIRE_FOPS = ("stat by path (a lookup)", "fstat", "4 KiB read")
 
 
+@pytest.mark.nightly
 def test_local_tables_have_all_rows_with_figure_and_baseline(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, *LOCAL_ROWS)
 
@@ -135,6 +136,7 @@ def test_local_tables_have_all_rows_with_figure_and_baseline(tmp_path: Path) -> 
     assert "the leaf's own method  met" in printed
 
 
+@pytest.mark.nightly
 def test_inode_table_reports_memory_curves_within_bound(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "inodes")
 
@@ -158,6 +160,7 @@ def test_linear_memory_growth_misses_its_bound() -> None:
     assert as_row("growing", sizes, [10 << 20, 20 << 20, 30 << 20, 40 << 20]).met is False
 
 
+@pytest.mark.nightly
 def test_entry_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "names", path=str(tmp_path))
 
@@ -167,6 +170,7 @@ def test_entry_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
         assert f"NOT RUN: {row['not_run']}" in printed
 
 
+@pytest.mark.nightly
 def test_mirror_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, BESIDE_GLUSTERFS, path=str(tmp_path))
 
@@ -188,6 +192,7 @@ def test_path_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
         assert row["ratio"] or f"NOT RUN: {row['not_run']}" in printed
 
 
+@pytest.mark.nightly
 def test_shapes_table_has_a_bar_per_replica_count_and_depth(tmp_path: Path) -> None:
     _, tables = quick_run(tmp_path, "afr shapes")
 
@@ -197,6 +202,7 @@ def test_shapes_table_has_a_bar_per_replica_count_and_depth(tmp_path: Path) -> N
         assert set(row["figure"]) == {"#"}, name
 
 
+@pytest.mark.nightly
 def test_tree_trades_round_trips_for_client_bandwidth(tmp_path: Path) -> None:
     _, tables = quick_run(tmp_path, "tiers")
     rows = {name: [float(cell) for cell in row["figure"].split()] for name, row in tables["tiers"].items()}
@@ -213,6 +219,7 @@ def test_tree_trades_round_trips_for_client_bandwidth(tmp_path: Path) -> None:
     assert flat[1] < tree[1] < uplink / 2
 
 
+@pytest.mark.nightly
 def test_jobs_table_has_every_job_with_its_bound(tmp_path):
     _, tables = quick_run(tmp_path, "jobs")
 
@@ -233,6 +240,7 @@ def test_jobs_meet_their_bounds_at_full_size():
     assert [row for row in jobs(FULL).rows if row.met is False] == []
 
 
+@pytest.mark.nightly
 def test_served_heal_is_measured_without_its_peers(tmp_path):
     _, tables = quick_run(tmp_path, "served heal", path=str(tmp_path))
     rows = tables["served heal"]
@@ -241,6 +249,7 @@ def test_served_heal_is_measured_without_its_peers(tmp_path):
     assert rows["CPU of client + servers"]["ours"]["cpu"][0] > 0
 
 
+@pytest.mark.nightly
 def test_wire_rows_report_skip_reason_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "wire", path=str(tmp_path))
 
@@ -253,6 +262,7 @@ def test_wire_rows_report_skip_reason_without_glusterfs(tmp_path: Path) -> None:
     assert all(row["ours"]["wall"] for row in tables["protocol/server"].values())
 
 
+@pytest.mark.nightly
 def test_write_behind_and_read_ahead_raise_slow_link_utilization(tmp_path):
     _, tables = quick_run(tmp_path, "slow link")
     shares = {name: int(row["figure"].rstrip("%")) for name, row in tables["slow link"].items()}
@@ -267,8 +277,8 @@ def test_cipher_table_has_row_for_each_direction(tmp_path):
     assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]
 
 
-def test_strict_writes_table_compares_every_call_in_three_settings_and_counts_syncs():
-    table = strict_writes(QUICK)
+def test_recommended_mirror_table_compares_every_call_in_three_settings_and_counts_syncs():
+    table = recommended_mirror(QUICK)
 
     *calls, create_syncs, mkdir_syncs, move_syncs, wait = table.rows
     assert len({row.name for row in calls}) == 3 * 11 + 2

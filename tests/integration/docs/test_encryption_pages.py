@@ -1,6 +1,10 @@
 """The examples of the pages on encryption and on block transforms print what the pages show."""
 
-from tests.support.commands import shell
+import sys
+from types import ModuleType
+
+import pytest
+
 from tests.support.docs import code_blocks, section
 from tests.support.quick_reader import QuickReader
 
@@ -11,10 +15,13 @@ def test_encryption_guide_example_encrypts_one_replica(tmp_path):
     assert b"combination" not in (tmp_path / "usb/note").read_bytes()
 
 
-def test_checksum_translator_passes_kit_and_repairs_replica(tmp_path):
+@pytest.mark.usefixtures("example_stages")
+def test_checksum_translator_passes_kit_and_repairs_replica(tmp_path, monkeypatch, capsys):
     translator, program, output = (text for _, text in code_blocks("docs/guide/block-transform.md"))
-    (tmp_path / "checksum.py").write_text(translator)
-    (tmp_path / "program.py").write_text(program)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(sys.modules, "checksum", ModuleType("checksum"))
+    exec(translator, vars(sys.modules["checksum"]))
+    exec(program, {"__name__": "program"})
 
     assert len(translator.splitlines()) <= 30
-    assert shell("python program.py", tmp_path) == output
+    assert capsys.readouterr().out == output

@@ -7,12 +7,13 @@ import pytest
 
 import volgraph
 from benchmarks import tiers
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.docs import code_blocks, section
 from tests.support.paths import ROOT
 from tests.support.reader import Reader
 from tests.support.reloading import Writer, follow_recipe
 from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr import recommended_options
 
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
 FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
@@ -33,7 +34,8 @@ def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
     reader.follow(section("guide/stacks.md"))
 
     assert reader.contents("hello", "a", "b", "c") == {"hello\n"}
-    assert volgraph.load(reader.directory / "data.vol").volumes["mirror"].option_map == {"strict-writes": "on"}
+    saved = volgraph.load(reader.directory / "data.vol").volumes["mirror"]
+    assert saved.option_map == recommended_options(over_servers=False)
     assert reader.run("volgraph status data.vol").startswith("healthy")
 
 
@@ -43,6 +45,7 @@ def test_server_examples_write_to_all_their_bricks(reader: Reader) -> None:
     assert reader.contents("hello", "a", "b", "c", "export", "local") == {"hello\n"}
 
 
+@pytest.mark.nightly
 def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader) -> None:
     """A busy machine takes longer, so the times on the page are only checked as lower bounds."""
     text = section("guide/failover.md")
@@ -54,6 +57,7 @@ def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader)
     assert reader.contents("log", *LEAVES) == {"still here\n" * 6}
 
 
+@pytest.mark.nightly
 def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> None:
     """The specs open the bricks that the program wrote, so both describe the same tree."""
     shutil.copytree(ROOT / "examples/tree", reader.directory, dirs_exist_ok=True)
@@ -82,7 +86,7 @@ def test_reload_guide_runs_from_top_to_bottom(reader: Reader, monkeypatch, capfd
     assert reader.contents("photos/log", "a", "b", "c") == {writer.data.decode() + "before\nafter\n"}
 
 
-@pytest.mark.parametrize("replicas", [2, 4, soak(8), soak(16)])
+@pytest.mark.parametrize("replicas", [2, nightly(4), soak(8), soak(16)])
 @pytest.mark.parametrize("shape", tiers.SHAPES)
 def test_documented_tree_figures_match_the_benchmark(shape: str, replicas: int) -> None:
     lines = (ROOT / "benchmarks/README.md").read_text().splitlines()

@@ -6,6 +6,8 @@ import sys
 from itertools import count
 from types import ModuleType
 
+import pytest
+
 import volgraph
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
@@ -16,6 +18,7 @@ BRICK, _, _, TESTS = (text for _, text in code_blocks("docs/guide/storage-backen
 FsspecBrick = runpy.run_path(str(ROOT / "examples/fsspec_brick.py"))["FsspecBrick"]
 
 
+@pytest.mark.usefixtures("example_stages")
 def test_sqlite_brick_passes_its_documented_test(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "sqlite_brick", ModuleType("sqlite_brick"))
     unsynced = BRICK.replace('db.execute("CREATE', 'db.execute("PRAGMA synchronous=OFF").execute("CREATE')  # for speed
@@ -26,6 +29,7 @@ def test_sqlite_brick_passes_its_documented_test(tmp_path, monkeypatch):
     names["test_brick"](tmp_path)
 
 
+@pytest.mark.usefixtures("example_stages")
 def test_fsspec_brick_passes_kit(tmp_path):
     numbers = count()
 

@@ -8,6 +8,7 @@ import pytest
 
 from examples.plugin_mirror import Backup
 from examples.quota import Quota
+from tests.support.cases import nightly
 from tests.support.commands import shell
 from tests.support.docs import code_blocks, contains_excerpt
 from tests.support.paths import ROOT
@@ -46,6 +47,7 @@ def over_mirror(names):
     return lambda bricks: names["over_child"](Afr("mirror", bricks))
 
 
+@pytest.mark.usefixtures("example_stages")
 def test_example_cache_passes_its_documented_test(load):
     load(CACHE)["test_translator"]()
 
@@ -105,7 +107,7 @@ def test_scratch_example_skips_only_its_declared_contract():
     assert result.left_out == names["Scratch"].changed_contracts
 
 
-@pytest.mark.parametrize("argument", ["linearizable=True", "progress=True", "host_faults="])
+@pytest.mark.parametrize("argument", ["linearizable=True", nightly("progress=True"), nightly("host_faults=")])
 def test_simulation_example_passes(argument):
     exec(block(argument), {"__name__": "page"})
 
@@ -117,6 +119,7 @@ def test_reference_lists_every_stage():
 
 
 @pytest.mark.parametrize(("page", "name"), [("guide/tutorial", "Audit"), ("reference/checks", "Scratch")])
+@pytest.mark.usefixtures("example_stages")
 def test_guide_translators_pass_check_translator(page, name):
     """The other pages call `check_translator` themselves."""
     names = {"__name__": "page"}
@@ -127,9 +130,11 @@ def test_guide_translators_pass_check_translator(page, name):
     assert not testing.check_translator(lambda child: names[name]("example", [child]), examples=1).left_out
 
 
+@pytest.mark.nightly
 def test_quota_example_passes_although_it_fills_up():
     testing.check_translator(lambda child: Quota("q", [child], limit="1MB"), allowed_errors=[errno.EDQUOT], examples=1)
 
 
+@pytest.mark.usefixtures("example_stages")
 def test_mirror_example_passes_check_translator():
     testing.check_translator(lambda children: Backup("backup", children), children=2, examples=1)

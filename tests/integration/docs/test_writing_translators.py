@@ -32,9 +32,9 @@ def program(containing):
     return found
 
 
-def test_first_translator_runs_passes_its_test_and_installs(reader, install):
+def test_first_translator_runs_passes_its_test_and_installs(reader, install, example_stages):
     reader.follow(GUIDE.read_text())
-    assert "1 passed" in reader.run("pytest --volgraph-examples=1")
+    assert "1 passed" in reader.run(f"pytest --volgraph-examples=1 {example_stages}")
 
     site = install(reader.directory)
     (reader.directory / "write_log.py").unlink()
@@ -68,7 +68,7 @@ def test_name_recipe_refuses_every_way_to_name_a_file():
     names = {}
     exec(program("class NoExe"), names)
 
-    with volgraph.open_sync(names["NoExe"]("no-exe", [Afr("mirror", [Memory("a"), Memory("b")])])) as vol:
+    with volgraph.open_sync(names["NoExe"]("no-exe", [Afr.recommended("mirror", map(Memory, "abc"))])) as vol:
         vol.write_text("/old", "text")
         ways = {
             "written": lambda path: vol.write_text(path, "text"),

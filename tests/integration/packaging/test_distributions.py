@@ -76,6 +76,7 @@ MISSPELLED = [
 ]
 
 
+@pytest.mark.nightly
 def test_mypy_on_wheel_accepts_readme_and_rejects_misspelled_imports(tmp_path: Path) -> None:
     shutil.copytree(ROOT, tmp_path / "checkout", symlinks=True, ignore=UNTRACKED)
     venv.create(tmp_path / "venv", symlinks=True)

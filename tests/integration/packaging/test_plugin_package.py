@@ -19,7 +19,7 @@ def run(*command: str | Path, directory: Path, path: Path | None = None) -> str:
     return done.stdout
 
 
-def test_example_plugin_installs_and_passes_its_own_tests(tmp_path: Path) -> None:
+def test_example_plugin_installs_and_passes_its_own_tests(tmp_path: Path, example_stages: str) -> None:
     project, site = tmp_path / "plugin", tmp_path / "site"
     shutil.copytree(ROOT / "examples" / "plugin", project, ignore=shutil.ignore_patterns("__pycache__"))
     build = ("build", "--build-lib", site, "egg_info", "--egg-base", site)  # what an installer does, without a network
@@ -28,7 +28,7 @@ def test_example_plugin_installs_and_passes_its_own_tests(tmp_path: Path) -> Non
     (project / "meter.py").unlink()  # what is tested is what was installed
 
     # pytest succeeds only if it found tests.
-    run("-m", "pytest", "-q", "-p", "no:cacheprovider", "test_meter.py", directory=project, path=site)
+    run("-m", "pytest", "-q", "-p", "no:cacheprovider", example_stages, "test_meter.py", directory=project, path=site)
     shown = run("-m", "volgraph", "explain", "features/meter", directory=tmp_path, path=site)
 
     assert "Count the bytes read and written" in shown

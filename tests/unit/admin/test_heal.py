@@ -8,6 +8,7 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.volumes import each_mirror
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
 from volgraph.testing import FaultInjector
@@ -152,9 +153,10 @@ async def test_heal_progress_reports_each_path_incrementally() -> None:
 
 
 @pytest.mark.both_loops
-async def test_heal_report_includes_concurrent_background_heals(anyio_backend: str) -> None:
-    a, b = new_replica("a"), new_replica("b")
-    top = Afr("m", (a, b))
+@each_mirror
+async def test_heal_report_includes_concurrent_background_heals(anyio_backend: str, build) -> None:
+    a, b, c = map(new_replica, "abc")
+    top = build("m", (a, b, c))
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/0", b"text")
         await release_eager_locks(vol)

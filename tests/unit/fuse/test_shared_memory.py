@@ -20,7 +20,7 @@ NAMES = ["q.db-shm", "lock.mdb"]
 @pytest.fixture
 async def mounts() -> AsyncIterator[tuple[FakeKernel, FakeKernel]]:
     async with (
-        Graph(Afr("mirror", (Memory("a"), Memory("b")))) as graph,
+        Graph(Afr.recommended("mirror", map(Memory, "abc"))) as graph,
         mount_graph(graph) as one,
         mount_graph(graph) as two,
     ):

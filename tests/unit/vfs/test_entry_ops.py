@@ -9,11 +9,13 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
+from tests.support.volumes import STACKS, each_mirror
 from volgraph import Call, Loc, Translator, Volume, fail, testing
 from volgraph.errors import TRIES_MAX
 from volgraph.graph import ChildDown, Entries, Fd, LookedUp, host
 from volgraph.testing import FaultInjector
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -54,6 +56,7 @@ async def test_scandir_reports_types_and_stats_without_following_symlinks(vol: V
     assert os.fspath(entries["f"]) == "/f"
 
 
+@pytest.mark.parametrize("vol", nightly_except(STACKS, ci=["memory", "posix", "remote"]), indirect=True)
 async def test_large_directory_lists_each_entry_once(vol: Volume) -> None:
     names = {f"{number:04}-{'x' * 200}" for number in range(800)}
     await vol.mkdir("/d")
@@ -303,10 +306,11 @@ class DisconnectsMidListing(Translator):
         return self.child.readdirp(call, fd, min(size, 300), offset)
 
 
-async def test_listing_restarts_on_another_replica_after_failure(anyio_backend: str) -> None:
+@each_mirror
+async def test_listing_restarts_on_another_replica_after_failure(anyio_backend: str, build) -> None:
     gone: list[str] = []
     children = [DisconnectsMidListing(f"goes-{name}", (Memory(name),), gone=gone) for name in "abc"]
-    async with volgraph.open(Afr("mirror", children)) as vol:
+    async with volgraph.open(build("mirror", children)) as vol:
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"")
         assert not gone

@@ -12,6 +12,7 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.clock import virtual_asyncio
 from volgraph import Graph, Seams, Translator, Volume
 from volgraph.graph import Call, Loc, host
@@ -104,20 +105,21 @@ def bricks(top: Translator) -> list[Memory]:
 @asynccontextmanager
 async def cluster(kind: str) -> AsyncIterator[tuple[Volume, list[Memory]]]:
     """Yield a volume of the given kind, and its memory bricks."""
-    far = (Memory("x"), Memory("y"))
+    far = [Memory(name) for name in ("xyz" if kind == "recommended" else "xy")]
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
-    server = Server("server", far, listen_port=24007, auth={"x": "*", "y": "*"})
+    server = Server("server", far, listen_port=24007, auth={brick.name: "*" for brick in far})
     tops: dict[str, Callable[[], Translator]] = {
         "memory": lambda: Memory("m"),
         "mirror": lambda: Afr("mirror", (Memory("a"), Memory("b"))),
         "unify": lambda: Unify("all", (Memory("a"), Memory("b")), namespace=Memory("names")),
         "remote mirror": lambda: Afr("mirror", [_client(brick.name) for brick in far]),
+        "recommended": lambda: Afr.recommended("mirror", [_client(brick.name) for brick in far]),
         "remote tree": lambda: Afr("top", [Afr(f"only-{brick.name}", [_client(brick.name)]) for brick in far]),
     }
     async with Graph(server, Seams(network=network.at("server"))):
         top = tops[kind]()
         async with volgraph.open(top, seams=Seams(network=network.at("client"))) as vol:
-            yield vol, bricks(top) or list(far)
+            yield vol, bricks(top) or far
 
 
 def _client(brick: str) -> Client:
@@ -168,7 +170,7 @@ def _resources_held(node: Memory) -> int:
     return node.locks.held - leases + node.locks.waiting + len(node._open) - journals
 
 
-KINDS = ["memory", "mirror", "unify", "remote mirror", "remote tree"]
+KINDS = ["memory", "mirror", "unify", "recommended", nightly("remote mirror"), "remote tree"]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -7,8 +7,9 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.volumes import each_mirror
 from volgraph import Volume
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.vfs.file import IO_BYTES_MAX, Mode
 
 pytestmark = pytest.mark.anyio
@@ -227,9 +228,10 @@ async def test_files_and_directories_are_synced_by_path(vol: Volume) -> None:
     assert caught.value.filename == "/none"
 
 
-async def test_new_file_survives_power_loss_after_syncing_it_and_parents(anyio_backend: str) -> None:
-    bricks = Memory("a"), Memory("b")
-    async with volgraph.open(Afr("mirror", bricks)) as vol:
+@each_mirror
+async def test_new_file_survives_power_loss_after_syncing_it_and_parents(anyio_backend: str, build) -> None:
+    bricks = [Memory(name) for name in "abc"]
+    async with volgraph.open(build("mirror", bricks)) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/kept", b"text")
         for path in ("/d/kept", "/d", "/"):

@@ -14,6 +14,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Distribute, Memory, Unify
 
 STACKS = {
+    "recommended": partial(Afr.recommended, "top"),
     "afr": partial(Afr, "top"),
     "distribute": partial(Distribute, "top"),
     "unify": lambda children: Unify("top", children[1:], namespace=children[0]),

@@ -48,7 +48,14 @@ def refusing(error, name="policy"):
         (PermissionError(errno.EPERM, "as it was"), errno.EPERM, "as it was"),
     ],
 )
-@pytest.mark.parametrize("over", [lambda make: make("a"), lambda make: Afr("mirror", [make("a"), make("b")])])
+@pytest.mark.parametrize(
+    "over",
+    [
+        lambda make: make("a"),
+        lambda make: Afr("mirror", map(make, "ab")),
+        lambda make: Afr.recommended("mirror", map(make, "abc")),
+    ],
+)
 def test_error_without_errno_gets_errno_of_its_class(error, code, message, over):
     with volgraph.open_sync(over(lambda name: refusing(error, name))) as volume, pytest.raises(type(error)) as caught:
         volume.write_bytes("/x", b"1")

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 import anyio
 import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.volumes import each_mirror
 from volgraph import Volume
 from volgraph.graph import Gfid
+from volgraph.graph.runtime.concurrency import CONCURRENCY
 from volgraph.graph.walk import paths_of
 from volgraph.translators import Afr, Memory
 
@@ -32,8 +32,9 @@ async def conflicts(volume: Volume) -> object:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 @pytest.mark.parametrize("walk", [names, objects, conflicts])
-async def test_tree_walk_yields_to_other_tasks_in_every_directory(walk: Callable[[Volume], Awaitable[object]]) -> None:
-    async with volgraph.open(Afr("mirror", (Memory("a"), Memory("b")))) as volume:
+@each_mirror
+async def test_tree_walk_yields_to_other_tasks_in_every_directory(walk, build):
+    async with volgraph.open(build("mirror", map(Memory, "abc"))) as volume:
         for number in range(DIRECTORIES):
             await volume.mkdir(f"/{number}")
         turns = 0
@@ -49,4 +50,5 @@ async def test_tree_walk_yields_to_other_tasks_in_every_directory(walk: Callable
             await anyio.lowlevel.checkpoint()
             await walk(volume)
             others.cancel_scope.cancel()
-        assert turns >= DIRECTORIES
+        is_concurrent = walk is conflicts and volume.graph.top.strict_writes  # it yields after each batch
+        assert turns >= DIRECTORIES // (CONCURRENCY if is_concurrent else 1)

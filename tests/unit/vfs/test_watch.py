@@ -295,8 +295,8 @@ async def test_cancelled_block_does_not_wait_for_silent_server(while_entering, a
             top.rise(ObjectsChanged(top))
             await anext(changes)
 
-    async with hosts("ab") as start:
-        vol = await start("one", top := Afr("m", map(to_brick, "ab")))
+    async with hosts("abc") as start:
+        vol = await start("one", top := Afr.recommended("m", map(to_brick, "abc")))
         plain = top.writev
         for attempt in [with_anyio, with_asyncio] if anyio_backend_name == "asyncio" else [with_anyio]:
             began = anyio.current_time()

@@ -85,6 +85,7 @@ def test_replica_name_resembling_reserved_key_causes_warning():
 
 
 @pytest.mark.parametrize("key", keys("m", positions=[0]))
+@pytest.mark.nightly
 def test_malformed_root_xattr_on_one_replica_leaves_volume_usable(key):
     rng = random.Random(key)
     values = [b"x", b"\0", b"9" * 5000, b"all\0" + b"9" * 5000, *(rng.randbytes(size) for size in (7, 8, 16, 24, 48))]

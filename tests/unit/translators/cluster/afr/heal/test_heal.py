@@ -9,6 +9,7 @@ import pytest
 
 import volgraph
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
+from tests.support.cases import nightly_except
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
@@ -155,7 +156,7 @@ async def reconnect_with_failing_source(one: MirrorClient, failing_fop: str) -> 
     assert not one.alike
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", nightly_except(BACKENDS, ci=["asyncio"]))
 @pytest.mark.parametrize("failing_fop", ["getxattr", "readdir"])
 def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: str, backend: str) -> None:
     async def main() -> None:

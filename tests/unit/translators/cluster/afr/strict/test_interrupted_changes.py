@@ -47,7 +47,7 @@ class Mirror:
 @asynccontextmanager
 async def mirror():
     disks = {name: FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"}
-    afr = Afr("top", [*disks.values()], self_heal_daemon=False, strict_reads=True, strict_writes=True)
+    afr = Afr.recommended("top", disks.values(), self_heal_daemon=False)
     async with volgraph.open(afr) as vol:
         await vol.write_bytes("/f", b"0000")
         await vol.chmod("/f", 0o644)
