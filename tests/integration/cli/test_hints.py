@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import Runner, interrupted_command, runner
+from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.status import findings, printed_commands
 from tests.support.status import status as status_of_spec
 from tests.support.storage.bricks import AS_ROOT
@@ -81,11 +82,12 @@ def test_mounting_both_original_disks_restores_the_volume(mismatched: Runner, tm
     assert mismatched("ls", "m.vol") == (0, "1\n2\n", "")
 
 
+@on_both_kinds
 def test_bricks_in_each_others_place_get_swap_hint(run: Runner, tmp_path: Path) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0
-    (tmp_path / "a").rename(tmp_path / "c")
+    (tmp_path / "a").rename(tmp_path / "moved")
     (tmp_path / "b").rename(tmp_path / "a")
-    (tmp_path / "c").rename(tmp_path / "b")
+    (tmp_path / "moved").rename(tmp_path / "b")
     swap = "swap"
 
     assert swap in run("ls", "m.vol")[2]
@@ -93,6 +95,7 @@ def test_bricks_in_each_others_place_get_swap_hint(run: Runner, tmp_path: Path) 
     assert "accept" not in run("ls", "m.vol")[2]
 
 
+@on_recommended
 def test_disconnect_during_accept_suggests_retrying(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     async def disconnect(*args: object) -> None:
         raise fail(errno.ENOTCONN, "b")
@@ -140,6 +143,7 @@ def test_accept_lists_first_files_and_summarizes_rest_by_directory(
     assert counts.startswith(f"{5 + sum(more)} healed, 0 pending")
 
 
+@on_recommended
 def test_long_pending_list_is_truncated_above_offline_hint(run: Runner, tmp_path: Path) -> None:
     assert run("ls", "m.vol")[0] == 0
     (tmp_path / "b").rename(tmp_path / "unplugged")
@@ -203,6 +207,7 @@ def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_direc
         assert (directory / "b/f").read_text() == "made by root"
 
 
+@on_recommended
 @pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])
 def test_hint_names_spec_with_its_options(
     run: Runner, mirror_directory: Path, caplog: pytest.LogCaptureFixture, words: str

@@ -19,7 +19,7 @@ from ..mirror.assembly import Assembly
 from ..mirror.heal.history import history_of
 from ..mirror.heal.service import BLOCK_BYTES
 from ..mirror.membership.mode import RESIZE
-from ..mirror.membership.reconfigure import resync_sources
+from ..mirror.membership.reconfigure import resync_sources, swap_remedies
 from ..mirror.protocol import ReplicationProtocol
 from ..mirror.query import LOOKED_AT_MAX, query, unchecked_error
 from ..mirror.status import check_again
@@ -173,7 +173,7 @@ class StrictProtocol(ReplicationProtocol):
                 errno.ENODATA,
                 f"{name} is not accepted: only the former disks of {' and '.join(names(afr, lost))} may have"
                 " the latest changes",
-                Remedy("bring one of those disks back"),
+                *(swap_remedies(afr, name) or [Remedy("bring one of those disks back")]),
                 Remedy.run("only if they are lost for good", "accept", name, "--anyway"),
             )
         if len(members.identities) < len(members):

@@ -310,6 +310,11 @@ def older_than(afr: ReplicaSet, monitor: MembershipMonitor, name: str) -> list[s
     return [members[child].name for child in sorted(older - rejected)]
 
 
+def swap_remedies(afr: ReplicaSet, name: str) -> list[Remedy]:
+    """Return how to swap the disks back, if replica `name` has the disk of another."""
+    return [*remedies_of(each for each in diagnose(afr) if (each.node, each.code) == (name, Reject.MISPLACED))]
+
+
 def resync_sources(afr: ReplicaSet, child: int, can_forget: bool) -> frozenset[int]:
     """Return the members from which `child` can be resynced.
 
@@ -337,9 +342,8 @@ def resync_sources(afr: ReplicaSet, child: int, can_forget: bool) -> frozenset[i
         )
     others = agreeing({each: identity for each, identity in current.items() if each != child}, members.online)
     if not others:
-        swaps = [each for each in diagnose(afr) if (each.node, each.code) == (name, Reject.MISPLACED)]
         fact = f"{afr.name}: {name} cannot be filled, because no other child is a known replica"
-        raise refusal(errno.EINVAL, fact, *remedies_of(swaps))
+        raise refusal(errno.EINVAL, fact, *swap_remedies(afr, name))
     if others <= members.resyncing:
         raise fail(errno.EINVAL, f"{afr.name}: {name} cannot be filled, because no other replica is complete")
     return others
