@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.docs import FENCE
+from tests.support.forked.process import start_python
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
@@ -86,9 +87,10 @@ def service(*argv, cwd, before=(), **options):
     log = Path(cwd) / f"{argv[0]}.log"
     command = [*before, sys.executable, "-m", "volgraph", *map(str, argv)]
     options = {"stdin": subprocess.DEVNULL, "start_new_session": True, **options}
+    start = start_python if argv[0] in ("keep", "serve") else subprocess.Popen
     with (
         log.open("ab") as errors,
-        subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=errors, **options) as process,
+        start(command, cwd=cwd, stdout=subprocess.PIPE, stderr=errors, **options) as process,
     ):
         try:
             process.log, process.line = log, process.stdout.readline().decode()

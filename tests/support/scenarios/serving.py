@@ -11,6 +11,7 @@ from types import TracebackType
 import anyio
 import attrs
 
+from tests.support.forked.process import start_python
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Volume
 from volgraph.graph import State
@@ -74,7 +75,7 @@ class ServerProcess:
         spec.write_text(self.spec.replace("{port}", str(self.port)))
         with (self.workdir / f"{self.name}.log").open("ab") as log:
             command = [sys.executable, "-m", "volgraph", "serve", str(spec)]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
+            self.process = start_python(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
         self.port = int(self._first_line().rpartition(":")[2])
 
     def _first_line(self) -> str:

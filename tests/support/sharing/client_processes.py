@@ -1,4 +1,4 @@
-"""A mirror of two directories, and subprocesses that have it open."""
+"""A mirror of local directories, and subprocesses that have it open."""
 
 import subprocess
 import sys
@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.forked.process import start_python
+from tests.support.mirrors import mirror_volfile, recommended_lines
 from tests.support.waiting import HANG_SECONDS
 
 SPEC = """
@@ -22,6 +24,8 @@ volume mirror
   subvolumes a b
 end-volume
 """
+
+RECOMMENDED_SPEC = mirror_volfile(*"abc", options=recommended_lines())
 
 OWNER = """
 import sys, volgraph
@@ -43,12 +47,20 @@ def write_mirror_spec(directory: Path) -> str:
     return str(directory / "mirror.vol")
 
 
+def write_recommended_spec(directory: Path) -> str:
+    """Like `write_mirror_spec`, for the recommended mirror of `a`, `b` and `c`."""
+    for name in "abc":
+        (directory / name).mkdir(parents=True)
+    (directory / "mirror.vol").write_text(RECOMMENDED_SPEC)
+    return str(directory / "mirror.vol")
+
+
 class ClientProcess:
     """A subprocess that has the volume open, and evaluates expressions until it is stopped."""
 
     def __init__(self, spec: str, before: str = "") -> None:
         command = [sys.executable, "-c", OWNER.format(before=before), spec]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.process = start_python(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._read_line() == "open"
 
     @property

@@ -30,12 +30,16 @@ def mirror(directory, **options):
     )
 
 
+def recommended(directory):
+    return Afr.recommended("mirror", [Posix(name, directory=Path(directory, name)) for name in "abc"])
+
+
 def with_plugin(directory):
     return Upper("upper", [mirror(directory)])
 
 
 def with_argument(directory):
-    return Upper("upper", [mirror(directory)], bytes.swapcase)
+    return Upper("upper", [recommended(directory)], bytes.swapcase)
 
 
 def with_local_class(directory):
