@@ -1,6 +1,6 @@
 """Three client processes share three served replicas while links, clients and servers fail.
 
-For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--strict-reads] [--strict-writes]`.
+For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--recommended]`.
 """
 
 import random
@@ -8,6 +8,8 @@ import random
 import pytest
 
 from tests.support.cases import soak
+from tests.support.mirrors import recommended_lines
+from tests.support.partitions.arguments import parse_arguments
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import OK
 from tests.support.partitions.runner import Plan, Violation, run_plan
@@ -28,19 +30,31 @@ def run_and_check_coverage(plan, directory):
     return availability
 
 
+@pytest.mark.nightly
 def test_history_under_partitions_meets_guarantees(tmp_path):
     run_and_check_coverage(Plan(1), tmp_path)
 
 
+@pytest.mark.nightly
 def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
     faults = "cut-link", "silence-link", "interrupt-append", "kill-client"
     run_and_check_coverage(Plan(2, faults=faults, strict_reads=True), tmp_path)
 
 
-@pytest.mark.parametrize("strict_reads", [soak(False), True])
-def test_overlapping_outages_with_strict_writes_meet_the_guarantees(strict_reads, tmp_path):
+@pytest.mark.parametrize("mirror", ["--recommended", soak("--strict-writes")])
+def test_overlapping_outages_with_strict_writes_meet_the_guarantees(mirror, tmp_path):
     faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
-    run_and_check_coverage(Plan(3, faults=faults, strict_reads=strict_reads, **STRICT), tmp_path)
+    plan, _ = parse_arguments([mirror, "--progress", "--seed", "3", "--seconds", "0", "--faults", *faults])
+    run_and_check_coverage(plan, tmp_path)
+
+
+def test_recommended_flag_sets_options_that_the_command_line_can_override():
+    plan, _ = parse_arguments(["--recommended"])
+    assert (plan.strict_writes, plan.strict_reads, plan.wait_for_heal) == (True, True, False)
+    assert {"strict-writes on", "strict-reads on", *plan.options} == set(recommended_lines(over_servers=True))
+
+    plan, _ = parse_arguments(["--recommended", "--options", *FENCING])
+    assert plan.options == FENCING
 
 
 @pytest.mark.soak
@@ -83,6 +97,12 @@ def test_partition_run_detects_planted_bug(bug, workload, fault, codes, tmp_path
         run_plan(plan, tmp_path)
 
     assert caught.value.codes & codes, caught.value
+
+
+def test_faults_of_the_planted_bugs_cause_no_anomaly_without_them(tmp_path):
+    plan = Plan(10, faults=("cut-link", "interrupt-append"), workloads=("counter", "log"))
+
+    assert run_plan(plan, tmp_path).faults == 2
 
 
 def swapping_links(repetitions, **fields):

@@ -22,9 +22,9 @@ from pathlib import Path
 import anyio
 
 import volgraph
-from tests.support.partitions.cluster import REPLICAS, active_replicas
 from tests.support.partitions.history import Recorder
 from tests.support.partitions.mounted import mounted_workloads
+from tests.support.partitions.replicas import REPLICAS, active_replicas
 from tests.support.partitions.workloads import INITIAL_FILES, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 

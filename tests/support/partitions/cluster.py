@@ -9,12 +9,9 @@ import pytest
 
 import volgraph
 from tests.support.partitions.relay import LOOPBACK, Relay
+from tests.support.partitions.replicas import MIRROR, REPLICAS, active_replicas
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.graph.admin import Membership, find
 from volgraph.translators import Posix, Server
-
-REPLICAS = "abc"
-MIRROR = "top"
 
 
 def volume_block(name, kind, options, children=()):
@@ -33,11 +30,6 @@ def mirror_spec(ports, *options, ping=42):
         for name, port in ports.items()
     )
     return "".join(clients) + volume_block(MIRROR, "cluster/afr", options, ports)
-
-
-def active_replicas(vol):
-    """Return the names of the replicas that the volume's mirror uses now."""
-    return {each.name for each in find(vol.graph.node(MIRROR), Membership).members() if each.active}
 
 
 class Cluster(ExitStack):

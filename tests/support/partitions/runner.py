@@ -19,6 +19,7 @@ from typing import NamedTuple
 import attrs
 
 import volgraph
+from tests.support.forked.process import start_python
 from tests.support.gluster.mounts import abort
 from tests.support.partitions.availability import Availability, judge_failures, measure
 from tests.support.partitions.checks import Anomaly, check, check_bricks
@@ -30,6 +31,7 @@ from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, MOUNT
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
+from volgraph.translators.cluster.afr import recommended_options
 
 PING_TIMEOUT = 2
 LOCK_GRACE = 3
@@ -52,6 +54,13 @@ class Plan:
     mount: tuple[str, ...] | None = None  # if set, the clients work through mounts with these flags
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
+
+    def recommended(self):
+        """Return this plan for the recommended mirror. Its own `options` take precedence."""
+        options = recommended_options(over_servers=True) | dict(each.split(maxsplit=1) for each in self.options)
+        reads, writes = (options.pop(key) == "on" for key in ("strict-reads", "strict-writes"))
+        lines = tuple(f"{key} {value}" for key, value in options.items())
+        return attrs.evolve(self, strict_reads=reads, strict_writes=writes, options=lines)
 
 
 class Summary(NamedTuple):
@@ -85,7 +94,7 @@ class ClientProcess:
         command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, plan]
         with (self._directory / f"{self.name}.log").open("wb") as log:
             project = Path(__file__).parents[3]
-            self.process = subprocess.Popen(command, bufsize=0, cwd=project, stdin=subprocess.PIPE, stderr=log)
+            self.process = start_python(command, bufsize=0, cwd=project, stdin=subprocess.PIPE, stderr=log)
 
     def kill(self):
         if self.process is not None:
