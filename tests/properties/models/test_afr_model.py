@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import anyio
+import pytest
 from hypothesis import given, note
 from hypothesis import strategies as st
 
@@ -41,11 +42,13 @@ def test_two_replicas_match_model_during_outages(history: list[Step]) -> None:
     check(two, history)
 
 
+@pytest.mark.nightly
 @given(st.lists(steps, max_size=25))
 def test_three_replicas_match_model_during_outages(history: list[Step]) -> None:
     check(three, history)
 
 
+@pytest.mark.nightly
 @given(st.lists(steps, max_size=25))
 def test_nested_mirrors_match_model_during_outages(history: list[Step]) -> None:
     check(tree, history)

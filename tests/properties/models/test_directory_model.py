@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, nightly_except, soak
 from tests.support.models.directory_mutants import (
     AppendUsesOffset,
     ReaddirSkipsEntry,
@@ -43,7 +43,7 @@ def base_dir(backend: str) -> Iterator[Path]:
 # --- correct stacks ---------------------------------------------------------------------------------------------------
 
 
-IN_CI = {
+SEEDED = {
     "memory": ("trio", 1),
     "posix, xattr": ("asyncio", 2),
     "posix, sidecar": ("asyncio", 3),
@@ -55,15 +55,22 @@ IN_CI = {
     "afr of two behind clients and servers": ("asyncio", 9),
     "afr of three, one goes offline": ("trio", 10),
     "unify": ("asyncio", 11),
-    "strict": ("asyncio", 12),
+    "recommended": ("asyncio", 12),
+    "strict, served and degraded": ("asyncio", 13),
 }
-"""The event loop and the seed of each stack that CI runs. In soak, a seed of None draws a new one."""
+"""The event loop and the seed of each stack outside soak. In soak, a seed of None draws a new one."""
+NIGHTLY = {
+    "posix behind client and server",
+    "posix below locks, index and trace",
+    "afr of three with two copies",
+    "afr of two behind clients and servers",
+}
 
 
 @pytest.mark.parametrize(
     ("name", "backend", "seed", "steps"),
     [
-        *((name, *IN_CI[name], STEPS) for name in IN_CI),
+        *((nightly if name in NIGHTLY else pytest.param)(name, *SEEDED[name], STEPS) for name in SEEDED),
         *(soak(name, backend, None, SOAK_STEPS) for name, backend in product(STACKS, ["asyncio", "trio"])),
     ],
 )
@@ -111,9 +118,38 @@ MUTANTS: dict[str, tuple[Callable[[], Translator], int]] = {
     "stale entry cache": (lambda: StaleResolveCache("r", [Memory("m")]), 1),
 }
 """Each planted bug, with a seed that finds it quickly."""
+OPEN = ("open", 0, b"a", "w+b", 0o644)
+REVEALING_STEPS = {
+    "truncate keeps old data": [OPEN, ("write", 0, b"data"), ("ftruncate", 0, 1), ("ftruncate", 0, 4)],
+    "rename mishandles the replaced file": [OPEN, ("write_bytes", b"b", b"data"), ("rename", b"b", b"a")],
+    "resumed listing skips an entry": [
+        OPEN,
+        ("mkdir", b"b", 0o755),
+        ("mkdir", b"c", 0o755),
+        ("list_start", 1, b""),
+        ("list_more", 1, 1),
+    ],
+    "unlink destroys an open file": [OPEN, ("unlink", b"a")],
+    "truncate keeps the mtime": [OPEN, ("futime", 0, 1, 0), ("ftruncate", 0, 5)],
+    "append uses the offset": [("open", 0, b"a", "a+b", 0o644), ("pwrite", 0, b"data", 1)],
+    "stale entry cache": [
+        ("mkdir", b"d", 0o755),
+        ("write_bytes", b"d/f", b""),
+        ("link", b"d/f", b"b"),
+        ("unlink", b"b"),
+    ],
+}
 
 
 @pytest.mark.parametrize("defect", MUTANTS)
+def test_planted_bug_is_detected(defect: str, tmp_path: Path) -> None:
+    (mutant, _), steps = MUTANTS[defect], repr(REVEALING_STEPS[defect])
+    with pytest.raises(testing.CheckFailed):
+        testing.check_against_directory(brick=mutant, temp_dir=tmp_path, replay=steps)
+    testing.check_against_directory(temp_dir=tmp_path, replay=steps)
+
+
+@pytest.mark.parametrize("defect", nightly_except(MUTANTS, ci=["truncate keeps the mtime"]))
 def test_planted_bug_is_found_and_shrunk_to_few_steps(defect: str, tmp_path: Path) -> None:
     mutant, seed = MUTANTS[defect]
     with pytest.raises(testing.CheckFailed) as caught:

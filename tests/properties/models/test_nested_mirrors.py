@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import Bench, FaultyLink
 from volgraph.graph import Graph, Loc, NewAttributes, State, Translator
 from volgraph.testing.runtime.loop import run
@@ -131,12 +131,13 @@ async def succeeds(fop: Any) -> bool:
     return True
 
 
-@pytest.mark.parametrize("shape", [FLAT, PAIR_OF_PAIRS, soak(TRIO_OF_PAIRS), THREE_LEVELS])
+@pytest.mark.parametrize("shape", [FLAT, PAIR_OF_PAIRS, soak(TRIO_OF_PAIRS), nightly(THREE_LEVELS)])
 def test_availability_of_fixed_trees_follows_quorum_rules(shape: Shape) -> None:
     for up in itertools.product((False, True), repeat=shape.bricks):
         check_availability(shape, up)
 
 
+@pytest.mark.nightly
 @settings(max_examples=20)
 @given(small, st.data())
 def test_availability_of_random_tree_follows_quorum_rules(shape: Shape, data: st.DataObject) -> None:

@@ -57,21 +57,19 @@ The healer starts when a change is detected, and races with the call. Some outco
 """
 
 
-IN_CI = [
-    ("edited", 1),
+IN_CI = [("edited", 1), ("renamed over the other", 0), ("directory recreated", 1)]
+NIGHTLY = [
     ("replaced by an equal one", 0),
     ("removed", 1),
-    ("renamed over the other", 0),
     ("ancestor renamed", 0),
     ("directory removed", 0),
-    ("directory recreated", 1),
     ("a symlink to the top directory", 0),
     ("sibling added", 1),
 ]
 """One change of each kind. They include the controls for `FAULTS`."""
 
 
-@pytest.mark.parametrize(("change", "copy"), soak_except(product(CHANGES, [0, 1]), ci=IN_CI))
+@pytest.mark.parametrize(("change", "copy"), soak_except(product(CHANGES, [0, 1]), ci=IN_CI, nightly=NIGHTLY))
 def test_batched_resolution_detects_out_of_band_changes_like_lookups(change: str, copy: int, tmp_path: Path) -> None:
     check(change, copy, CALLS, tmp_path)
 

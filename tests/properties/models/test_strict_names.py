@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak, soak_except
 from tests.support.cluster.strict_healing import strict_volume
 from tests.support.models.strict_names import CLAUSES, ONE_LOSS, PROFILES, PROGRESS_CLAUSES, SCENARIOS
 from tests.support.models.strict_names.checker import NoProgress
@@ -23,25 +23,31 @@ REGRESSIONS = {
 
 
 @pytest.mark.parametrize("clause", CLAUSES)
-def test_scenario_fails_only_without_its_clause(clause):
-    assert exhaust(CLAUSES[clause])
+def test_scenario_fails_without_its_clause(clause):
     with pytest.raises(Violation):
         exhaust(CLAUSES[clause], without=clause)
 
 
 @pytest.mark.parametrize("clause", PROGRESS_CLAUSES)
-def test_call_fails_needlessly_only_without_its_clause(clause):
-    assert exhaust(PROGRESS_CLAUSES[clause])
+def test_call_fails_needlessly_without_its_clause(clause):
     with pytest.raises(NoProgress):
         exhaust(PROGRESS_CLAUSES[clause], without=clause)
 
 
-@pytest.mark.parametrize("name", soak_except(SCENARIOS, ci=["recovery beside a sweep", "power loss in a move"]))
+@pytest.mark.nightly
+@pytest.mark.parametrize("scenario", sorted({*CLAUSES.values(), *PROGRESS_CLAUSES.values()}))
+def test_scenario_of_a_clause_passes_with_all_clauses(scenario):
+    assert exhaust(scenario)
+
+
+@pytest.mark.parametrize(
+    "name", soak_except(SCENARIOS, ci=["recovery beside a sweep"], nightly=["power loss in a move"])
+)
 def test_every_schedule_is_linearizable(name):
     assert exhaust(SCENARIOS[name])
 
 
-@pytest.mark.parametrize("runs", [30, soak(2000)])
+@pytest.mark.parametrize("runs", [nightly(30), soak(2000)])
 @pytest.mark.parametrize("profile", PROFILES)
 def test_random_histories_are_linearizable(profile, runs):
     for seed in range(runs):

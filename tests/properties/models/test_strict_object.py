@@ -5,7 +5,7 @@ import random
 import attrs
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.models.strict_object import UNAVAILABLE, Model
 from tests.support.models.strict_object_calls import OUTNUMBERED, SINGLE_FAULT_FAILURE, UNLISTED_FAILURE, CallModel
 from tests.support.models.strict_object_search import (
@@ -14,6 +14,7 @@ from tests.support.models.strict_object_search import (
     PROGRESS_CLAUSES,
     counterexample,
     exhaust,
+    recorded_schedules,
     replay,
     walk,
     without,
@@ -28,12 +29,12 @@ def interleaved(replicas, power):
 @pytest.mark.parametrize(
     "model",
     [
-        pytest.param(Model(replace=True), id="replaced-disks"),
+        nightly(Model(replace=True), id="replaced-disks"),
         soak(Model(writers=2), id="two-writers"),
         soak(Model(reader=True), id="concurrent-read"),
         soak(Model(power=True), id="power-loss"),
         soak(Model(replicas=4), id="four-replicas"),
-        pytest.param(Model(quiet=True), id="quiet-heals"),
+        nightly(Model(quiet=True), id="quiet-heals"),
         soak(Model(quiet=True, writers=2), id="quiet-heal-beside-a-writer"),
         soak(Model(quiet=True, reader=True), id="quiet-heal-beside-a-read"),
         soak(Model(attributes=True), id="attributes"),
@@ -47,8 +48,8 @@ def test_no_reachable_state_has_a_violation(model):
     assert result.states > 10_000
 
 
-@pytest.mark.parametrize("power", [False, True])
-@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("power", [nightly(False), True])
+@pytest.mark.parametrize("replicas", [3, nightly(5)])
 @pytest.mark.parametrize(("walks", "seed"), [(6, 1), soak(2000, None)])
 def test_random_interleavings_have_no_violation(walks, seed, replicas, power):
     seed = seed or random.randrange(10**6)
@@ -58,7 +59,7 @@ def test_random_interleavings_have_no_violation(walks, seed, replicas, power):
 
 
 @pytest.mark.parametrize("power", [False, True])
-@pytest.mark.parametrize(("replicas", "walks", "seed"), [(3, 4, 1), soak(3, 2000, None), soak(5, 1000, None)])
+@pytest.mark.parametrize(("replicas", "walks", "seed"), [nightly(3, 4, 1), soak(3, 2000, None), soak(5, 1000, None)])
 def test_random_interleavings_with_quiet_heals_and_fences_have_no_violation(replicas, walks, seed, power):
     seed = seed or random.randrange(10**6)
     result = walk(attrs.evolve(interleaved(replicas, power), quiet=True, attributes=True, fence=True), walks, seed)
@@ -69,7 +70,7 @@ def test_random_interleavings_with_quiet_heals_and_fences_have_no_violation(repl
 @pytest.mark.parametrize(
     "model",
     [
-        pytest.param(CallModel(changes=2, other_holds=1), id="shared-hold"),
+        nightly(CallModel(changes=2, other_holds=1), id="shared-hold"),
         pytest.param(CallModel(replicas=5), id="five-replicas"),
         soak(CallModel(other_holds=2), id="two-other-holds"),
         soak(CallModel(faults=2), id="two-faults"),
@@ -99,17 +100,25 @@ def test_listed_case_does_not_excuse_a_failure_after_one_fault(monkeypatch):
 
 @pytest.mark.parametrize("name", CLAUSES)
 def test_removing_a_clause_gives_a_counterexample(name):
-    result = counterexample(name)
+    """After a change of the rules, run `python -m tests.support.models.strict_object_search --record`."""
+    with without(name, CLAUSES[name].model) as model:
+        result = replay(model, recorded_schedules()[name])
     print(result)
 
     assert result.violation
     assert (result.violation in (UNLISTED_FAILURE, SINGLE_FAULT_FAILURE)) == (name in PROGRESS_CLAUSES | LISTED_CASES)
-    with without(name, CLAUSES[name].model) as model:
-        assert replay(model, result.schedule).violation
     assert not replay(CLAUSES[name].model, result.schedule).violation
 
 
-@pytest.mark.parametrize("name", ["write-holders", soak("read-clean"), soak("flag-partial")])
+@pytest.mark.parametrize("name", ["pre-op", "receipt"])
+def test_search_finds_a_counterexample_that_replays(name):
+    schedule = counterexample(name).schedule
+
+    with without(name, CLAUSES[name].model) as model:
+        assert replay(model, schedule).violation
+
+
+@pytest.mark.parametrize("name", [nightly("write-holders"), soak("read-clean"), soak("flag-partial")])
 def test_random_walks_find_a_removed_clause(name):
     with without(name, interleaved(3, power=False)) as model:
         assert walk(model, 2000, seed=1).violation

@@ -6,6 +6,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import soak_except
 from tests.support.mirrors import memory_mirror
 from tests.support.trash import ACCESS, DEFAULT, acl, snapshot
 from volgraph import testing
@@ -18,13 +19,15 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 CHILDREN = {
     "mirror": memory_mirror,
-    "degraded": lambda: Afr("mirror", [Memory("a"), Memory("b"), testing.FaultInjector("link", [Memory("c")])]),
+    "degraded": lambda: Afr.recommended(
+        "mirror", [Memory("a"), Memory("b"), testing.FaultInjector("link", [Memory("c")])]
+    ),
     "pool": lambda: Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("names")),
     "distribute": lambda: Distribute("all", [Memory("a"), Memory("b")]),
     "shard": lambda: Shard("shard", [Memory("a")], shard_block_size=1024),
 }
 TOPS = ["/home/a", "/home/b", "/home/c"]
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60))]
+SEEDS = soak_except(range(60), ci=[0], nightly=[1, 2, 3])
 
 
 async def populate(vol, rng):

@@ -62,6 +62,7 @@ async def play(history: list[Step]) -> None:
         assert placement_violations(bench.disks) == []
 
 
+@pytest.mark.nightly
 @given(st.lists(steps, max_size=25))
 def test_unify_matches_model_during_outages(history: list[Any]) -> None:
     note(f"{history}")

@@ -24,7 +24,7 @@ from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.models.killed_client import FopBudget
 from volgraph import Volume
 from volgraph.admin import admin_of
@@ -361,7 +361,10 @@ async def play(copies: str, steps: list[tuple[Any, ...]]) -> None:
             await world.close()
 
 
-@pytest.mark.parametrize(("copies", "examples"), [("ab", 50), ("abc", 20), soak("ab", 500), soak("abc", 500)])
+@pytest.mark.parametrize(
+    ("copies", "examples"),
+    [("ab", 10), ("abc", 3), nightly("ab", 50), nightly("abc", 20), soak("ab", 500), soak("abc", 500)],
+)
 def test_outages_and_out_of_band_changes_lose_no_version(
     copies: str, examples: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,7 +68,9 @@ STACKS: dict[str, Stack] = {
         "m", [bricks.posix(), going_offline("fall", [Memory("b")]), bricks.posix()]
     ),
     "unify": lambda bricks: Unify("all", [bricks.posix(), bricks.posix()], namespace=bricks.posix()),
-    "strict": lambda bricks: strict_volume([bricks.posix(), bricks.posix(metadata="sidecar"), Memory("c")]),
+    "recommended": lambda bricks: Afr.recommended(
+        "mirror", [bricks.posix(), bricks.posix(metadata="sidecar"), Memory("c")]
+    ),
     "strict, served and degraded": lambda bricks: strict_volume(
         [Memory("a"), Memory("b"), bricks.posix()], "degraded", served=True, strict_reads=True
     ),
@@ -102,8 +104,9 @@ def _preload_modules(backend: str) -> None:
     """Import the modules that the unprivileged process needs but may be unable to read."""
     with TemporaryDirectory() as workdir:
         compare_stack(lambda bricks: bricks.posix(metadata="sidecar"), Path(workdir), backend, 100, 1)
+        regrow = [("write_bytes", b"f", b"data"), ("truncate", b"f", 1), ("truncate", b"f", 4)]
         with pytest.raises(AssertionError):
-            compare_stack(lambda _: TruncateKeepsData("m"), Path(workdir), backend, 20_000, 7)
+            compare_stack(lambda _: TruncateKeepsData("m"), Path(workdir), backend, 0, 0, replay=regrow)
 
 
 def compare_as_user(stack: Stack, workdir: Path, backend: str, steps: int, seed: int | None, **more: Any) -> str:

@@ -7,6 +7,7 @@ import re
 import sys
 from collections import deque
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
@@ -21,6 +22,8 @@ from volgraph.translators.common.parking import Request
 
 WALK_STEPS = 500
 FAULT_WORDS = "(", "dies", "gives up", "loses power", "is replaced"
+COUNTEREXAMPLES = Path(__file__).with_name("strict_object_counterexamples.txt")
+"""A line `clause: schedule` for each clause, which CI replays. The option --record rewrites the file."""
 
 
 class Result(NamedTuple):
@@ -345,6 +348,15 @@ def counterexample(name):
         return replay(model, clause.schedule.split("; ")) if clause.schedule else exhaust(model, clause.allows)
 
 
+def recorded_schedules():
+    lines = (line.partition(": ") for line in COUNTEREXAMPLES.read_text().splitlines())
+    return {name: schedule.split("; ") for name, _, schedule in lines}
+
+
+def record_schedules():
+    COUNTEREXAMPLES.write_text("".join(f"{name}: {'; '.join(counterexample(name).schedule)}\n" for name in CLAUSES))
+
+
 def main():
     parser = argparse.ArgumentParser("python -m tests.support.models.strict_object_search", description=__doc__)
     parser.add_argument("--replicas", type=int, choices=range(3, 8), default=3)
@@ -362,7 +374,10 @@ def main():
     parser.add_argument("--walks", type=int, help=f"take random walks of {WALK_STEPS} steps, in any interleaving")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--without", nargs="*", metavar="CLAUSE", help="print a counterexample for each (default: all)")
+    parser.add_argument("--record", action="store_true", help=f"search for all, and rewrite {COUNTEREXAMPLES.name}")
     args = parser.parse_args()
+    if args.record:
+        return record_schedules()
     if args.without is None:
         if not args.walks:
             gc.disable()  # states have no cycles
