@@ -53,7 +53,7 @@ class LayeredMirror:
         self.stall = Stall("stall", self.bricks[2:])
         below = [*self.bricks[:2], self.stall]
         self.links = [FaultInjector(name, [node]) for name, node in zip("abc", below, strict=True)]
-        self.mirror = Afr("mirror", self.links, strict_writes=strict)
+        self.mirror = (Afr.recommended if strict else Afr)("mirror", self.links)
 
     @asynccontextmanager
     async def opened(self, layer, directory):

@@ -51,26 +51,29 @@ VARIANTS = named(
 
 
 @sweeps(
-    "faults_max", ci={1: [*EACH_KIND, *VARIANTS], 2: [WRITEV, CREATE]}, soak={3: ONE_TRANSACTION, 2: TWO_TRANSACTIONS}
+    "faults_max",
+    ci={1: EACH_KIND},
+    nightly={1: VARIANTS, 2: [WRITEV, CREATE]},
+    soak={3: ONE_TRANSACTION, 2: TWO_TRANSACTIONS},
 )
 def test_chained_fops_tolerate_faults_on_two_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(chained_mirror, operation, 2, faults_max=faults_max, fates=FATES))
 
 
-@sweeps("faults_max", ci={1: EACH_KIND}, soak={2: CHANGES})
+@sweeps("faults_max", ci={1: [WRITEV]}, nightly={1: EACH_KIND}, soak={2: CHANGES})
 def test_chained_fops_tolerate_faults_on_pair_with_auto_quorum(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
     verify(sweep(chained_majority, operation, 2, quorum=Majority(2), faults_max=faults_max, fates=FATES))
 
 
-@sweeps("drawn", ci={40: EACH_KIND}, soak={1000: CHANGES})
+@sweeps("drawn", ci={40: [CREATE]}, nightly={40: EACH_KIND}, soak={1000: CHANGES})
 def test_chained_fops_tolerate_random_faults_on_three_replicas(
     operation: Operation, drawn: int, verify: Verify
 ) -> None:
     verify(sweep(chained_majority, operation, 3, drawn=drawn, seed=1, fates=FATES))
 
 
-@sweeps("faults_max", ci={1: EACH_KIND}, soak={2: ONE_TRANSACTION, 1: TWO_TRANSACTIONS})
+@sweeps("faults_max", ci={1: [WRITEV]}, nightly={1: EACH_KIND}, soak={2: ONE_TRANSACTION, 1: TWO_TRANSACTIONS})
 def test_chained_fops_tolerate_faults_on_three_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(chained_majority, operation, 3, quorum=Majority(3), faults_max=faults_max, fates=FATES))

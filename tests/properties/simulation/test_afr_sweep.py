@@ -18,6 +18,7 @@ from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
 from tests.support.cases import soak, soak_except
 from tests.support.simulation.sweeps import (
     CHANGES,
+    DATA_AND_ENTRY,
     EACH_KIND,
     ONE_TRANSACTION,
     REPLACE,
@@ -90,7 +91,8 @@ def test_two_replicas_tolerate_every_single_fault(operation):
 
 @sweeps(
     "faults_max",
-    ci={2: [*EACH_KIND, *named("append", "writev and fsync", "rmdir")], 3: [WRITEV]},
+    ci={2: [REPLACE]},
+    nightly={2: named("setattr", "create", "unlink", "mkdir", "append", "writev and fsync", "rmdir"), 3: [WRITEV]},
     soak={None: ONE_TRANSACTION, 3: TWO_TRANSACTIONS},
 )
 def test_two_replicas_keep_invariants_under_multiple_faults(
@@ -103,31 +105,36 @@ def test_two_replicas_keep_invariants_under_multiple_faults(
         assert report.schedules > 2000
 
 
-@sweeps("faults_max", ci={1: EACH_KIND, 2: [WRITEV, CREATE, REPLACE]}, soak={3: CHANGES})
+@sweeps(
+    "faults_max",
+    ci={1: named("setattr", "unlink", "mkdir"), 2: [WRITEV]},
+    nightly={2: [CREATE, REPLACE]},
+    soak={3: CHANGES},
+)
 def test_pair_with_auto_quorum_keeps_invariants_under_faults(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
     verify(sweep(majority, operation, 2, quorum=Majority(2), faults_max=faults_max))
 
 
-@sweeps("faults_max", ci={1: EACH_KIND}, soak={4: ONE_TRANSACTION, 3: TWO_TRANSACTIONS})
+@sweeps("faults_max", ci={1: DATA_AND_ENTRY}, nightly={1: EACH_KIND}, soak={4: ONE_TRANSACTION, 3: TWO_TRANSACTIONS})
 def test_three_replicas_keep_invariants_under_faults(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(majority, operation, 3, quorum=Majority(3), faults_max=faults_max))
 
 
-@sweeps("drawn", ci={25: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1000: CHANGES})
+@sweeps("drawn", ci={25: [CREATE]}, nightly={25: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1000: CHANGES})
 def test_three_replicas_keep_invariants_under_random_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(sweep(majority, operation, 3, drawn=drawn, seed=1))
 
 
-@sweeps("faults_max", ci={1: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1: CHANGES})
+@sweeps("faults_max", ci={1: DATA_AND_ENTRY}, nightly={1: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1: CHANGES})
 def test_two_replicas_with_arbiter_tolerate_single_faults(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
     verify(sweep(with_arbiter, operation, 3, faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
-@sweeps("faults_max", ci={1: MORE_KINDS}, soak={1: CHANGES})
+@sweeps("faults_max", ci={1: DATA_AND_ENTRY}, nightly={1: MORE_KINDS}, soak={1: CHANGES})
 def test_one_replica_with_arbiter_tolerates_single_faults(
     operation: Operation, faults_max: int, verify: Verify
 ) -> None:
@@ -140,7 +147,8 @@ def test_one_replica_with_arbiter_tolerates_single_faults(
 @pytest.mark.parametrize("quorum", ["none", soak("auto")])
 @sweeps(
     "faults_max",
-    ci={1: [*MORE_KINDS, *named("writev and fsync", "mknod, then unlink")], 2: [WRITEV]},
+    ci={1: DATA_AND_ENTRY},
+    nightly={1: [*MORE_KINDS, *named("writev and fsync", "mknod, then unlink")], 2: [WRITEV]},
     soak={2: CHANGES},
 )
 def test_two_replicas_keep_invariants_with_late_replies(
@@ -160,7 +168,7 @@ def test_only_replica_with_new_attributes_is_not_dropped_as_straggler() -> None:
     assert_no_violations(sweep_late_replies(operation, 2, fates=fates, faults_max=2))
 
 
-@sweeps("drawn", ci={60: EACH_KIND}, soak={0: CHANGES})
+@sweeps("drawn", ci={60: [WRITEV]}, nightly={60: EACH_KIND}, soak={0: CHANGES})
 def test_three_replicas_keep_invariants_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
     """With `drawn` 0, every schedule of two faults is tried."""
     verify(sweep_late_replies(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
@@ -176,17 +184,17 @@ def test_heal_triggered_by_read_needs_no_quorum_of_sinks() -> None:
 # --- nested mirrors: with `drawn` 0, every schedule is tried ---------------------------------------------------------
 
 
-@sweeps("drawn", ci={40: MORE_KINDS}, soak={0: CHANGES})
+@sweeps("drawn", ci={40: DATA_AND_ENTRY}, nightly={40: MORE_KINDS}, soak={0: CHANGES})
 def test_nested_pairs_tolerate_two_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(nested(operation, faults_max=2, drawn=drawn))
 
 
-@sweeps("drawn", ci={15: EACH_KIND}, soak={3000: CHANGES, 0: [WRITEV, CREATE]})
+@sweeps("drawn", ci={15: [WRITEV]}, nightly={15: EACH_KIND}, soak={3000: CHANGES, 0: [WRITEV, CREATE]})
 def test_nested_pairs_with_quorum_tolerate_three_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(nested(operation, faults_max=3, drawn=drawn, replicate=pair_of_strict_pairs))
 
 
-@sweeps("drawn", ci={30: EACH_KIND}, soak={0: CHANGES})
+@sweeps("drawn", ci={30: [WRITEV]}, nightly={30: EACH_KIND}, soak={0: CHANGES})
 def test_nested_pairs_tolerate_late_reply(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(nested(operation, 1, drawn=drawn, replicate=pairs_with_straggler_timeout, fates=LATE_TOO))
 
@@ -196,8 +204,14 @@ def test_nested_pairs_tolerate_late_reply(operation: Operation, drawn: int, veri
 MANY_FILES = (WRITE_THREE, MAKE_THREE)
 
 
-@sweeps("faults_max", ci={1: [*EACH_KIND, SYMLINK, WRITE_THREE]}, soak={1: MANY_FILES, 2: CHANGES})
+@sweeps(
+    "faults_max",
+    ci={1: [REPLACE]},
+    nightly={1: [*named("setattr", "create", "unlink", "mkdir"), SYMLINK]},
+    soak={1: [MAKE_THREE], 2: CHANGES},
+)
 def test_heal_of_two_replicas_tolerates_faults(operation: Operation, faults_max: int, verify: Verify) -> None:
+    """The controls of the planted bugs sweep single faults for `WRITEV` and `WRITE_THREE`."""
     verify(sweep_heal(mirror, operation, 2, faults_max=faults_max))
 
 
@@ -208,7 +222,7 @@ def test_heal_of_three_replicas_tolerates_single_faults(operation: Operation, dr
 
 
 @pytest.mark.parametrize(
-    "operation", soak_except([*MORE_KINDS, *MANY_FILES], ci=[*EACH_KIND, WRITE_THREE]), ids=name_of
+    "operation", soak_except([*MORE_KINDS, *MANY_FILES], ci=[WRITEV, WRITE_THREE], nightly=EACH_KIND), ids=name_of
 )
 def test_heal_with_arbiter_tolerates_single_faults(operation: Operation, verify: Verify) -> None:
     verify(sweep_heal(with_arbiter, operation, 3))

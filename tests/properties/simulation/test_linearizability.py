@@ -3,12 +3,13 @@
 import errno
 import random
 import re
+from itertools import product
 
 import attrs
 import pytest
 
-from tests.support.cases import soak
-from tests.support.simulation.schedules import draw_schedule, failures, run_schedule, strict_mirror
+from tests.support.cases import nightly, soak, soak_except
+from tests.support.simulation.schedules import draw_schedule, failures, recommended_mirror, run_schedule, strict_mirror
 from volgraph import testing
 from volgraph.graph import Removed, Translator
 from volgraph.testing import Fault, afr, brick, draw_outages, draw_path_workload, node, served, simulate
@@ -18,15 +19,18 @@ from volgraph.testing.simulation.simulate import broken
 from volgraph.translators import Shard
 
 
-def cases(three, five, soaked):
-    """Return the first seeds for three and for five replicas, and further ones for soak."""
-    return [
-        (replicas, seed) if seed < in_ci else soak(replicas, seed)
-        for replicas, in_ci in (("abc", three), ("abcde", five))
-        for seed in range(soaked)
-    ]
+def cases(ci, nightly, soaked):
+    """Return `soaked` seeds for three and for five replicas. `ci` and `nightly` name seeds for three."""
+    in_nightly = [*product(["abc"], nightly), ("abcde", 0)]
+    return soak_except(product(["abc", "abcde"], range(soaked)), ci=product(["abc"], ci), nightly=in_nightly)
 
 
+def mirror_for(replicas, seed):
+    make = recommended_mirror if seed % 4 >= 2 else strict_mirror
+    return make(replicas, self_heal_daemon=seed % 4 == 3)
+
+
+@pytest.mark.nightly
 def test_single_brick_is_linearizable():
     stats = testing.check_simulation(brick("a"), linearizable=True, examples=15)
 
@@ -70,9 +74,9 @@ def test_linearizable_simulation_is_reproducible():
     assert simulate(*plan, linearizable=True).trace == simulate(*plan, linearizable=True).trace
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
+@pytest.mark.parametrize(("replicas", "seed"), cases(ci=[2, 3], nightly=[0, 1], soaked=300))
 def test_three_clients_stay_linearizable_under_random_faults(replicas, seed):
-    tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
+    tree = mirror_for(replicas, seed)
     backend = "trio" if seed % 8 == 2 else "asyncio"
 
     history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, progress=True)
@@ -81,7 +85,7 @@ def test_three_clients_stay_linearizable_under_random_faults(replicas, seed):
     assert sum(fop.is_definite for fop in history.fops) > 20  # a refusal such as ENOENT is checked too
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(1, 1, 50))
+@pytest.mark.parametrize(("replicas", "seed"), cases(ci=[0], nightly=[], soaked=50))
 def test_rolling_outages_cause_no_refusal(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=False)
     faults = draw_outages(seed, tree, interrupt=False)
@@ -95,7 +99,7 @@ def test_rolling_outages_cause_no_refusal(replicas, seed):
     assert [str(fop) for fop in within_period if not fop.is_definite] == []
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(6, 1, 500))
+@pytest.mark.parametrize(("replicas", "seed"), cases(ci=[0, 1, 2], nightly=[3, 4, 5], soaked=500))
 def test_random_interruption_schedules_stay_linearizable(replicas, seed):
     schedule = draw_schedule(seed, replicas)
 
@@ -119,14 +123,14 @@ def draw_contention(seed, replicas):
     return workload, faults
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
+@pytest.mark.parametrize(("replicas", "seed"), cases(ci=[2, 3], nightly=[0, 1], soaked=300))
 def test_contending_clients_stay_linearizable_on_failing_disks(replicas, seed):
-    tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
+    tree = mirror_for(replicas, seed)
 
     assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, progress=True))
 
 
-@pytest.mark.parametrize("examples", [1, soak(50)])
+@pytest.mark.parametrize("examples", [nightly(1), soak(50)])
 @pytest.mark.parametrize("tree", [served(strict_mirror()), node(Shard, strict_mirror())], ids=["served", "shard"])
 def test_stack_above_strict_mirror_stays_linearizable(tree, examples):
     testing.check_simulation(tree, linearizable=True, examples=examples, seed=1)

@@ -6,7 +6,8 @@ from itertools import product
 import pytest
 
 from tests.proofs.lock_histories import NONE, ROLLING, ROUGH, Claim, LockHistory, lock_history
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, nightly_except, soak, soak_except
+from tests.support.simulation.schedules import recommended_mirror
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.plan import Tree, afr, brick
 
@@ -20,6 +21,7 @@ TREES = {
     "two replicas": TWO,
     "three replicas": THREE,
     "three replicas with straggler timeout": STRAGGLER_TIMEOUT,
+    "recommended": recommended_mirror(),
     "a tree of four": NESTED,
 }
 
@@ -41,6 +43,7 @@ def test_no_lock_is_lost_without_faults(name: str, backend: str) -> None:
     assert history.answers["lock EAGAIN"] > 10
 
 
+@pytest.mark.nightly
 def test_locks_survive_rolling_brick_kills() -> None:
     history = lock_history(THREE, ROLLING, 0, seconds=200)
 
@@ -53,12 +56,14 @@ def _lock_losses(history: LockHistory) -> list[str]:
     return [outcome for outcome in history.answers if outcome.endswith(("EBADFD", "ENOTCONN"))]
 
 
-@every_tree
-def test_no_client_writes_under_conflicting_lock_despite_faults(tree: Tree) -> None:
-    assert not lock_history(tree, ROUGH, 0, seconds=80).violations()
+@pytest.mark.parametrize("name", nightly_except(TREES, ci=["one brick", "two replicas", "recommended"]))
+def test_no_client_writes_under_conflicting_lock_despite_faults(name: str) -> None:
+    assert not lock_history(TREES[name], ROUGH, 0, seconds=80).violations()
 
 
-@pytest.mark.parametrize("tree", [TWO, THREE, soak(NESTED)], ids=["two replicas", "three replicas", "a tree of four"])
+@pytest.mark.parametrize(
+    "tree", [TWO, nightly(THREE), soak(NESTED)], ids=["two replicas", "three replicas", "a tree of four"]
+)
 def test_mirror_detects_lost_locks_that_children_do_not_report(tree: Tree) -> None:
     assert not lock_history(tree, ROUGH, 1, seconds=80, strict=False).violations()
 

@@ -8,6 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import volume_block
 from tests.support.simulation.silence import briefly, servers
 from volgraph import testing
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 SECONDS, OUTAGE = 30, 5
 WAIT = f"quorum-wait {SECONDS}"
-STRICT = ("strict-writes on", "strict-reads on", "laggard-timeout 2")
+STRICT = recommended_lines(over_servers=True)
 both_protocols = pytest.mark.parametrize("rules", [(), STRICT], ids=["default", "strict"])
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from tests.support.cases import soak_except
+from tests.support.cases import nightly, soak_except
 from tests.support.layered_mirror import BLOCK_BYTES, LayeredMirror
 from volgraph import nothing_changed
 from volgraph.testing import OK, REPLY_LOST, Phase, failing
@@ -100,7 +100,7 @@ def inject(stack, fault, after):
     return seen
 
 
-@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("strict", [nightly(False), True])
 @pytest.mark.parametrize(("layer", "call", "fault"), soak_except(itertools.product(LAYERS, CALLS, FAULTS), ci=IN_CI))
 async def test_refused_call_leaves_healed_volume_unchanged(strict, layer, call, fault, tmp_path):
     for after in itertools.count():

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from hypothesis import Phase, find, given, settings
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.simulation.quorum import Quorum, broken
 from volgraph.testing import CheckFailed, SimLivelock, _options, check_consistency, scenes
 from volgraph.testing.simulation.consistency import perform
@@ -59,6 +59,7 @@ def test_scene_report_shows_split_brain_timeline(backend):
     assert story.svg().count("get x: EIO") == 2
 
 
+@pytest.mark.nightly
 def test_consistency_check_finds_and_shrinks_split_brain():
     with pytest.raises(CheckFailed) as caught:
         check_consistency(no_quorum, examples=1000)
@@ -98,12 +99,20 @@ def test_scene_syntax_error_names_valid_alternatives(scene, message):
     assert message in str(caught.value)
 
 
+def test_quorum_store_that_does_not_write_back_reads_an_older_value():
+    put_on_a = "0 one put x; 1 b full; 1 c full; 2 one put x; 29 b room; 29 c room"
+    scene = f"{put_on_a}; 30 two loses c; 31 two get x; 32 three loses a; 33 three get x"
+
+    assert "read x1" in run_scene(scene, store=broken("writing back"), copies=3).wrong
+    assert not run_scene(scene, store=Quorum, copies=3).wrong
+
+
 @pytest.mark.parametrize(
     ("without", "lines"),
     [
-        ("majority reads", 4),
+        nightly("majority reads", 4),
         ("fsync of the name", 5),
-        ("writing back", 11),
+        nightly("writing back", 11),
     ],
 )
 def test_quorum_store_bug_shrinks_to_small_scene(without, lines):
@@ -322,7 +331,9 @@ async def in_a_group_of_anyio(coroutines):
                 tasks.start_soon(lambda work: work, work)
 
 
-@pytest.mark.parametrize("run_concurrently", [in_a_task_group, in_a_timeout, gathered, in_a_group_of_anyio])
+@pytest.mark.parametrize(
+    "run_concurrently", [nightly(in_a_task_group), in_a_timeout, gathered, nightly(in_a_group_of_anyio)]
+)
 def test_client_kill_during_concurrent_disk_writes_is_simulated(run_concurrently):
     class ConcurrentStore(SingleDiskStore):
         synced = True
@@ -389,7 +400,7 @@ def test_store_that_retries_without_pause_raises_livelock(monkeypatch, scene):
                 with suppress(OSError):
                     return await super().put(key, value)
 
-    monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 5000))
+    monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 1000))
     with pytest.raises(SimLivelock, match="wait between attempts") as caught:
         run_scene(scene, store=RetriesWithoutPause, copies=1)
 

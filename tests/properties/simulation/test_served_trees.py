@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from volgraph.testing import (
     Fault,
     History,
@@ -74,7 +74,7 @@ def test_faults_are_drawn_for_inner_nodes_and_bricks() -> None:
     assert all(0.5 <= fault.seconds <= 5 for fault in faults if fault.what in DELAYS - {Go.LATENCY})
 
 
-@pytest.mark.parametrize("tree", [tiered(3), tiered(4, full=False)], ids=["depth 3", "depth 4"])
+@pytest.mark.parametrize("tree", [nightly(tiered(3)), tiered(4, full=False)], ids=["depth 3", "depth 4"])
 def test_second_write_does_not_hang_on_slow_leaf_links(tree: Tree) -> None:
     _, first, second, _ = durations(tree, *(Fault(0.0, Go.LATENCY, name, seconds=0.03) for name in tree.bricks()))
 
@@ -82,7 +82,7 @@ def test_second_write_does_not_hang_on_slow_leaf_links(tree: Tree) -> None:
     assert 0.06 < second < 2
 
 
-@pytest.mark.parametrize("server", ["n0", "n00"])
+@pytest.mark.parametrize("server", ["n0", nightly("n00")])
 @pytest.mark.parametrize("what", [Go.FREEZE, Go.LATE_REPLIES])
 def test_write_waits_for_server_delayed_by_seconds(what: Go, server: str) -> None:
     _, delayed, later, _ = durations(tiered(2), Fault(4.0, what, server, seconds=4.0))
@@ -102,7 +102,7 @@ def many_seeds(tree: Tree) -> range:
     ("name", "backend", "seeds", "steps"),
     [
         ("depth 2", "trio", [1], 10),
-        ("depth 4, one branch", "asyncio", [1], 10),
+        nightly("depth 4, one branch", "asyncio", [1], 10),
         *(soak(name, "trio", [1], 10) for name in TREES if name != "depth 2"),
         *(soak(name, "asyncio", many_seeds(tree), 20) for name, tree in TREES.items()),
     ],
@@ -113,5 +113,6 @@ def test_invariants_hold_under_faults_and_delays(name: str, backend: str, seeds:
         assert not violations(history), shrunk_report(history)
 
 
+@pytest.mark.nightly
 def test_equal_seeds_give_equal_traces() -> None:
     assert len({drawn(tiered(2), 2, steps=4).trace for _ in range(2)}) == 1

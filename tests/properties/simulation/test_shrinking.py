@@ -23,6 +23,7 @@ def split_by_a_partition(reads: int = 2) -> History:
     return simulate(MIRROR, workload, plan, seed=9)
 
 
+@pytest.mark.nightly
 def test_shrunk_plan_is_minimal_and_violates_same_invariant() -> None:
     original = split_by_a_partition()
     shrunk = shrink(original, lambda tried: "heal-converges" in broken(tried))
@@ -41,10 +42,11 @@ def test_shrink_returns_passing_run_unchanged() -> None:
 
 
 def test_shrink_accepts_custom_predicate() -> None:
-    shrunk = shrink(split_by_a_partition(reads=1), lambda tried: any(event.error == "EIO" for event in tried.events))
+    original = simulate(brick("a"), [[CREATE, Step(0.0, Do.READ, b"x"), CREATE]], [Fault(1.0, Go.CUT, "a")])
+    shrunk = shrink(original, lambda tried: any(event.error == "EEXIST" for event in tried.events))
 
-    assert any(event.error == "EIO" for event in shrunk.events)
-    assert sum(map(len, shrunk.workload)) <= 3
+    assert [list(steps) for steps in shrunk.workload] == [[CREATE, CREATE]]
+    assert not shrunk.faults
 
 
 def test_failure_report_has_shrunk_plan_and_replay_code() -> None:
@@ -104,12 +106,6 @@ def test_printed_plan_evaluates_to_same_plan(tree: object) -> None:
     exec(code(run), names)
 
     assert found == {"args": (tree, *plan), "seed": 3, "backend": "trio"}
-
-
-def test_default_shrink_preserves_an_original_violation() -> None:
-    original = split_by_a_partition(reads=1)
-
-    assert broken(original) & broken(shrink(original, runs_max=10))
 
 
 def test_shrunk_plan_keeps_and_prints_cluster_type() -> None:

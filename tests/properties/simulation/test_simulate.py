@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak, soak_except
 from tests.support.simulation.clusters import TREES, simulate_seed
+from tests.support.simulation.schedules import recommended_mirror
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.history import KILLED, History, failure_report, registers, violations
 from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
@@ -38,7 +39,8 @@ from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 from volgraph.translators.storage.memory import Keep
 
-SOAK_TREES = TREES | {
+ALL_TREES = TREES | {
+    "recommended": recommended_mirror(),
     "strict tree of four": afr(
         "top",
         afr("left", brick("a"), brick("b"), strict=True),
@@ -58,7 +60,7 @@ SOAK_TREES = TREES | {
         laggard_timeout=1.0,
     ),
 }
-"""The trees of the soak search."""
+IN_CI = ("mirror of two", "mirror of three with two copies", "mirror of unifies")
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
@@ -68,6 +70,8 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
         product(TREES, BACKENDS),
         ci=[
             ("mirror of two", "trio"),
+        ],
+        nightly=[
             ("mirror of three with two copies", "asyncio"),
             ("tree of four", "asyncio"),
             ("unify over mirrors", "asyncio"),
@@ -84,15 +88,16 @@ def test_clusters_keep_invariants_without_faults(name: str, backend: str) -> Non
 @pytest.mark.parametrize(
     ("name", "backend", "seeds", "count"),
     [
-        *((name, "asyncio", [0], 6) for name in TREES),
-        *((name, "trio", [1], 6) for name in ("mirror of two", "strict mirror of three", "mirror of unifies")),
-        *(soak(name, backend, range(1000, 1300), 10) for name, backend in product(SOAK_TREES, BACKENDS)),
+        *((pytest.param if name in IN_CI else nightly)(name, "asyncio", [0], 6) for name in TREES),
+        *(("recommended", backend, [seed], 6) for seed, backend in enumerate(BACKENDS)),
+        *(nightly(name, "trio", [1], 6) for name in ("mirror of two", "strict mirror of three", "mirror of unifies")),
+        *(soak(name, backend, range(1000, 1300), 10) for name, backend in product(ALL_TREES, BACKENDS)),
     ],
 )
 def test_clusters_keep_invariants_under_faults(name: str, backend: str, seeds: Iterable[int], count: int) -> None:
     compared = 0
     for seed in seeds:
-        history = simulate_seed(SOAK_TREES[name], seed, backend, count)
+        history = simulate_seed(ALL_TREES[name], seed, backend, count)
         assert not violations(history), shrunk_report(history)
         compared += cross_check(history)
 
@@ -124,6 +129,7 @@ def test_random_plans_cover_every_fault_kind(record_property: Callable[[str, obj
         assert min(crashes.values()) >= 5
 
 
+@pytest.mark.nightly
 def test_planned_faults_produce_client_visible_errors(record_property: Callable[[str, object], None]) -> None:
     happened: Counter[str] = Counter()
     for seed in (*range(1, 12), 34):
@@ -144,7 +150,8 @@ def test_planned_faults_produce_client_visible_errors(record_property: Callable[
     ("keep", "name"),
     soak_except(
         product(CRASHES, ["mirror of two", "mirror of three", "tree of four"]),
-        ci=[*product(CRASHES, ["mirror of two"]), ("prefix", "mirror of three"), ("synced", "tree of four")],
+        ci=[*product(CRASHES, ["mirror of two"]), ("prefix", "mirror of three")],
+        nightly=[("synced", "tree of four")],
     ),
 )
 def test_fsynced_data_survives_power_loss_on_all_bricks(keep: Keep, name: str) -> None:
@@ -245,7 +252,7 @@ def test_equal_seeds_give_equal_histories(backend: str) -> None:
 
 
 def test_different_seeds_give_different_traces() -> None:
-    workload = draw_workload(1)
+    workload = draw_workload(1, steps=3)
 
     assert len({simulate(TREES["mirror of two"], workload, seed=seed).trace for seed in range(5)}) == 5
 
@@ -265,7 +272,9 @@ print(simulate(tree, draw_workload(2, steps=6, pause=1.0), faults, 2, backend).t
 @pytest.mark.parametrize(
     ("name", "backend"),
     soak_except(
-        product(TREES, BACKENDS), ci=[("mirror of three with two copies", "trio"), ("unify over mirrors", "asyncio")]
+        product(TREES, BACKENDS),
+        ci=[("mirror of three with two copies", "trio")],
+        nightly=[("unify over mirrors", "asyncio")],
     ),
 )
 def test_trace_is_independent_of_python_hash_seed(name: str, backend: str) -> None:
@@ -350,6 +359,7 @@ def test_split_brain_from_power_loss_is_reported_and_tolerated(
     assert "in split-brain" in failure_report(attrs.evolve(history, faults=faults, losses=None))
 
 
+@pytest.mark.nightly
 @settings(max_examples=20)
 @given(st.data(), st.integers(0, 2**32))
 def test_generated_clusters_keep_invariants_under_generated_faults(data: st.DataObject, seed: int) -> None:

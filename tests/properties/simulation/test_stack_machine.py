@@ -8,6 +8,7 @@ import anyio
 import pytest
 from hypothesis.stateful import invariant
 
+from tests.support.cases import nightly_except
 from tests.support.kit.machines import (
     Inverted,
     NoSync,
@@ -45,7 +46,7 @@ def failure(machine, **arguments):
 
 
 @pytest.mark.parametrize("examples", [3, pytest.param(1000, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("name", CORRECT)
+@pytest.mark.parametrize("name", nightly_except(CORRECT, ci=["two replicas"]))
 def test_stack_check_passes_correct_stack(name, examples):
     checked = check_stack(CORRECT[name], examples=examples, seed=len(name))
 
@@ -80,6 +81,7 @@ def test_stack_check_detects_heal_from_wrong_source(name):
         assert failure(CORRECT[name], examples=1).replay.endswith("heal()")
 
 
+@pytest.mark.nightly
 def test_failure_of_user_invariant_is_shrunk():
     class NeverTruncated(OneBrick):
         @invariant()

@@ -6,7 +6,9 @@ from contextlib import suppress
 import anyio
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.simulation.clusters import TREES
+from tests.support.simulation.schedules import recommended_mirror
 from tests.support.watching import TreeCopy, read_tree
 from volgraph import Volume
 from volgraph.testing import Fault, afr, brick, served
@@ -16,14 +18,13 @@ from volgraph.testing.simulation.plan import Go, unify
 
 STACKS = {
     "mirror": TREES["mirror of three"],
-    "strict": afr("mirror", *map(brick, "abc"), strict_writes=True),
+    "recommended": recommended_mirror(),
     "tree": TREES["tree of four"],
     "served-tree": afr("top", served(afr("left", *map(brick, "ab"))), served(afr("right", *map(brick, "cd")))),
     "served-strict": served(afr("mirror", *map(brick, "abc"), strict_writes=True)),
     "pool": unify("pool", *map(brick, "ab"), namespace=brick("n")),
     "pool-of-mirrors": TREES["unify over mirrors"],
 }
-IN_CI = ("mirror", "strict", "served-tree", "pool")
 DIRECTORIES = ("/w/d", "/w/e", "/w/d/e", "/out")
 SETTLE_SECONDS = 30
 
@@ -86,9 +87,7 @@ async def watch_through_faults(tree, seed):
         await cluster.stop()
 
 
-@pytest.mark.parametrize(
-    "name", [each if each in IN_CI else pytest.param(each, marks=pytest.mark.soak) for each in STACKS]
-)
+@pytest.mark.parametrize("name", soak_except(STACKS, ci=["recommended", "pool"], nightly=["mirror", "served-tree"]))
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 def test_rereading_reported_paths_gives_exact_tree(name, seed):
     run(lambda: watch_through_faults(STACKS[name], seed), seed)

@@ -41,6 +41,7 @@ from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
+from volgraph.translators.cluster.afr import recommended_options
 from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
@@ -62,8 +63,15 @@ REQUESTS = {
 """The requests at which a step is worth interrupting, apart from those of any recovery."""
 
 
-def strict_mirror(replicas="abc", **options):
-    return afr("mirror", *map(brick, replicas), strict_writes=True, strict_reads=True, **options)
+def recommended_mirror(replicas="abc", **options):
+    spec = recommended_options(over_servers=True)
+    preset = {key.replace("-", "_"): True if value == "on" else float(value) for key, value in spec.items()}
+    return afr("mirror", *map(brick, replicas), **(preset | options))
+
+
+def strict_mirror(replicas="abc", laggard_timeout=0.0, **options):
+    """Return the recommended mirror without its fencing, which would cut a delayed request short."""
+    return recommended_mirror(replicas, laggard_timeout=laggard_timeout, **options)
 
 
 @attrs.define

@@ -30,6 +30,7 @@ TWO_TRANSACTIONS = tuple(change for change in CHANGES if change.twice)
 REPLACE = RENAMES_WITHIN[1]
 EACH_KIND = (WRITEV, SETATTR, CREATE, UNLINK, REPLACE, MKDIR)
 """One change of each kind: data, metadata, create, unlink, rename and directory."""
+DATA_AND_ENTRY = (WRITEV, REPLACE)
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
 """While a reply is outstanding, one client may see a failed change and the next may not, unless reads are strict."""
 WITHOUT_UNLOCK_ERRORS = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST)}
@@ -50,13 +51,18 @@ def name_of(parameter: object) -> str:
     return getattr(parameter, "name", str(parameter))
 
 
-def sweeps(budget: str, *, ci: Budgets, soak: Budgets) -> pytest.MarkDecorator:
+def sweeps(budget: str, *, ci: Budgets, nightly: Budgets | None = None, soak: Budgets) -> pytest.MarkDecorator:
     """Parametrize a test by `operation` and by the argument named `budget`, such as `faults_max` or `drawn`.
 
-    `ci` and `soak` map each value of that argument to the operations that are swept with it. `make soak` runs both.
+    Each tier maps the values of that argument to the operations to sweep. A case belongs to the first tier that has it.
     """
-    in_ci, in_soak = ([(each, value) for value in tier for each in tier[value]] for tier in (ci, soak))
-    cases = soak_except([*in_ci, *(case for case in in_soak if case not in in_ci)], ci=in_ci)
+    in_ci, in_nightly, in_soak = (
+        [(each, value) for value in tier for each in tier[value]] for tier in (ci, nightly or {}, soak)
+    )
+    cases = list(in_ci)
+    for tier in (in_nightly, in_soak):
+        cases += [case for case in tier if case not in cases]
+    cases = soak_except(cases, ci=in_ci, nightly=in_nightly)
     return pytest.mark.parametrize(("operation", budget), cases, ids=name_of)
 
 
