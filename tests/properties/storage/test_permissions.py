@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.storage.permission_table import (
     CALLER,
     FOREIGN_GROUP,
@@ -247,7 +248,7 @@ def describe(found: list[str]) -> str:
 
 
 @needs_root
-@pytest.mark.parametrize(("brick", "count"), [("memory", CASES), ("posix-xattr", 350), ("posix-sidecar", 350)])
+@pytest.mark.parametrize(("brick", "count"), [("memory", CASES), ("posix-xattr", 350), nightly("posix-sidecar", 350)])
 async def test_brick_permission_checks_match_kernel(table: Table, brick: str, count: int, tmp_path: Path) -> None:
     drawn, verdicts = table
     found = await differences(BRICKS[brick](tmp_path), drawn[:count], verdicts[:count])

@@ -241,6 +241,9 @@ NATIVE = MODES[0]
         product(CASES, MODES, CODES),
         ci=[
             *product(READING, MODES, [errno.EIO]),
+            *product(EACH_KIND, [NATIVE], [errno.EIO]),
+        ],
+        nightly=[
             *product(CHANGING, [NATIVE], [errno.EIO]),
             *product(EACH_KIND, ["sidecar"], [errno.ENOSPC]),
             *product(["mknod", "rename of a directory"], ["sidecar"], [errno.EDQUOT]),
@@ -255,10 +258,8 @@ def test_failed_system_call_leaves_brick_consistent(base_dir: Path, mode: str, n
     ("name", "mode"),
     soak_except(
         product(CHANGING, MODES),
-        ci=[
-            *product(EACH_KIND, [NATIVE]),
-            *product(CHANGING, ["sidecar"]),
-        ],
+        ci=product(EACH_KIND, ["sidecar"]),
+        nightly=[*product(EACH_KIND, [NATIVE]), *product(CHANGING, ["sidecar"])],
     ),
 )
 def test_system_call_failing_after_effect_leaves_brick_consistent(base_dir: Path, mode: str, name: str) -> None:
@@ -313,10 +314,10 @@ def test_sweep_detects_missing_create_rollback(base_dir: Path, monkeypatch: pyte
     ("used", "done", "mode", "code"),
     soak_except(
         product([False, True], [False, True], MODES, [errno.EIO, errno.EROFS, errno.ENOSPC]),
-        ci=[
+        ci=[(True, False, NATIVE, errno.EROFS)],
+        nightly=[
             (False, False, NATIVE, errno.ENOSPC),
             (False, True, "sidecar", errno.EIO),
-            (True, False, NATIVE, errno.EROFS),
             (True, True, "sidecar", errno.EIO),
         ],
     ),

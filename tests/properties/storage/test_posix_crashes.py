@@ -13,8 +13,8 @@ import pytest
 from tests.proofs.power_loss.session import Session, gfid_of, opened
 from tests.proofs.power_loss.sigkill import kill_workers
 from tests.proofs.power_loss.states import scratch_directory
-from tests.support.cases import soak
-from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.cases import nightly, soak
+from tests.support.storage.bricks import PosixBench, fails, in_both_modes, needs_xattrs, running
 from tests.support.storage.crashes import RecordingDisk, mark_unclean, seams_on
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from tests.support.waiting import until
@@ -38,7 +38,7 @@ def scratch() -> Iterator[str]:
         yield directory
 
 
-@in_both_modes
+@pytest.mark.parametrize("mode", [pytest.param("xattr", marks=needs_xattrs), nightly("sidecar")])
 @pytest.mark.parametrize(("kills", "seed"), [(20, 1), soak(500, None)])
 def test_fops_are_atomic_when_process_is_killed(
     mode: str, kills: int, seed: int | None, scratch: str, record_property: Callable[[str, object], None]

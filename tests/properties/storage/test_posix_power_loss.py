@@ -10,7 +10,7 @@ import pytest
 from tests.proofs.power_loss.mutants import MUTANTS, Mutant, run_mutant
 from tests.proofs.power_loss.states import Report, explore, scratch_directory
 from tests.proofs.power_loss.workloads import recordings, sequences, startup_recordings
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.storage.bricks import in_both_modes, needs_xattrs
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from volgraph.testing.crash.model import ROOT, Image, InitialState, Log
@@ -44,7 +44,7 @@ def test_single_fops_are_atomic_and_durable_across_power_loss(
 @pytest.mark.parametrize(
     ("length", "drawn", "seed", "limits"),
     [
-        pytest.param(2, 30, SEED, {"limit": 12}, id="30 pairs"),
+        nightly(2, 30, SEED, {"limit": 12}, id="30 pairs"),
         soak(2, None, SEED, {"limit": 40, "recovery_crashes": 3}, id="all pairs"),
         soak(3, 1000, None, {"limit": 40, "recovery_crashes": 3}, id="1000 triples"),
     ],
@@ -65,6 +65,7 @@ def test_fop_sequences_are_atomic_and_durable_across_power_loss(
     check_report(record_property, f"{len(chosen)} sequences of {length} fops, seed {seed}", mode, report)
 
 
+@pytest.mark.nightly
 @in_both_modes
 def test_brick_recovers_from_power_loss_during_startup(
     mode: str, scratch: str, record_property: RecordProperty
@@ -77,6 +78,7 @@ def test_brick_recovers_from_power_loss_during_startup(
     )
 
 
+@pytest.mark.nightly
 def test_unprivileged_brick_survives_power_loss() -> None:
     """A mode that was widened for a heal is tested only against a kill, because a power loss may drop its record."""
 
