@@ -6,7 +6,7 @@ import pytest
 
 import volgraph
 from tests.support.gluster.volfiles import volume
-from tests.support.releases.checkouts import CURRENT, extract
+from tests.support.releases.checkouts import CURRENT
 
 ROUNDS = """
 import ast, sys, time, volgraph
@@ -27,9 +27,9 @@ for days, data in ast.literal_eval(sys.argv[2]):
 
 
 @pytest.mark.parametrize("segments_before_snapshot", [1, pytest.param(100, marks=pytest.mark.soak)])
-def test_history_with_future_dates_restores_continues_and_expires(segments_before_snapshot, tmp_path):
+def test_history_with_future_dates_restores_continues_and_expires(releases, segments_before_snapshot, tmp_path):
     def send(checkout, *rounds):
-        checkout.python("-c", ROUNDS, spec, repr(rounds), segments_before_snapshot)
+        checkout.python(ROUNDS, spec, repr(rounds), segments_before_snapshot)
 
     def versions():
         with volgraph.open_sync(spec) as vol:
@@ -39,9 +39,9 @@ def test_history_with_future_dates_restores_continues_and_expires(segments_befor
                 yield vol.read_bytes("/old/f")
                 vol.rmtree("/old")
 
-    for name in ("release", "near", "far"):
+    for name in ("near", "far"):
         (tmp_path / name).mkdir()
-    release, spec = extract("0.3.0", tmp_path / "release"), tmp_path / "v.vol"
+    release, spec = releases("0.3.0"), tmp_path / "v.vol"
     bricks = "".join(volume(name, "storage/posix", {"directory": tmp_path / name}) for name in ("near", "far"))
     spec.write_text(bricks + volume("offsite", "features/follow", {"target": "far", "delay": "1hr"}, "near"))
     send(release, (-12, b"first"), (400, b"ahead"), (-11, b"corrected"))

@@ -13,8 +13,6 @@ import runpy
 import shutil
 import stat
 import struct
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -28,24 +26,18 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, nightly_except, soak, soak_except
 from tests.support.commands import command as run_command
 from tests.support.commands import shell
-from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import volume
 from tests.support.releases import surface
-from tests.support.releases.checkouts import COMMITS, CURRENT, extract
+from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.releases.client import CRASH_STATUS, FSSPEC_BRICK
 from volgraph.command import _parser
 from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
+from volgraph.translators.cluster.afr import recommended_options
 
-FIRST, SECOND, THIRD, FOURTH = COMMITS
-
-
-@pytest.fixture(scope="module")
-def releases(tmp_path_factory):
-    """Return a function that extracts a release on first use."""
-    return cache(lambda version: extract(version, tmp_path_factory.mktemp("release")))
+FIRST, SECOND, THIRD, FOURTH, FIFTH = COMMITS
 
 
 @pytest.fixture
@@ -53,15 +45,19 @@ def release(releases, version):
     return releases(version)
 
 
-@pytest.fixture(params=["upgrade", "downgrade"])
-def writer_and_reader(request, release):
+@pytest.fixture
+def writer_and_reader(release, direction):
     """The version that leaves data behind, and the one that takes it over."""
-    return (release, CURRENT) if request.param == "upgrade" else (CURRENT, release)
+    return (release, CURRENT) if direction == "upgrade" else (CURRENT, release)
 
 
 each_release = pytest.mark.parametrize("version", COMMITS)
-since_third = pytest.mark.parametrize("version", [THIRD, FOURTH])
-since_fourth = pytest.mark.parametrize("version", [FOURTH])
+since_third = pytest.mark.parametrize("version", [THIRD, FOURTH, FIFTH])
+since_fourth = pytest.mark.parametrize("version", [FOURTH, FIFTH])
+both_directions = pytest.mark.parametrize(
+    ("version", "direction"),
+    [(FOURTH, "upgrade"), nightly(FOURTH, "downgrade"), (FIFTH, "upgrade"), (FIFTH, "downgrade")],
+)
 
 
 # --- the public surface ----------------------------------------------------------------------------------------------
@@ -309,12 +305,12 @@ MIRRORED = {
         ("ac", "bd"),
         "bd",
         "ac",
-        versions=(SECOND, THIRD, FOURTH),
+        versions=(SECOND, THIRD, FOURTH, FIFTH),
     ),
     "shard": replace(
         MIRROR,
         volumes=MIRROR.volumes + volume("top", "features/shard", {"shard-block-size": "4MB"}, "mirror"),
-        versions=(SECOND, THIRD, FOURTH),
+        versions=(SECOND, THIRD, FOURTH, FIFTH),
     ),
 }
 POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")}
@@ -324,17 +320,19 @@ def each_layout(layouts, *, both_formats):
     """Parametrize by release, layout and metadata format.
 
     CI runs each layout with xattrs, and those in `both_formats` with a sidecar too. Between a layout's first and last
-    release, it runs only the latter layouts, with xattrs.
+    release, it runs only the latter layouts, with xattrs. `make nightly` has the other cases of the last but one.
     """
 
-    def is_in_ci(name, version, metadata):
-        first, last = layouts[name].versions[0], layouts[name].versions[-1]
-        return (any if version in (first, last) else all)((metadata == "xattr", name in both_formats))
+    def tier(name, version, metadata):
+        versions, is_xattr = layouts[name].versions, metadata == "xattr"
+        if not is_xattr and name not in both_formats:
+            return soak
+        if version in (versions[0], versions[-1]) or (is_xattr and name in both_formats):
+            return pytest.param
+        return nightly if version == versions[-2] else soak
 
     cases = [
-        (pytest.param if is_in_ci(name, version, metadata) else soak)(
-            version, layout, metadata, id=f"{version}-{name}-{metadata}"
-        )
+        tier(name, version, metadata)(version, layout, metadata, id=f"{version}-{name}-{metadata}")
         for name, layout in layouts.items()
         for version in layout.versions
         for metadata in ("xattr", "sidecar")
@@ -426,7 +424,7 @@ def test_third_release_heals_and_clears_missed_link_counts(releases, tmp_path, r
     assert_clean(run, spec, MIRROR.replicas)
 
 
-@since_fourth
+@both_directions
 def test_link_counters_of_another_version_steer_readers_and_are_healed(writer_and_reader, tmp_path, run):
     (writer, reader), spec = writer_and_reader, MIRROR.create(tmp_path, "xattr")
     online = [*writes({"f": b"data"}), ("mkdir", "/links"), ("link", "/t/f", "/links/old")]
@@ -436,7 +434,7 @@ def test_link_counters_of_another_version_steer_readers_and_are_healed(writer_an
     assert not (tmp_path / "a/links/one").exists()
 
     count_links = "import sys, volgraph\nwith volgraph.open_sync(sys.argv[1]) as vol: print(vol.stat('/t/f').st_nlink)"
-    assert reader.python("-c", count_links, spec) == "3\n"
+    assert reader.python(count_links, spec) == "3\n"
     reader.command("heal", spec)
 
     assert not has_link_counters(tmp_path / "b/t/f")
@@ -554,7 +552,7 @@ def key_paths(value, prefix=""):
 
 
 @pytest.mark.parametrize(("command", "status"), [("status", 0), ("heal --info", 1)])
-@pytest.mark.parametrize("version", [SECOND, THIRD, FOURTH])
+@pytest.mark.parametrize("version", [SECOND, THIRD, FOURTH, FIFTH])
 def test_json_output_keeps_its_keys(release, command, status, tmp_path):
     """0.1.0 prints no JSON."""
     spec = MIRROR.create(tmp_path, "sidecar")
@@ -677,7 +675,7 @@ def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
     assert_whole(spec, types=types, top="b")
 
 
-@pytest.mark.parametrize("version", [THIRD, soak(FOURTH)])
+@pytest.mark.parametrize("version", [THIRD, soak(FOURTH), nightly(FIFTH)])
 @pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
 def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
     def objects():
@@ -731,8 +729,9 @@ def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_
     assert_whole(spec)
 
 
-@since_fourth
-@pytest.mark.parametrize("option", [None, "key-file"])
+@pytest.mark.parametrize(
+    ("version", "option"), [(FOURTH, None), (FOURTH, "key-file"), nightly(FIFTH, None), (FIFTH, "key-file")]
+)
 def test_released_offsite_history_is_restored_and_continued(release, option, tmp_path, run):
     def state_at(time, checkout, to):
         checkout.command("restore", "--as-of", time, "--to", to, spec, "/t")
@@ -765,7 +764,7 @@ def test_released_offsite_history_is_restored_and_continued(release, option, tmp
     assert_same_files(state_at(first, release, "/first-again"), expanded(OLD_FILES))
 
 
-@each_layout({"afr": replace(MIRROR, versions=(THIRD, FOURTH))}, both_formats=["afr"])
+@each_layout({"afr": replace(MIRROR, versions=(THIRD, FOURTH, FIFTH))}, both_formats=["afr"])
 def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout, metadata, tmp_path):
     spec = layout.create(tmp_path, metadata)
     release.play(session(spec, [("write_bytes", path, b"old") for path in ("/written", "/edited")]))
@@ -781,25 +780,32 @@ def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout
 
 # --- the control socket ----------------------------------------------------------------------------------------------
 
-OWNER = "import sys, volgraph\nwith volgraph.open_sync(sys.argv[1]):\n    print(flush=True)\n    sys.stdin.read()"
+OWNER = """
+import signal, sys, volgraph
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+with volgraph.open_sync(sys.argv[1]):
+    print("open", flush=True)
+    signal.sigwait([signal.SIGTERM])
+"""
 
 
 @contextmanager
 def owned_by(checkout, spec):
     """Keep a volume open in a process of one version."""
-    command = [sys.executable, "-c", OWNER, spec]
-    with subprocess.Popen(command, cwd=checkout.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
-        assert owner.stdout.readline()
+    with checkout.running(OWNER, spec) as owner:
+        assert owner.first_line() == "open"
         yield
 
 
-@pytest.fixture(params=list(product([SECOND, THIRD, FOURTH], ["old owner", "old client"])), ids="-".join)
-def owner_and_client(request, releases):
-    """0.1.0 has no control socket."""
-    version, role = request.param
-    return (releases(version), CURRENT)[:: 1 if role == "old owner" else -1]
+@pytest.fixture(params=["old owner", "old client"])
+def owner_and_client(request, release):
+    return (release, CURRENT) if request.param == "old owner" else (CURRENT, release)
 
 
+with_control_socket = pytest.mark.parametrize("version", [SECOND, nightly(THIRD), nightly(FOURTH), FIFTH])
+
+
+@with_control_socket
 def test_mirror_is_managed_through_owner_of_another_version(owner_and_client, tmp_path):
     (owner, client), spec = owner_and_client, MIRROR.create(tmp_path, "sidecar")
     owner.play(session(spec, writes({"f": b"old"})), session(spec, writes({"f": b"new"}), "b"))
@@ -812,6 +818,7 @@ def test_mirror_is_managed_through_owner_of_another_version(owner_and_client, tm
         assert "b is forgotten" in client.command("heal", "--forget", "b", spec)
 
 
+@with_control_socket
 def test_pool_is_drained_through_owner_of_another_version(owner_and_client, tmp_path):
     (owner, client), spec = owner_and_client, POOL.create(tmp_path, "sidecar")
     owner.play(session(spec, writes(dict.fromkeys("1234", b"data"))))
@@ -843,20 +850,23 @@ def served_mirror(directory, *servers, mirror=None):
             (SECOND, "a b"),
             (THIRD, "client"),
             (FOURTH, "a b"),
-            (FOURTH, "client"),
+            (FIFTH, "a client"),
         ],
+        nightly=[(FOURTH, "client"), (FIFTH, "a b"), (FIFTH, "client")],
     ),
 )
 def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, run):
     """`old` lists the processes that run the release. The server b misses the changes."""
     a, b, client = (release if name in old.split() else CURRENT for name in ("a", "b", "client"))
     online, offline = history(FIRST not in (a.version, client.version))
-    with our_server(tmp_path, "a", checkout=a.directory) as first:
-        with our_server(tmp_path, "b", checkout=b.directory) as second:
+    with a.serve_brick(tmp_path / "a") as first:
+        with b.serve_brick(tmp_path / "b") as second:
             spec = served_mirror(tmp_path, first, second)
             client.play(session(spec, online))
+            second.process.stop()
+            log = second.process.stderr.read_text()
         client.play(session(spec, offline))
-        with our_server(tmp_path, "b", second.port, checkout=b.directory):
+        with b.serve_brick(tmp_path / "b", second.port) as second:
             assert client.command("cat", f"{spec}:/t/a b/é1") == "new bytes"
             client.command("heal", spec)
             client.command("status", spec)
@@ -865,35 +875,40 @@ def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, 
             assert_clean(run, spec, "ab")
             CURRENT.command("heal", "--until-healthy", 60, spec)
             reported = re.findall(r"(\w+) is served by the first release", succeed(run, "status", spec))
+            log += second.process.stderr.read_text()
 
     assert reported == [name for name, server in zip("ab", (a, b), strict=True) if server.version == FIRST]
-    assert ("first release" in (tmp_path / "b.log").read_text()) == (client.version == FIRST)
+    assert ("first release" in log) == (client.version == FIRST)
 
 
-@pytest.mark.parametrize(("version", "old"), list(product([THIRD, FOURTH], ["leaves", "inner", "client"])))
+@pytest.mark.parametrize(
+    ("version", "old"),
+    nightly_except(
+        product([THIRD, FOURTH, FIFTH], ["leaves", "inner", "client"]),
+        ci=[(THIRD, "leaves"), (THIRD, "inner"), (FOURTH, "leaves"), (FIFTH, "client")],
+    ),
+)
 def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
     leaves, inner, client = (release if name == old else CURRENT for name in ("leaves", "inner", "client"))
     files = {f"f{number}": f"contents {number}" for number in range(40)}
     (tmp_path / "tree").mkdir()
     for name, contents in files.items():
         (tmp_path / "tree" / name).write_text(contents)
-    with (
-        our_server(tmp_path, "a", checkout=leaves.directory) as a,
-        our_server(tmp_path, "b", checkout=leaves.directory) as b,
-    ):
-        listening = {"bind-address": "127.0.0.1", "listen-port": 0, "auth.addr.mirror.allow": "127.0.0.1"}
-        text = served_mirror(tmp_path, a, b).read_text() + volume("server", "protocol/server", listening, "mirror")
-        with our_server(tmp_path, checkout=inner.directory, text=text) as served:
+    with leaves.serve_brick(tmp_path / "a") as a, leaves.serve_brick(tmp_path / "b") as b:
+        mirror = served_mirror(tmp_path, a, b).read_text()
+        with inner.serve_volume(tmp_path / "inner.vol", mirror, "mirror") as served:
             address = {"remote-host": "127.0.0.1", "remote-port": served.port, "remote-subvolume": "mirror"}
             spec = tmp_path / "client.vol"
             spec.write_text(volume("far", "protocol/client", address))
             client.command("cp", "-r", tmp_path / "tree", f"{spec}:/")
 
-    for leaf in (a, b):
-        assert {path.name: path.read_text() for path in (leaf.directory / "tree").iterdir()} == files
+    for leaf in "ab":
+        assert {path.name: path.read_text() for path in (tmp_path / leaf / "tree").iterdir()} == files
 
 
-@pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), *product([THIRD, FOURTH], ["server", "client"])])
+@pytest.mark.parametrize(
+    ("version", "old"), [(SECOND, "server"), *product([THIRD, FOURTH, FIFTH], ["server", "client"])]
+)
 def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old, tmp_path):
     server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
     text = ""
@@ -903,24 +918,22 @@ def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old,
     text, top = text + unify("pool", "names", "a"), "pool"
     if release.version != SECOND:
         text, top = text + volume("offsite", "features/follow", {"target": "copy"}, "pool"), "offsite"
-    listening = {"bind-address": "127.0.0.1", "listen-port": 0, f"auth.addr.{top}.allow": "127.0.0.1"}
-    text += volume("server", "protocol/server", listening, top)
-    with our_server(tmp_path, checkout=server.directory, text=text) as served:
+    with server.serve_volume(tmp_path / "server.vol", text, top) as served:
         address = {"remote-host": "127.0.0.1", "remote-port": served.port, "remote-subvolume": top}
         spec = tmp_path / "client.vol"
         spec.write_text(volume("far", "protocol/client", address))
         client.command("mkdir", f"{spec}:/d")
         (tmp_path / "a/orphan").touch()
         output = client.command("heal", spec, status=1)
-    is_omitted = old == "server" and release.version != FOURTH
+    is_omitted = old == "server" and release.version < FOURTH
     assert all(word in output for word in (["pool", top] if is_omitted else ["/orphan"]))
 
 
 @pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
 def test_accept_warns_about_first_release_servers(releases, name, tmp_path, run, caplog):
-    with our_server(tmp_path, "a", checkout=releases(FIRST).directory) as a, our_server(tmp_path, "b") as b:
+    with releases(FIRST).serve_brick(tmp_path / "a") as a, CURRENT.serve_brick(tmp_path / "b") as b:
         CURRENT.play(session(served_mirror(tmp_path, a, b), writes(OLD_FILES)))
-        with our_server(tmp_path, "new") as new:
+        with CURRENT.serve_brick(tmp_path / "new") as new:
             servers = {"a": a, "b": b, name: new}
             output = succeed(run, "heal", "--accept", name, served_mirror(tmp_path, *servers.values())) + caplog.text
 
@@ -931,7 +944,7 @@ def test_accept_warns_about_first_release_servers(releases, name, tmp_path, run,
 
 # --- strict writes: since the fourth release -------------------------------------------------------------------------
 
-STRICT_OPTIONS = {"strict-writes": "on", "strict-reads": "on", "self-heal-daemon": "off"}
+STRICT_OPTIONS = recommended_options(over_servers=False) | {"self-heal-daemon": "off"}
 STRICT = Layout(volume("mirror", "cluster/afr", STRICT_OPTIONS, *"abc"), ("a", "b", "c"), "a")
 TERM_RECORD = struct.Struct(">BBHQQ")  # version, partial, holders, ballot, term; an intent may follow
 
@@ -950,7 +963,7 @@ def parked(directory):
     return list(directory.glob("?/.glusterfs/volgraph.parked/*"))
 
 
-@since_fourth
+@both_directions
 @pytest.mark.parametrize("metadata", ["xattr", "sidecar"])
 def test_strict_outage_and_crash_of_another_version_are_healed(writer_and_reader, metadata, tmp_path, run):
     """The replica a misses the changes, and their client dies before it has swept what it removed."""
@@ -1017,7 +1030,7 @@ def test_json_status_of_strict_mirror_keeps_its_keys(release, tmp_path):
     assert old - new == set()
 
 
-@since_fourth
+@both_directions
 def test_strict_mirror_is_converted_back_by_another_version(writer_and_reader, tmp_path, run):
     (writer, reader), spec = writer_and_reader, STRICT.create(tmp_path, "xattr")
     writer.play(session(spec, writes({"f": b"old"})), session(spec, writes({"f": b"new"}), "a"))
@@ -1045,23 +1058,33 @@ with volgraph.open_sync(spec) as vol:
 """
 
 
-@since_fourth
-@pytest.mark.parametrize("old", soak_except(["a b", "b c", "a b c", "c"], ci=["a b", "c"]))
-def test_mixed_version_clients_and_servers_share_strict_mirror(release, old, tmp_path, run):
-    """`old` lists the servers that run the release. Both clients append while c is offline, and read while a is."""
+@pytest.mark.parametrize(
+    ("version", "old"),
+    soak_except(
+        product([FOURTH, FIFTH], ["a b", "b c", "a b c", "c"]),
+        ci=[(FOURTH, "a b"), (FIFTH, "a b"), (FIFTH, "c")],
+        nightly=[(FOURTH, "c"), (FIFTH, "a b c")],
+    ),
+)
+def test_mixed_version_clients_and_servers_share_recommended_mirror(release, old, tmp_path, run):
+    """`old` lists the servers that run the release. Both clients append while c is offline, and read while a is.
+
+    The mirror is the recommended one, except with 0.3.0, which refuses a laggard-timeout with strict-writes.
+    """
+    options = recommended_options(over_servers=release.version != FOURTH) | {"self-heal-daemon": "off"}
     clients = {"old": release, "new": CURRENT}
 
     def server(name, port=0):
-        return our_server(tmp_path, name, port, checkout=(release if name in old.split() else CURRENT).directory)
+        return (release if name in old.split() else CURRENT).serve_brick(tmp_path / name, port)
 
     with ExitStack() as stack:
         b = stack.enter_context(server("b"))
         with server("a") as a:
             with server("c") as c:
-                spec = served_mirror(tmp_path, a, b, c, mirror=STRICT.volumes)
+                spec = served_mirror(tmp_path, a, b, c, mirror=volume("mirror", "cluster/afr", options, *"abc"))
                 release.play(session(spec, [("mkdir", "/ready"), *writes({"log": b""})]))
             with ThreadPoolExecutor() as pool:
-                list(pool.map(lambda name: clients[name].python("-c", APPENDER, spec, name), clients))
+                list(pool.map(lambda name: clients[name].python(APPENDER, spec, name), clients))
         stack.enter_context(server("c", c.port))
         assert (tmp_path / "c/t/log").read_text() == ""
 
@@ -1094,7 +1117,7 @@ def released_volume(release, cluster, directory):
 
 
 @pytest.mark.parametrize(
-    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD, FOURTH], [OLD_MIRROR, OLD_POOL])]
+    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD, FOURTH, FIFTH], [OLD_MIRROR, OLD_POOL])]
 )
 def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
     lost = released_volume(release, cluster, tmp_path)

@@ -15,11 +15,9 @@ import pytest
 
 import volgraph
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
-from tests.support.gluster.our_server import our_server
-from tests.support.gluster.volfiles import client_volume, volume
+from tests.support.gluster.volfiles import client_volume
 from tests.support.partitions.cluster import Cluster, active_replicas, mirror_spec
-from tests.support.partitions.relay import LOOPBACK
-from tests.support.releases.checkouts import COMMITS, extract
+from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
 from volgraph.graph import State
 from volgraph.graph.errors import is_outcome_unknown
@@ -40,19 +38,19 @@ for spec in sys.argv[1:]:
 
 
 @pytest.fixture(scope="module", params=[version for version in COMMITS if version < "0.3.0"])
-def release(request, tmp_path_factory):
-    return extract(request.param, tmp_path_factory.mktemp("release"))
+def release(request, releases):
+    return releases(request.param)
 
 
 def append_with(release, directory, texts):
     paths = [directory / f"old{number}.vol" for number in range(len(texts))]
     for path, text in zip(paths, texts, strict=True):
         path.write_text(text.replace("option strict-writes off", ""))
-    return release.python("-c", APPEND, *paths).splitlines()
+    return release.python(APPEND, *paths).splitlines()
 
 
-def clients_of_servers(stack, directory, checkout=None):
-    servers = {name: stack.enter_context(our_server(directory, name, checkout=checkout)) for name in "abc"}
+def clients_of_servers(stack, directory, checkout=CURRENT):
+    servers = {name: stack.enter_context(checkout.serve_brick(directory / name)) for name in "abc"}
     return "".join(client_volume(name, server.port, "brick") for name, server in servers.items())
 
 
@@ -77,13 +75,13 @@ def test_old_client_is_refused_until_the_volume_is_converted_back(release, tmp_p
 def test_old_server_cannot_serve_a_strict_brick(release, tmp_path):
     with volgraph.open_sync(local_spec(tmp_path, True)) as vol:
         vol.write_bytes("/file", b"data")
-    with pytest.raises(RuntimeError, match="strict"), our_server(tmp_path, "a", checkout=release.directory):
+    with pytest.raises(RuntimeError, match="strict"), release.serve_brick(tmp_path / "a"):
         pass
 
 
 def test_old_servers_are_neither_marked_nor_converted(release, tmp_path):
     with ExitStack() as stack:
-        clients = clients_of_servers(stack, tmp_path, release.directory)
+        clients = clients_of_servers(stack, tmp_path, release)
         with pytest.raises(OSError, match="strict-writes"), volgraph.open_sync(clients + mirror_volume(True)):
             pass
         with pytest.raises(OSError, check=lambda error: error.errno == errno.EINVAL):
@@ -99,15 +97,13 @@ MKDIR, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    return extract("0.3.0", tmp_path_factory.mktemp("release"))
+def old(releases):
+    return releases("0.3.0")
 
 
 class OldCluster(Cluster):
     def serve(self, name, release):
-        text = volume(name, "storage/posix", {"directory": self.root / name})
-        text += volume("server", "protocol/server", {"listen-port": 0, f"auth.addr.{name}.allow": LOOPBACK}, name)
-        return self.enter_context(our_server(self.root, name, checkout=release.directory, text=text)).port
+        return self.enter_context(release.serve_brick(self.root / name, name=name)).port
 
 
 @pytest.fixture(params=["old servers", "current servers"])

@@ -5,13 +5,14 @@ brick directories aside, opens the volume, makes the calls and closes it. A call
 and its arguments. An argument `(pattern, count)` stands for `pattern * count`. The call `("crash",)` exits without
 closing the volume.
 
-If the release has the example `FsspecBrick`, specs can use it as `storage/fsspec`.
+If the release has the example `FsspecBrick`, spec files can use it as `storage/fsspec`.
 """
 
 import ast
 import os
 import runpy
 import sys
+from pathlib import Path
 
 import volgraph
 
@@ -33,9 +34,9 @@ def bring_back(directories):
 
 def main():
     types = {"debug/crash-on-rename": CrashOnRename}
-    if os.path.exists(FSSPEC_BRICK):
-        types["storage/fsspec"] = runpy.run_path(FSSPEC_BRICK)["FsspecBrick"]
     for spec, offline, calls in ast.literal_eval(sys.argv[1]):
+        if os.path.exists(spec) and "storage/fsspec" in Path(spec).read_text():
+            types["storage/fsspec"] = runpy.run_path(FSSPEC_BRICK)["FsspecBrick"]
         for directory in offline:
             os.rename(directory, f"{directory}.offline")
         with volgraph.open_sync(spec, types=types) as vol:

@@ -86,8 +86,9 @@ def help_text(*command):
 
 def flags(*command):
     """Return the flags that `--help` defines or lists as still accepted, and each `FLAG CHOICE`."""
-    found = set(re.findall(r"--\w+", help_text(*command).partition("accepted:")[2]))
-    for line in re.findall(r"^  (-.*?)(?:  |$)", help_text(*command), re.MULTILINE):
+    text = help_text(*command)
+    found = set(re.findall(r"--\w+", text.partition("accepted:")[2]))
+    for line in re.findall(r"^  (-.*?)(?:  |$)", text, re.MULTILINE):
         spellings = [each.split()[0] for each in line.split(", ")]
         choices = [choice for listed in re.findall(r"\{(.*?)\}", line) for choice in listed.split(",")]
         found |= {*spellings, *(f"{flag} {choice}" for flag in spellings for choice in choices)}
