@@ -17,7 +17,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.mirrors import disk_mirror
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError
 from volgraph.connecting import _graph_holders
@@ -28,12 +28,6 @@ pytestmark = pytest.mark.anyio
 ONE = "volume m\n  type storage/memory\nend-volume\n"
 
 
-def mirror_below(directory: Path) -> Afr:
-    for name in "ab":
-        (directory / name).mkdir(exist_ok=True)
-    return disk_mirror(directory / "a", directory / "b")
-
-
 def threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "volgraph"]
 
@@ -41,7 +35,7 @@ def threads() -> list[str]:
 @pytest.mark.both_loops
 async def test_use_from_another_event_loop_raises_edeadlk(tmp_path: Path) -> None:
     """Otherwise the call would wait forever for a reply that wakes a task of the first loop."""
-    vol = await volgraph.connect(mirror_below(tmp_path))
+    vol = await volgraph.connect(DEFAULT.on_disks(tmp_path))
     await vol.write_bytes("/f", b"text")
     file = await vol.open("/f")
     for call in (lambda: vol.write_bytes("/f", b"more"), lambda: vol.read_bytes("/f"), file.read):
@@ -58,7 +52,7 @@ async def test_volume_can_be_closed_by_another_task(tmp_path: Path, anyio_backen
     opened: list[volgraph.Volume] = []
 
     async def start() -> None:
-        opened.append(await volgraph.connect(mirror_below(tmp_path)))
+        opened.append(await volgraph.connect(RECOMMENDED.on_disks(tmp_path)))
 
     async def end() -> None:
         await opened[0].aclose()
@@ -76,14 +70,14 @@ async def test_volume_can_be_closed_by_another_task(tmp_path: Path, anyio_backen
     with pytest.raises(OSError, match="the volume is closed: open it again") as caught:
         await opened[0].read_bytes("/f")
     assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/f")
-    async with volgraph.open(mirror_below(tmp_path)) as vol:  # the disks are free
+    async with volgraph.open(RECOMMENDED.on_disks(tmp_path)) as vol:  # the disks are free
         assert await vol.read_bytes("/f") == b"text"
 
 
 async def test_repeated_connect_shares_the_open_graph(tmp_path: Path, anyio_backend: str) -> None:
     vol = None
     for number in range(3):
-        vol = await volgraph.connect(mirror_below(tmp_path))
+        vol = await volgraph.connect(RECOMMENDED.on_disks(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
     assert vol is not None
     assert len(_graph_holders) == 1
@@ -113,7 +107,7 @@ async def test_notebook_cell_with_connect_can_be_rerun(tmp_path: Path, anyio_bac
 
 
 async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyio_backend: str) -> None:
-    top = mirror_below(tmp_path)
+    top = DEFAULT.on_disks(tmp_path)
     one, two = await volgraph.connect(top), await volgraph.connect(top)
     file = await two.open("/f", "w")
     await one.aclose()
@@ -128,13 +122,13 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
 
 
 async def test_open_file_keeps_its_graph_alive(tmp_path: Path, anyio_backend: str) -> None:
-    file = await (await volgraph.connect(mirror_below(tmp_path))).open("/f", "w")
-    other = await volgraph.connect(mirror_below(tmp_path))
+    file = await (await volgraph.connect(DEFAULT.on_disks(tmp_path))).open("/f", "w")
+    other = await volgraph.connect(DEFAULT.on_disks(tmp_path))
     await other.aclose()
     await file.write(b"text")
     await file.close()
     del file
-    await (await volgraph.connect(mirror_below(tmp_path))).aclose()
+    await (await volgraph.connect(DEFAULT.on_disks(tmp_path))).aclose()
 
     assert not _graph_holders
 
@@ -142,7 +136,7 @@ async def test_open_file_keeps_its_graph_alive(tmp_path: Path, anyio_backend: st
 @pytest.mark.both_loops
 async def test_concurrent_tasks_can_connect_to_same_disks(tmp_path: Path, anyio_backend: str) -> None:
     async def use(number: int) -> None:
-        vol = await volgraph.connect(mirror_below(tmp_path))
+        vol = await volgraph.connect(RECOMMENDED.on_disks(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
         await vol.aclose()
 
@@ -193,7 +187,7 @@ async def test_cancelled_connect_leaks_no_graph(anyio_backend: str) -> None:
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_event_loop_exit_closes_open_volumes(tmp_path: Path, backend: str) -> None:
     async def main() -> None:
-        vol = await volgraph.connect(mirror_below(tmp_path))
+        vol = await volgraph.connect(RECOMMENDED.on_disks(tmp_path))
         await vol.write_bytes("/f", b"text")
 
     anyio.run(main, backend=backend)
@@ -207,13 +201,13 @@ def test_event_loop_exit_closes_open_volumes(tmp_path: Path, backend: str) -> No
 
 def test_connect_sync_works_inside_running_event_loop(tmp_path: Path) -> None:
     async def cell() -> bytes:
-        vol = volgraph.connect_sync(mirror_below(tmp_path))
+        vol = volgraph.connect_sync(DEFAULT.on_disks(tmp_path))
         vol.write_bytes("/f", b"text")
-        with volgraph.open_sync(mirror_below(tmp_path)) as same:
+        with volgraph.open_sync(DEFAULT.on_disks(tmp_path)) as same:
             return same.read_bytes("/f")
 
     assert asyncio.run(cell()) == asyncio.run(cell()) == b"text"
-    volgraph.connect_sync(mirror_below(tmp_path)).close()
+    volgraph.connect_sync(DEFAULT.on_disks(tmp_path)).close()
     assert not _graph_holders
     assert not threads()
 
@@ -248,8 +242,8 @@ def test_spec_path_expands_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def test_different_spec_for_open_disks_reports_the_difference(tmp_path: Path) -> None:
     """As when a cell of a notebook is run again after the spec was edited."""
-    vol = volgraph.connect_sync(mirror_below(tmp_path))
-    edited = mirror_below(tmp_path)
+    vol = volgraph.connect_sync(DEFAULT.on_disks(tmp_path))
+    edited = DEFAULT.on_disks(tmp_path)
     edited.read_subvolume = "b"
     for other, difference in (
         (edited, "mirror has option read-subvolume unset in that spec, but b in this one"),
@@ -275,19 +269,19 @@ def test_close_is_idempotent_and_later_calls_raise_enotconn() -> None:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_connect_succeeds_while_previous_volume_is_closing(tmp_path: Path) -> None:
-    first = await volgraph.connect(mirror_below(tmp_path))
+    first = await volgraph.connect(RECOMMENDED.on_disks(tmp_path))
     await first.write_bytes("/f", b"x")
     async with anyio.create_task_group() as group:
         group.start_soon(first.aclose)
         await anyio.lowlevel.checkpoint()
-        second = await volgraph.connect(mirror_below(tmp_path))
+        second = await volgraph.connect(RECOMMENDED.on_disks(tmp_path))
     assert await second.read_bytes("/f") == b"x"
     await second.aclose()
 
 
 def test_concurrent_threads_can_open_same_disks(tmp_path: Path) -> None:
     def use(number: int) -> None:
-        with volgraph.open_sync(mirror_below(tmp_path)) as vol:
+        with volgraph.open_sync(RECOMMENDED.on_disks(tmp_path)) as vol:
             vol.write_bytes(f"/{number}", b"")
 
     users = [threading.Thread(target=use, args=(number,)) for number in range(8)]
@@ -296,7 +290,7 @@ def test_concurrent_threads_can_open_same_disks(tmp_path: Path) -> None:
     for user in users:
         user.join()
 
-    with volgraph.open_sync(mirror_below(tmp_path)) as vol:
+    with volgraph.open_sync(RECOMMENDED.on_disks(tmp_path)) as vol:
         assert len(vol.listdir("/")) == 8
     assert not threads()
 
@@ -311,7 +305,7 @@ def run(code: str, directory: Path) -> str:
 
 
 def test_process_exit_flushes_and_closes_open_files(tmp_path: Path) -> None:
-    mirror_below(tmp_path)
+    (tmp_path / "a").mkdir()
     code = """
 import volgraph, os
 from volgraph.translators import Posix
@@ -344,7 +338,7 @@ def attempt(use):
 
 def test_forked_child_cannot_use_or_damage_inherited_volume(tmp_path: Path) -> None:
     """The child leaves its parent's `with` block and exits. A volume that it opens itself attaches to the parent."""
-    mirror_below(tmp_path)
+    (tmp_path / "a").mkdir()
     code = """
 with volgraph.open_sync(brick()) as vol, vol.open("/f", "w+") as file:
     file.write(b"text")

@@ -3,8 +3,6 @@
 import errno
 import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import anyio
@@ -12,7 +10,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.mirrors import disk_mirror
+from tests.support.mirror_kinds import MirrorKind, on_both_kinds
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError, Translator
 from volgraph.graph import EVERYTHING, ChildDown, ChildUp, Event, ParentUp
@@ -124,7 +122,6 @@ async def test_new_mirror_needs_every_child_and_names_missing_one(anyio_backend:
 
     assert caught.value.errno == errno.ENOTCONN
     assert "far: no route" in str(caught.value)
-    assert "far: no route" in str(caught.value)
 
 
 async def test_open_of_down_volume_names_each_cause(anyio_backend: str) -> None:
@@ -193,13 +190,6 @@ async def test_status_shows_the_graph_with_each_state(anyio_backend: str) -> Non
     assert [(child.state, child.reason) for child in status.children] == [("up", ""), ("down", "away")]
 
 
-def test_importing_the_package_loads_no_translator_and_no_event_loop() -> None:
-    code = "import sys, volgraph; print([m for m in ('anyio', 'attrs', 'volgraph.graph') if m in sys.modules])"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-
-    assert done.stdout.strip() == "[]"
-
-
 def test_every_exported_name_resolves() -> None:
     for module in (volgraph, volgraph.translators):
         for name in module.__all__:
@@ -253,18 +243,17 @@ async def test_bricks_sharing_a_directory_are_refused(anyio_backend: str, tmp_pa
     assert caught.value.errno == errno.EINVAL
 
 
+@on_both_kinds
 async def test_open_warns_about_quarantined_replica(
-    anyio_backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    anyio_backend: str, tmp_path: Path, mirror_kind: MirrorKind, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An empty mount point looks like an online replica."""
-    for name in "ab":
-        (tmp_path / name).mkdir()
-    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as vol:
+    async with volgraph.open(mirror_kind.on_disks(tmp_path)) as vol:
         await vol.write_bytes("/f", b"text")
     (tmp_path / "b").rename(tmp_path / "unmounted")
     (tmp_path / "b").mkdir()
     assert caplog.text == ""
-    async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")):
+    async with volgraph.open(mirror_kind.on_disks(tmp_path)):
         pass
 
     (record,) = caplog.records

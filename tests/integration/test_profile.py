@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree, put, record_fops
+from tests.support.mirror_kinds import DEFAULT, on_both_kinds
 from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.graph import FOPS, ROOT_LOC, Call, Translator, features_of
@@ -36,10 +37,6 @@ from volgraph.translators import (
 
 pytestmark = pytest.mark.anyio
 virtual_time = pytest.mark.virtual_time
-
-STRICT = {"strict_writes": True, "strict_reads": True}
-MODES = {"default": {}, "strict": STRICT}
-both_protocols = pytest.mark.parametrize("options", MODES.values(), ids=MODES)
 
 
 async def workload(vol):
@@ -74,8 +71,8 @@ def delayed(name, seconds, fops=()):
     return DelayGen(name, [Memory("disk")], delay_percentage=100, delay_duration=int(seconds * 1e6), enable=fops)
 
 
-async def open_mirror(tree, bricks, **options):
-    await tree.open(Afr("mirror", [await tree.serve(brick) for brick in bricks], **options))
+async def open_mirror(tree, bricks, kind=DEFAULT, **options):
+    await tree.open(kind.of([await tree.serve(brick) for brick in bricks], **options))
     await anyio.sleep(10)
     return tree.vol
 
@@ -88,13 +85,13 @@ def slow_names(profile):
 
 
 @virtual_time
-@both_protocols
+@on_both_kinds
 @pytest.mark.parametrize("served", [False, True])
-async def test_counts_equal_those_of_trace(options, served):
+async def test_counts_equal_those_of_trace(mirror_kind, served):
     async with empty_tree() as tree:
         bricks = [traced(Memory(name)) for name in "abc"]
         replicas = [traced(await tree.serve(brick)) for brick in bricks] if served else bricks
-        top = traced(Afr("mirror", replicas, **options))
+        top = traced(mirror_kind.of(replicas))
         await tree.open(top)
         await anyio.sleep(10)
         for trace in (top, *replicas, *bricks):
@@ -109,10 +106,10 @@ async def test_counts_equal_those_of_trace(options, served):
 
 
 @virtual_time
-@both_protocols
-async def test_compound_steps_and_inline_contents_count_as_on_the_server(options):
+@on_both_kinds
+async def test_compound_steps_and_inline_contents_count_as_on_the_server(mirror_kind):
     async with empty_tree() as tree:
-        vol = await open_mirror(tree, map(Memory, "abc"), **options)
+        vol = await open_mirror(tree, map(Memory, "abc"), mirror_kind)
         with vol.profile() as client, Profile(tree.nodes["a"].graph) as server:
             assert features_of(vol.graph.node("to-a")).compound
             await workload(vol)
@@ -134,13 +131,13 @@ async def test_each_compound_step_is_charged_the_whole_latency():
     assert server.snapshot()["a"]["inodelk"].seconds < 1 <= client.snapshot()["to-a"]["inodelk"].seconds
 
 
-@both_protocols
-def test_bricks_get_the_same_calls_with_and_without_a_profile(options, monkeypatch):
+@on_both_kinds
+def test_bricks_get_the_same_calls_with_and_without_a_profile(mirror_kind, monkeypatch):
     seen = record_fops(monkeypatch)
 
     async def history(is_profiled):
         async with empty_tree() as tree:
-            vol = await open_mirror(tree, map(Memory, "abc"), **options)
+            vol = await open_mirror(tree, map(Memory, "abc"), mirror_kind)
             seen.clear()
             with vol.profile() if is_profiled else nullcontext():
                 await workload(vol)
@@ -312,14 +309,14 @@ def test_attached_process_counts_its_own_calls_and_the_owner_all(tmp_path):
 
 
 @virtual_time
-@both_protocols
+@on_both_kinds
 @pytest.mark.parametrize(
     ("laggard_timeout", "slow", "fops"), [(0, "a", "writev"), (0.1, "c", "writev"), (0.1, "a", ())]
 )
-async def test_slow_server_is_named(options, laggard_timeout, slow, fops):
+async def test_slow_server_is_named(mirror_kind, laggard_timeout, slow, fops):
     async with empty_tree() as tree:
         bricks = [delayed(name, 0, fops) if name == slow else Memory(name) for name in "abc"]
-        vol = await open_mirror(tree, bricks, laggard_timeout=laggard_timeout, **options)
+        vol = await open_mirror(tree, bricks, mirror_kind, laggard_timeout=laggard_timeout)
         tree.nodes[slow].delay_duration = 400_000
         for _ in range(2):
             with vol.profile() as profile:
@@ -330,11 +327,11 @@ async def test_slow_server_is_named(options, laggard_timeout, slow, fops):
 
 
 @virtual_time
-@both_protocols
+@on_both_kinds
 @pytest.mark.parametrize(("laggard_timeout", "frozen"), [(0, "c"), (0.1, "a")])
-async def test_hung_server_is_named(options, laggard_timeout, frozen):
+async def test_hung_server_is_named(mirror_kind, laggard_timeout, frozen):
     async with empty_tree() as tree:
-        vol = await open_mirror(tree, map(Memory, "abc"), laggard_timeout=laggard_timeout, **options)
+        vol = await open_mirror(tree, map(Memory, "abc"), mirror_kind, laggard_timeout=laggard_timeout)
         async with vol.open("/f", "w") as file, anyio.create_task_group() as group:
             await anyio.sleep(10)
             with vol.profile() as profile:
@@ -350,8 +347,8 @@ async def test_hung_server_is_named(options, laggard_timeout, frozen):
 
 
 @virtual_time
-@both_protocols
-async def test_lock_contention_makes_no_replica_slow(options):
+@on_both_kinds
+async def test_lock_contention_makes_no_replica_slow(mirror_kind):
     async def contend(vol):
         async with vol.open("/f", "r+") as file:
             for _ in range(2):
@@ -364,9 +361,9 @@ async def test_lock_contention_makes_no_replica_slow(options):
                 assert slow_names(one) == slow_names(other) == []
 
     async with empty_tree() as tree:
-        first = await open_mirror(tree, [delayed(name, 0.3, "writev,mkdir") for name in "abc"], **options)
+        first = await open_mirror(tree, [delayed(name, 0.3, "writev,mkdir") for name in "abc"], mirror_kind)
         await put(first, "/f")
-        await tree.open(Afr("mirror", map(tree.client, "abc"), **options), "second")
+        await tree.open(mirror_kind.of(map(tree.client, "abc")), "second")
         with first.profile() as one, tree.vol.profile() as other:
             async with anyio.create_task_group() as group:
                 group.start_soon(contend, first)

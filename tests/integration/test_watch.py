@@ -13,21 +13,26 @@ import pytest
 import volgraph
 from tests.support.commands import VOLGRAPH, command, command_process, shell_environment
 from tests.support.docs import code_blocks
+from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.waiting import HANG_SECONDS, until
 from tests.support.watching import TreeCopy, read_tree
 from volgraph import Graph
-from volgraph.translators import Afr, Cipher, Client, Posix, Server
+from volgraph.translators import Cipher, Client, Posix, Server
 
 EXAMPLES = dict(code_blocks("docs/guide/watch.md"))
 
 
 @pytest.fixture
-def spec(tmp_path, monkeypatch):
+def spec(tmp_path, monkeypatch, mirror_kind):
     monkeypatch.chdir(tmp_path)
-    for name in "ab":
-        os.mkdir(name)
-    volgraph.to_spec(Afr("m", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])).save("mirror.vol")
+    volgraph.to_spec(mirror_kind.on_disks(tmp_path, name="m")).save("mirror.vol")
     return "mirror.vol"
+
+
+@pytest.fixture
+def key(tmp_path):
+    assert command("keygen", "key", cwd=tmp_path).returncode == 0
+    return str(tmp_path / "key")
 
 
 def wait_for(changes, path):
@@ -36,17 +41,16 @@ def wait_for(changes, path):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("strict", [False, True])
-async def test_watcher_follows_other_client_of_encrypted_mirror_of_servers(tmp_path, strict):
-    key, servers = str(tmp_path / "key"), {}
-    assert (await anyio.to_thread.run_sync(command_process, "keygen", key)).returncode == 0
+@on_both_kinds
+async def test_watcher_follows_other_client_of_encrypted_mirror_of_servers(tmp_path, key, mirror_kind):
+    servers = {}
 
     def stack():
         clients = [
             Client(name, remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=name)
             for name, server in servers.items()
         ]
-        return Cipher("cipher", [Afr("m", clients, strict_writes=strict)], key_file=key)
+        return Cipher("cipher", [mirror_kind.of(clients)], key_file=key)
 
     async with AsyncExitStack() as running:
         for name in "abc":
@@ -77,6 +81,7 @@ def test_guide_example_prints_changed_path(spec, capsys):
     assert capsys.readouterr().out in ("{'/inbox/order.txt'}\n", "{'/inbox'}\n")
 
 
+@on_recommended
 def test_owner_sees_other_process_after_reload(spec):
     with volgraph.open_sync(spec, reloadable=True) as vol, vol.watch("/") as changes:
         Path(spec).write_text(Path(spec).read_text() + "volume top\n type debug/trace\n subvolumes m\nend-volume\n")
@@ -104,6 +109,7 @@ def test_command_rejects_max_entries_of_zero(spec):
     assert command("watch", "--max-entries", "0", spec).returncode == 2
 
 
+@on_recommended
 @pytest.mark.parametrize(
     ("style", "first", "second"),
     [

@@ -5,18 +5,19 @@ from contextlib import closing
 import pyarrow.fs as arrow
 import pytest
 
-from tests.support.sharing.client_processes import write_mirror_spec
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from volgraph.fsspec.filesystem import VolumeFileSystem
 
 
 @pytest.fixture
-def fs(tmp_path):
-    with closing(VolumeFileSystem(write_mirror_spec(tmp_path), skip_instance_cache=True)) as opened:
+def fs(tmp_path, mirror_kind):
+    mirror_kind.make_directories(tmp_path)
+    with closing(VolumeFileSystem(mirror_kind.disk_volfile(f"{tmp_path}/"), skip_instance_cache=True)) as opened:
         yield opened
 
 
 @pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
-@pytest.mark.parametrize("moment", ["/t", "/t/c=1"])
+@pytest.mark.parametrize(("moment", "mirror_kind"), [("/t", DEFAULT), ("/t/c=1", RECOMMENDED)], ids=str)
 def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, moment, is_replaced):
     fs.pipe({"/t/c=0/old": b"", "/t/c=1/old": b"", "/new/c=2/new": b""})
     real = fs._ls

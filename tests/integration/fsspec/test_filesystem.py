@@ -15,7 +15,7 @@ import sys
 import threading
 import zipfile
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -38,38 +38,28 @@ from fsspec.tests.abstract import (
 from upath import UPath
 
 import volgraph
+from tests.support.mirror_kinds import DEFAULT, MirrorKind, on_recommended
 from tests.support.scenarios.serving import ServerProcess
-from tests.support.volumes import MIRROR
 from tests.support.waiting import until, wait_until
 from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import Info, VolumeFileSystem, _volumes
 from volgraph.translators import DelayGen
 
-MEMORY = """
-volume a
-  type storage/memory
-end-volume
-volume b
-  type storage/memory
-end-volume
-volume mirror
-  type cluster/afr
-  subvolumes a b
-end-volume
-"""
+BRICK = "volume brick\n  type storage/memory\nend-volume\n"
+MEMORY = DEFAULT.memory_volfile()
 
 
 @pytest.fixture
-def fs() -> Iterator[VolumeFileSystem]:
+def fs(mirror_kind: MirrorKind) -> Iterator[VolumeFileSystem]:
     """An empty mirror in memory."""
-    found = fsspec.filesystem("volgraph", spec=MEMORY)
+    found = fsspec.filesystem("volgraph", spec=mirror_kind.memory_volfile())
     yield found
     found.close()
 
 
 @pytest.fixture
 def url(mirror_directory: Path) -> Iterator[str]:
-    """`volgraph://SPEC:` of a mirror of two directories."""
+    """`volgraph://SPEC:` of a mirror of directories."""
     spec = mirror_directory / "mirror.vol"
     spec.write_text((mirror_directory / "m.vol").read_text().replace("${dir}", str(mirror_directory)))
     yield f"volgraph://{spec}:"
@@ -77,25 +67,36 @@ def url(mirror_directory: Path) -> Iterator[str]:
         volume.close()
 
 
-class TestAbstract(
-    AbstractFixtures, AbstractCopyTests, AbstractGetTests, AbstractPutTests, AbstractPipeTests, AbstractOpenTests
-):
-    """fsspec's conformance suite."""
+class Conformance(AbstractFixtures):
+    """The fixtures of fsspec's conformance suite."""
 
     @pytest.fixture
-    def fs(self) -> Iterator[VolumeFileSystem]:
-        found = fsspec.filesystem("volgraph", spec=MEMORY)
-        yield found
-        found.close()
+    def fs(self, request: pytest.FixtureRequest, mirror_kind: MirrorKind) -> Iterator[VolumeFileSystem]:
+        """The many cases of glob expansion do not depend on the stack, so they get the fastest one."""
+        tests_globs = request.node.originalname.endswith("_glob_edge_cases")
+        with closing(
+            fsspec.filesystem("volgraph", spec=BRICK if tests_globs else mirror_kind.memory_volfile())
+        ) as found:
+            yield found
 
     @pytest.fixture
     def fs_path(self) -> str:
         return "/tests"
 
 
+class TestDefaultConformance(Conformance, AbstractGetTests, AbstractPutTests):
+    pass
+
+
+@on_recommended
+class TestRecommendedConformance(Conformance, AbstractCopyTests, AbstractPipeTests, AbstractOpenTests):
+    pass
+
+
 # --- URLs ------------------------------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_url_selects_spec_and_path(url: str) -> None:
     with fsspec.open(f"{url}/new/folder/a.txt", "w") as file:
         file.write("text\n")
@@ -149,7 +150,7 @@ def two_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     for directory in directories:
         (directory / "a").mkdir(parents=True)
         (directory / "b").mkdir()
-        (directory / "mirror.vol").write_text(MIRROR.replace("${dir}/", ""))
+        (directory / "mirror.vol").write_text(DEFAULT.disk_volfile())
     monkeypatch.chdir(directories[0])
     yield directories
     for volume in _volumes.values():
@@ -392,6 +393,7 @@ def test_derived_upaths_keep_their_volume(url: str) -> None:
     assert list(directory.parent.rglob("*.txt")) == [directory / "b.txt"]
 
 
+@on_recommended
 def test_upath_remove_and_replace_behave_like_pathlib(url: str) -> None:
     directory = UPath(f"{url}/folder")
     directory.mkdir()
@@ -413,6 +415,7 @@ def test_upath_remove_and_replace_behave_like_pathlib(url: str) -> None:
     assert not directory.exists()
 
 
+@on_recommended
 def test_fsspec_rsync_takes_spec_from_url(url: str, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new/f").write_text("text")
@@ -423,6 +426,7 @@ def test_fsspec_rsync_takes_spec_from_url(url: str, tmp_path: Path) -> None:
     assert Path("a/new/f").read_text() == Path("b/new/f").read_text() == "text"
 
 
+@on_recommended
 @pytest.mark.parametrize(("compression", "module"), [("gzip", gzip), ("bz2", bz2), ("xz", lzma)])
 def test_compressed_file_is_complete_on_close(url: str, compression: str, module: ModuleType) -> None:
     """Another process may read it before this one uses the volume again."""
@@ -447,6 +451,7 @@ def test_dropped_compressed_file_is_flushed_by_next_call(url: str) -> None:
     assert bz2.decompress(fs.cat("/f")) == b"text"
 
 
+@on_recommended
 def test_chained_cache_and_zip_urls_work(url: str) -> None:
     with fsspec.open(f"{url}/a.txt", "wb") as file:
         file.write(b"text")
@@ -461,6 +466,7 @@ def test_chained_cache_and_zip_urls_work(url: str) -> None:
 # --- behaviour that fsspec's suite does not cover ---------------------------------------------------------------------
 
 
+@on_recommended
 def test_byte_ranges_follow_slice_semantics(fs: VolumeFileSystem) -> None:
     data = bytes(range(100))
     fs.pipe("/f", data)
@@ -494,6 +500,7 @@ def test_invalid_argument_leaves_file_contents_intact(fs: VolumeFileSystem, tmp_
         assert fs.cat("/f") == b"old"
 
 
+@on_recommended
 def test_copying_file_onto_itself_is_refused(fs: VolumeFileSystem) -> None:
     fs.pipe({"/d/f": b"text", "/d/e/g": b"more"})
     fs.volume.symlink("f", "/d/soft")
@@ -507,6 +514,7 @@ def test_copying_file_onto_itself_is_refused(fs: VolumeFileSystem) -> None:
     assert fs.cat(["/d/f", "/d/e/g"]) == {"/d/f": b"text", "/d/e/g": b"more"}
 
 
+@on_recommended
 def test_put_and_get_refuse_local_paths_inside_bricks(url: str) -> None:
     """The copy would truncate its own source."""
     fs, _ = fsspec.url_to_fs(f"{url}/")
@@ -519,6 +527,7 @@ def test_put_and_get_refuse_local_paths_inside_bricks(url: str) -> None:
     assert [fs.cat("/d/f"), Path("a/d/f").read_bytes(), Path("b/d/f").read_bytes()] == [b"text"] * 3
 
 
+@on_recommended
 def test_ls_info_mv_and_rm_handle_files_directories_and_symlinks(fs: VolumeFileSystem) -> None:
     fs.pipe({"/d/a": b"1", "/d/e/b": b"22"})
     fs.volume.symlink("a", "/d/soft")
@@ -560,7 +569,7 @@ def test_ls_info_mv_and_rm_handle_files_directories_and_symlinks(fs: VolumeFileS
     with pytest.raises(OSError, match="not empty"):
         fs.rmdir("/d")
     with pytest.raises(FileNotFoundError):
-        fsspec.filesystem("volgraph", spec=MEMORY, auto_mkdir=False).pipe("/no/such", b"")
+        fsspec.filesystem("volgraph", spec=fs.spec, auto_mkdir=False).pipe("/no/such", b"")
     fs.rm("/d/*")
     assert fs.find("/", withdirs=True) == ["/", "/d"]
 
@@ -568,6 +577,7 @@ def test_ls_info_mv_and_rm_handle_files_directories_and_symlinks(fs: VolumeFileS
 TREE = {"/a": b"a", "/d/b": b"b", "/d/e/b": b"deep", "/d/e/f/g": b"deeper"}
 
 
+@on_recommended
 @pytest.mark.parametrize(
     ("source", "target", "options", "moved"),
     [
@@ -610,6 +620,7 @@ def test_mv_that_would_lose_a_file_is_refused(
     assert fs.cat("/", recursive=True, on_error="omit") == TREE
 
 
+@on_recommended
 def test_rm_removes_only_requested_paths_and_depth(fs: VolumeFileSystem) -> None:
     fs.pipe({**TREE, "/d/empty/f": b""})
     fs.rm("/d/empty/f")
@@ -636,6 +647,7 @@ def test_rm_treats_only_star_as_wildcard(fs: VolumeFileSystem, missing: str | li
     assert fs.find("/") == []
 
 
+@on_recommended
 @pytest.mark.parametrize(
     ("path", "maxdepth"), [("/t", 3), ("/t/link", 3), ("/t/**/x", None), ("/t/*/x", None), ("/*", 5), ("/t/**", None)]
 )
@@ -652,6 +664,7 @@ def test_recursive_rm_does_not_follow_discovered_symlinks(
     assert fs.find("/in/d") != before
 
 
+@on_recommended
 def test_copies_sharing_a_path_run_in_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
     data = {name: name.encode() * (300_000 - number) for number, name in enumerate(("/0", "/1", "/2"))}
     for _ in range(5):
@@ -713,6 +726,7 @@ def test_brackets_are_literal_in_lists_and_glob_parents(fs: VolumeFileSystem, tm
     assert fs.find("/put") == ["/put/right"]
 
 
+@on_recommended
 def test_moving_symlink_onto_its_target_is_refused(fs: VolumeFileSystem) -> None:
     fs.pipe({"/trip/a": b"photo", "/trip/b": b"other"})
     fs.symlink("/trip/a", "/a")
@@ -740,6 +754,7 @@ def test_existing_path_is_not_expanded_as_glob(fs: VolumeFileSystem, tmp_path: P
     assert fs.cat("/x[1]") == {"/x1": b"other"}
 
 
+@on_recommended
 def test_transaction_commits_all_files_or_none(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"old")
     with fs.transaction:
@@ -756,6 +771,7 @@ def test_transaction_commits_all_files_or_none(fs: VolumeFileSystem) -> None:
     assert (fs.cat("/a"), fs.ls("/", detail=False)) == (b"new", ["/a", "/b"])
 
 
+@on_recommended
 def test_transaction_rollback_restores_removed_entries(fs: VolumeFileSystem) -> None:
     old = {"/set/k=1/old": b"1", "/set/k=2/old": b"2", "/set/k=3/old": b"3"}
 
@@ -779,6 +795,7 @@ def test_transaction_rollback_restores_removed_entries(fs: VolumeFileSystem) -> 
     assert fs.cat(fs.find("/set")) == {"/set/k=1/old": b"again", "/set/k=2/new": b"new"}
 
 
+@on_recommended
 def test_transaction_covers_all_filesystem_instances_in_its_thread(url: str) -> None:
     def abort(fs: VolumeFileSystem, **options: object) -> None:
         with suppress(KeyError), fs.transaction:
@@ -824,6 +841,7 @@ def test_transaction_refuses_to_move_or_copy_pending_write(fs: VolumeFileSystem)
     assert fs.cat(fs.find("/")) == {"/stage/table": b"new"}
 
 
+@on_recommended
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
 def test_signal_is_deferred_until_commit_completes(
     fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, number: int
@@ -850,6 +868,7 @@ def test_transaction_commits_data_of_unclosed_file(fs: VolumeFileSystem) -> None
     assert (fs.cat("/a"), fs.find("/")) == (b"text", ["/a"])
 
 
+@on_recommended
 def test_transaction_defers_writes_and_refuses_in_place_updates(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe({"/a": b"old", "/b": b"old"})
     (tmp_path / "new").write_bytes(b"new")
@@ -893,6 +912,7 @@ def test_transaction_continues_after_failed_open(fs: VolumeFileSystem) -> None:
     assert {path: fs.cat(path) for path in fs.find("/")} == {"/a": b"old", "/b": b"new"}
 
 
+@on_recommended
 def test_transactional_append_preserves_concurrent_append(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"old")
     with fs.transaction:
@@ -953,6 +973,7 @@ end-volume
     fs.close()
 
 
+@on_recommended
 def test_traversal_follows_directory_symlinks_but_not_cycles(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe({"/d/old/f": b"text"})
     for target, path in ((".", "/d/self"), ("circle", "/d/circle"), ("..", "/d/up"), ("old", "/d/new"), ("d", "/e")):
@@ -1011,6 +1032,7 @@ def test_walk_matches_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> 
             list(each.walk(f"{top}/none", on_error="raise"))
 
 
+@on_recommended
 def test_links_and_permissions_match_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
     results = []
     for each, top in ((fs, "/top"), (fsspec.filesystem("file"), f"{tmp_path}/top")):
@@ -1088,6 +1110,7 @@ end-volume
     fs.close()
 
 
+@on_recommended
 def test_failed_copy_does_not_remove_replaced_destination(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe("/f", b"text")
 
@@ -1276,6 +1299,7 @@ def edit(spec: Path) -> None:
     spec.write_text(text.replace(new, old) if new in text else text.replace(old, new))
 
 
+@on_recommended
 def test_spec_edit_blocked_by_open_files_names_them(url: str) -> None:
     spec = Path("mirror.vol")
     fs, _ = fsspec.url_to_fs(f"{url}/")
@@ -1320,6 +1344,7 @@ def test_dropped_unclosed_files_do_not_block_spec_edit(url: str) -> None:
 # --- loops, threads and processes ------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_several_event_loops_share_one_volume(url: str) -> None:
     async def use(name: str) -> None:
         fs = fsspec.filesystem("volgraph", spec="mirror.vol", asynchronous=True)
@@ -1357,6 +1382,7 @@ def test_filesystem_and_open_reader_can_be_pickled(url: str) -> None:
     assert fsspec.AbstractFileSystem.from_json(fs.to_json()) is fs
 
 
+@on_recommended
 def test_closed_filesystem_releases_bricks_and_reopens_on_use(url: str) -> None:
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.pipe("/f", b"text")
@@ -1391,6 +1417,7 @@ file.write(b"held")
 """
 
 
+@on_recommended
 def test_forked_process_shares_bricks_of_parent(url: str, tmp_path: Path) -> None:
     """The parent also exits with an open file, and must neither hang nor lose its buffer."""
     done = subprocess.run([sys.executable, "-W", "ignore", "-c", CHILD], capture_output=True, text=True, timeout=60)
@@ -1412,6 +1439,7 @@ own.write("abc")
 """
 
 
+@on_recommended
 def test_exit_flushes_unclosed_text_and_compressed_files(url: str) -> None:
     done = subprocess.run([sys.executable, "-c", UNCLOSED], capture_output=True, text=True, timeout=60)
 
@@ -1461,6 +1489,7 @@ def test_empty_path_in_list_does_not_remove_root(fs: VolumeFileSystem, paths: li
     assert fs.find("/") == ["/a", "/d/b"]
 
 
+@on_recommended
 @pytest.mark.parametrize(("old", "new"), [("", "/d"), ([""], "/d"), ([""], ["/new"]), (["/a"], [""]), (["/d"], [""])])
 def test_empty_path_neither_moves_nor_replaces_root(fs: VolumeFileSystem, old: object, new: object) -> None:
     fs.pipe({"/a": b"", "/d/b": b""})

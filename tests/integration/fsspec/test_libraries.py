@@ -1,10 +1,11 @@
-"""pandas, pyarrow, zarr and dask work on a mirror of two servers, and continue when one is lost."""
+"""pandas, pyarrow, zarr and dask work on a mirror of servers, and continue when one is lost."""
 
 import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -21,36 +22,46 @@ import zarr
 import zarr.api.asynchronous
 import zarr.storage
 
+import volgraph
+from tests.support.gluster.volfiles import volume
+from tests.support.mirror_kinds import MirrorKind, on_recommended
 from tests.support.paths import ROOT
-from tests.support.scenarios.serving import ServerProcess, mirror_of
+from tests.support.scenarios.serving import BRICK, ServerProcess
 from volgraph.fsspec.filesystem import _volumes
 
 FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "size": range(1000)})
 
 
 class Mirror:
-    """A served mirror whose root is at `url`."""
+    """A served mirror whose root is at `url`. To save time, only the server that tests kill has its own process."""
 
-    def __init__(self, directory: Path, servers: list[ServerProcess]) -> None:
+    def __init__(self, directory: Path, kind: MirrorKind, stack: ExitStack) -> None:
         self.directory = directory
-        self.servers = servers
+        kind.make_directories(directory)
+        self._server_b = stack.enter_context(ServerProcess.brick(directory / "b"))
+        text = ""
+        for name in kind.replicas:
+            if name == "b":
+                port = self._server_b.port
+            else:
+                server = volgraph.open_sync(BRICK.format(directory=directory / name, port=0))
+                port = stack.enter_context(server).graph.top.port
+            text += volume(name, "protocol/client", {"remote-host": f"127.0.0.1:{port}", "remote-subvolume": "brick"})
         spec = directory / "mirror.vol"
-        spec.write_text(mirror_of(*servers))
+        spec.write_text(text + volume("mirror", "cluster/afr", kind.options(over_servers=True), *kind.replicas))
         self.url = f"volgraph://{spec}:"
 
     def kill_replica(self) -> None:
-        """Kill the second server, if it is still running."""
-        self.servers[1].kill()
+        """Kill the server of b, if it is still running."""
+        self._server_b.kill()
 
 
 @pytest.fixture
-def mirror(tmp_path: Path) -> Iterator[Mirror]:
-    for name in "ab":
-        (tmp_path / name).mkdir()
-    with ServerProcess.brick(tmp_path / "a") as a, ServerProcess.brick(tmp_path / "b") as b:
-        yield Mirror(tmp_path, [a, b])
-        for volume in _volumes.values():
-            volume.close()
+def mirror(tmp_path: Path, mirror_kind: MirrorKind) -> Iterator[Mirror]:
+    with ExitStack() as stack:
+        yield Mirror(tmp_path, mirror_kind, stack)
+        for each in _volumes.values():
+            each.close()
 
 
 def test_pandas_reads_and_writes_survive_replica_loss(mirror: Mirror) -> None:
@@ -68,6 +79,7 @@ def test_pandas_reads_and_writes_survive_replica_loss(mirror: Mirror) -> None:
     assert sorted(path.name for path in (mirror.directory / "b/tables").iterdir()) == ["one.csv.gz", "one.parquet"]
 
 
+@on_recommended
 def test_pyarrow_dataset_scan_survives_replica_loss(mirror: Mirror) -> None:
     fs, root = fsspec.url_to_fs(f"{mirror.url}/set")
     table = pyarrow.table({"part": [number % 4 for number in range(1000)], "size": list(range(1000))})
@@ -82,6 +94,7 @@ def test_pyarrow_dataset_scan_survives_replica_loss(mirror: Mirror) -> None:
     assert found.to_table(filter=pyarrow.dataset.field("part") == 3)["size"].to_pylist() == list(range(3, 1000, 4))
 
 
+@on_recommended
 def test_zarr_array_write_survives_replica_loss(mirror: Mirror) -> None:
     numbers = numpy.arange(40_000).reshape(200, 200)
     array = zarr.create_array(f"{mirror.url}/array", shape=numbers.shape, chunks=(50, 50), dtype=numbers.dtype)
@@ -105,6 +118,7 @@ def test_async_zarr_on_own_loop_survives_replica_loss(mirror: Mirror) -> None:
     asyncio.run(use())
 
 
+@on_recommended
 def test_dask_worker_processes_survive_replica_loss(mirror: Mirror) -> None:
     """Each worker opens the volume itself, from the spec in the URL."""
     frame = dask.dataframe.from_pandas(FRAME, npartitions=4)
@@ -147,6 +161,7 @@ def test_dask_cannot_overwrite_the_table_that_it_reads(tmp_path: Path) -> None:
         fs.close()
 
 
+@on_recommended
 def test_forked_process_reopens_served_volume(mirror: Mirror) -> None:
     code = f"""
 import fsspec, os
@@ -183,6 +198,7 @@ def test_pandas_mirror_example_heals_lost_disk(tmp_path: Path) -> None:
         assert (tmp_path / f"a/{name}.parquet").read_bytes() == (tmp_path / f"b/{name}.parquet").read_bytes()
 
 
+@pytest.mark.nightly
 def test_pandas_server_example_runs_with_one_server_lost(mirror: Mirror) -> None:
     """tests/interop runs it against GlusterFS."""
     for _ in range(2):

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.mirrors import memory_mirror
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
 from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
 from volgraph.sync.file import BUFFER_BYTES, LINE_BYTES
@@ -31,14 +31,15 @@ ROWS = [["name", "size"], ["ä", "1"], ["two\nlines", "2"]]
 
 
 @pytest.fixture
-def vol() -> Iterator[VolumeSync]:
-    with volgraph.open_sync(memory_mirror()) as volume:
+def vol(mirror_kind: MirrorKind) -> Iterator[VolumeSync]:
+    with volgraph.open_sync(mirror_kind.in_memory()) as volume:
         yield volume
 
 
 # --- libraries -------------------------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_csv_and_json_write_text_and_read_it_back(vol: VolumeSync) -> None:
     with vol.open("/rows.csv", "wt", newline="") as file:
         csv.writer(file).writerows(ROWS)
@@ -50,6 +51,7 @@ def test_csv_and_json_write_text_and_read_it_back(vol: VolumeSync) -> None:
         assert json.load(file) == ROWS
 
 
+@on_recommended
 @pytest.mark.parametrize("buffering", [0, -1, 100])
 def test_zip_and_tar_archives_round_trip(vol: VolumeSync, buffering: int) -> None:
     data = os.urandom(3 * BUFFER_BYTES // 2)
@@ -81,7 +83,7 @@ def test_io_wrappers_accept_volume_files(vol: VolumeSync) -> None:
 
 
 @pytest.mark.parametrize("mode", ["rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b"])
-@pytest.mark.parametrize("buffering", [0, -1])
+@pytest.mark.parametrize(("buffering", "mirror_kind"), [(0, RECOMMENDED), (-1, DEFAULT)], ids=str)
 def test_file_behaves_like_builtin_file_in_every_mode(
     vol: VolumeSync, tmp_path: Path, mode: str, buffering: int
 ) -> None:
@@ -123,6 +125,7 @@ def test_file_behaves_like_builtin_file_in_every_mode(
             use()
 
 
+@on_recommended
 def test_line_iteration_works_across_read_boundaries(vol: VolumeSync) -> None:
     lines = [b"x" * size + b"\n" for size in (0, 1, LINE_BYTES - 1, LINE_BYTES, 3 * LINE_BYTES + 5)] + [b"no end"]
     vol.write_bytes("/f", b"".join(lines))
@@ -160,6 +163,7 @@ def test_invalid_open_arguments_leave_file_untouched(
     assert vol.read_bytes("/f") == b"text"
 
 
+@on_recommended
 def test_appending_text_writes_no_second_byte_order_mark(vol: VolumeSync) -> None:
     for _ in range(2):
         with vol.open("/f", "a", encoding="utf-16") as file:
@@ -175,6 +179,7 @@ def test_writing_str_to_binary_file_suggests_text_mode(vol: VolumeSync) -> None:
                 write()
 
 
+@on_both_kinds
 def test_reusing_write_buffer_does_not_change_written_data(vol: VolumeSync) -> None:
     buffer = bytearray(b"first")
     with vol.open("/f", "wb") as file:
@@ -205,6 +210,7 @@ def test_closing_volume_flushes_buffered_files() -> None:
     }
 
 
+@on_recommended
 @pytest.mark.parametrize("text", [False, True])
 def test_dropped_buffered_file_is_flushed_by_next_call(vol: VolumeSync, text: bool) -> None:
     """The finalizer must not block: here it runs on the event loop's thread, which would deadlock."""
@@ -249,6 +255,7 @@ def test_interrupt_during_file_io_raises_keyboard_interrupt(vol: VolumeSync, mod
             list(map(operator.call, [interrupt, work]))  # no Python function runs between the two
 
 
+@on_recommended
 def test_interrupted_close_still_closes_file(vol: VolumeSync, monkeypatch: pytest.MonkeyPatch) -> None:
     """The interrupt may come before the event loop has started the close.
 
@@ -291,6 +298,7 @@ def test_interrupt_during_submission_cancels_the_work(vol: VolumeSync, monkeypat
     assert ended.wait(HANG_SECONDS)
 
 
+@on_recommended
 def test_dropped_reader_is_released_with_warning(vol: VolumeSync) -> None:
     vol.write_bytes("/f", b"text")
     for buffering in (0, -1):
@@ -339,6 +347,7 @@ def test_callback_using_its_own_volume_raises_edeadlk(vol: VolumeSync, tmp_path:
     assert caught.value.errno == errno.EDEADLK
 
 
+@on_recommended
 def test_several_threads_can_share_one_volume(vol: VolumeSync) -> None:
     def work(name: str) -> None:
         with vol.open(f"/{name}", "w+", buffering=16) as file:

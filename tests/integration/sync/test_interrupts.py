@@ -30,6 +30,13 @@ CALLS_MAX = 1000
 """More calls than any workload here makes."""
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_older_objects() -> None:
+    """Each collection would take a second to scan what earlier tests have imported."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _collect_garbage() -> Iterator[None]:
     """Make a coroutine that was never awaited fail the test that leaked it, not a later one."""
