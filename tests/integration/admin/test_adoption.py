@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.cluster.unify_bench import Disks, FaultPlan, FaultyBrick
 from tests.support.commands import command
 from tests.support.status import commands, findings, status
@@ -223,6 +224,7 @@ async def test_adoption_of_one_path_leaves_the_rest_unfinished():
         assert findings(await vol.health()) == UNFINISHED
 
 
+@pytest.mark.nightly
 @pytest.mark.anyio
 @pytest.mark.virtual_time
 async def test_interrupted_adoption_is_reported_and_resumes_with_same_permissions():
@@ -309,7 +311,9 @@ async def test_clients_and_checks_work_while_the_backlog_is_replayed():
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize(("target", "adopts"), [("/moved", True), ("/new/moved", True), ("/d/moved", False)])
+@pytest.mark.parametrize(
+    ("target", "adopts"), [("/moved", True), nightly("/new/moved", True), nightly("/d/moved", False)]
+)
 async def test_adoption_covers_directory_renamed_at_any_step(target, is_remote, adopts, monkeypatch, tmp_path):
     async def step(check):
         if next(steps) == when:

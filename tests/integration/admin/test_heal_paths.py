@@ -5,7 +5,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 import volgraph
-from tests.support.mirrors import disk_mirror
+from tests.support.mirror_kinds import DEFAULT, on_both_kinds
+from tests.support.mirrors import disk_mirror, recommended_disk_mirror
 from volgraph.graph import walk
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.translators.cluster.afr.default.heal import survey
@@ -35,24 +36,25 @@ def listed(monkeypatch):
 
 
 @asynccontextmanager
-async def after_missed_write(tmp_path, name, **options):
+async def after_missed_write(tmp_path, name, kind=DEFAULT):
+    mirror = recommended_disk_mirror if kind.is_recommended else disk_mirror
     bricks = [tmp_path / each for each in "abc"]
     for each in bricks:
         each.mkdir()
-    async with volgraph.open(disk_mirror(*bricks, **options)) as volume:
+    async with volgraph.open(mirror(*bricks)) as volume:
         await volume.makedirs(DEEP)
         await volume.write_bytes(f"{DEEP}/old", b"old")
     bricks[2].rename(tmp_path / "offline")
-    async with volgraph.open(disk_mirror(*bricks, **options)) as volume:
+    async with volgraph.open(mirror(*bricks)) as volume:
         await volume.write_bytes(f"{DEEP}/{name}", b"missed")
     (tmp_path / "offline").rename(bricks[2])
-    async with volgraph.open(disk_mirror(*bricks, self_heal_daemon=False, **options)) as volume:
+    async with volgraph.open(mirror(*bricks, self_heal_daemon=False)) as volume:
         yield volume
 
 
-@pytest.mark.parametrize("strict", [False, True])
-async def test_healed_directory_and_its_entry_are_named_without_a_walk(tmp_path, listed, strict):
-    async with after_missed_write(tmp_path, "new", strict_writes=strict) as volume:
+@on_both_kinds
+async def test_healed_directory_and_its_entry_are_named_without_a_walk(tmp_path, listed, mirror_kind):
+    async with after_missed_write(tmp_path, "new", mirror_kind) as volume:
         assert {item.path for item in (await volume.heal()).healed} == {DEEP.encode(), f"{DEEP}/new".encode()}
     assert b"8" not in listed
 

@@ -11,7 +11,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.mirrors import disk_mirror
+from tests.support.mirror_kinds import DEFAULT, MirrorKind, on_both_kinds
 from tests.support.status import commands, findings, health_of, printed_commands
 from volgraph import Graph, NodeStatus, Seams, Translator
 from volgraph.admin.health import Health, judge
@@ -25,7 +25,7 @@ from volgraph.graph.status.tree import node_from_json
 from volgraph.graph.types import ROOT_GFID
 from volgraph.testing import FaultInjector
 from volgraph.testing.runtime.network import SimNetwork
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Posix, Server
 
 ODD_SPEC = SpecWords("my photos.vol", ["--set", "dir=/mnt/it's"])
 STATUS, HEAL, RM = "volgraph status m.vol", "volgraph heal m.vol", "volgraph rm m.vol:/PATH"
@@ -68,30 +68,30 @@ def judged(tree: NodeStatus) -> Health:
 
 
 @pytest.fixture
-def disks(tmp_path: Path) -> Path:
-    for name in "ab":
-        (tmp_path / name).mkdir()
+def disks(tmp_path: Path, mirror_kind: MirrorKind) -> Path:
+    mirror_kind.make_directories(tmp_path)
     return tmp_path
 
 
-def mirror_on(disks: Path) -> Afr:
-    return disk_mirror(disks / "a", disks / "b", self_heal_daemon=False)
+def mirror_on(disks: Path, kind: MirrorKind = DEFAULT) -> Afr:
+    return kind.of([Posix(name, directory=disks / name) for name in kind.replicas], self_heal_daemon=False)
 
 
 # --- a real mirror ---------------------------------------------------------------------------------------------------
 
 
+@on_both_kinds
 @pytest.mark.anyio
-async def test_mirror_health_tracks_outage_return_and_heal(disks: Path, anyio_backend: str) -> None:
-    async with volgraph.open(mirror_on(disks)) as vol:
+async def test_mirror_health_tracks_outage_return_and_heal(disks: Path, mirror_kind: MirrorKind) -> None:
+    async with volgraph.open(mirror_on(disks, mirror_kind)) as vol:
         await vol.write_bytes("/f", b"1")
         healthy = await vol.health("m.vol")
     (disks / "b").rename(disks / "offline")
-    async with volgraph.open(mirror_on(disks)) as vol:
+    async with volgraph.open(mirror_on(disks, mirror_kind)) as vol:
         await vol.write_bytes("/f", b"22")
         degraded = await vol.health("m.vol")
     (disks / "offline").rename(disks / "b")
-    async with volgraph.open(mirror_on(disks)) as vol:
+    async with volgraph.open(mirror_on(disks, mirror_kind)) as vol:
         behind = await health_of(vol.graph, "m.vol")
         await vol.heal()
         healed = await vol.health("m.vol")
@@ -189,9 +189,9 @@ async def test_client_health_includes_replicas_behind_its_server(
     monkeypatch.setattr("volgraph.translators.protocol.server.extensions.FRESH_SECONDS", 0)
     network, disks = (
         SimNetwork(seed=1, delay=(0.0, 0.0)),
-        [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab"],
+        [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"],
     )
-    server = Server("server", (Afr("mirror", disks),), listen_port=1, auth={"mirror": "*"})
+    server = Server("server", (Afr.recommended("mirror", disks),), listen_port=1, auth={"mirror": "*"})
     remote = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
     async with (
         Graph(server, Seams(network=network.at("server"))),
@@ -204,11 +204,11 @@ async def test_client_health_includes_replicas_behind_its_server(
 
     assert healthy.verdict == "healthy"
     assert healthy.tree.behind is not None
-    assert [copy.name for copy in healthy.tree.behind.children] == ["a", "b"]
+    assert [copy.name for copy in healthy.tree.behind.children] == ["a", "b", "c"]
     assert (findings(health), commands(health)) == ([("offline", "b")], [HEAL])
     assert health.tree.behind.children[1].away_since is not None
     assert [line.split(" (")[0] for line in str(health.tree).splitlines()[:5]] == [
-        *("far", "└── mirror", "    ├── a", "    │   └── a-disk", "    └── b")
+        *("far", "└── mirror", "    ├── a", "    │   └── a-disk", "    ├── b")
     ]
     assert Health.from_json(health.as_json()) == health
 

@@ -8,6 +8,7 @@ import traceback
 from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial, wraps
+from itertools import product
 from unittest.mock import patch
 
 import anyio
@@ -15,8 +16,9 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import soak_except
 from tests.support.follow import NEVER
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.waiting import until
 from volgraph.graph import FOPS
 from volgraph.graph.status.tree import node_as_json, node_from_json
@@ -31,7 +33,8 @@ FOPS_PER_TURN = 512
 """The limit for one task between two yields. It admits a batch, but not one fop for each entry of a shape."""
 FOPS_AFTER_CANCEL = 512
 """Enough to finish the objects that are in flight."""
-SHAPES = [pytest.param(1, 600, id="large"), pytest.param(520, 0, id="small"), soak(3, 3000), soak(3000, 3)]
+SHAPES = {"large": (1, 600), "small": (520, 0), "huge": (3, 3000), "many": (3000, 3)}
+"""The number of directories, and of files in each."""
 JOBS = {}
 
 
@@ -66,15 +69,15 @@ async def filled(top, fill):
 
 
 @asynccontextmanager
-async def stale_mirror(change, before=None):
-    top = mirror(MemoryStore(), MemoryStore())
+async def stale_mirror(change, before=None, kind=DEFAULT):
+    top = kind.in_memory(self_heal_daemon=False)
     async with volgraph.open(top) as vol:
         if before:
             await before(vol)
         top.children[1].crash()
         await change(vol)
         top.children[1].restart()
-        await until(lambda: len(top.replicas.up) == 2)
+        await until(lambda: len(top.replicas.up) == len(top.children))
         yield vol
 
 
@@ -93,6 +96,12 @@ def followed():
 @job
 async def heal(fill):
     async with stale_mirror(fill) as vol:
+        yield vol, vol.heal
+
+
+@job
+async def recommended_heal(fill):
+    async with stale_mirror(fill, kind=RECOMMENDED) as vol:
         yield vol, vol.heal
 
 
@@ -273,16 +282,23 @@ class Meter:
         return not scope.cancelled_caught
 
 
-@pytest.mark.parametrize(("directories", "files"), SHAPES)
-@pytest.mark.parametrize("name", JOBS)
-async def test_job_yields_and_stops_when_cancelled(name, directories, files, monkeypatch, tmp_path, anyio_backend_name):
+IN_CI = [
+    *product(["heal", "adopt", "trash_expiry", "copy_out"], ["large"]),
+    *product(["drain", "offsite_round", "rmtree"], ["small"]),
+]
+
+
+@pytest.mark.parametrize(
+    ("name", "shape"), soak_except(product(JOBS, SHAPES), ci=IN_CI, nightly=product(JOBS, ["large", "small"]))
+)
+async def test_job_yields_and_stops_when_cancelled(name, shape, monkeypatch, tmp_path, anyio_backend_name):
     """Each attempt runs three times as far as the last, so that the cancellations reach every phase of the job."""
     if anyio_backend_name != "asyncio":
         pytest.skip("the meter counts the turns of an asyncio loop")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(batch, "BATCH_MAX", 64)  # stands for `BATCH_SECONDS`, which never pass on virtual time
     meter, cancel_at, finished = Meter(monkeypatch), 1, False
-    async with JOBS[name](partial(fill_tree, directories, files)) as (_, work):
+    async with JOBS[name](partial(fill_tree, *SHAPES[shape])) as (_, work):
         await anyio.sleep(5)
         while not finished:
             finished = await meter.run(work, cancel_at)

@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.mirror_kinds import MirrorKind, on_both_kinds
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Memory, Posix
@@ -30,7 +31,7 @@ def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_each_replica_state_change_logs_one_line(caplog: pytest.LogCaptureFixture) -> None:
     a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
     with caplog.at_level(logging.WARNING, "volgraph"):
-        async with volgraph.open(Afr("mirror", (a, b))) as vol:
+        async with volgraph.open(Afr.recommended("mirror", (a, b, Memory("c")))) as vol:
             assert caplog.messages == []
             for _ in range(2):
                 b.go_down()
@@ -52,9 +53,9 @@ async def test_first_connection_is_logged_as_online_not_back_online(caplog: pyte
 
 async def test_health_of_mirror_names_its_quarantined_replicas(tmp_path: Path) -> None:
     def mirror() -> Afr:
-        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])
+        return Afr.recommended("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "abc"])
 
-    for name in "ab":
+    for name in "abc":
         (tmp_path / name).mkdir()
     async with volgraph.open(mirror()) as vol:
         await vol.write_bytes("/f", b"text")
@@ -78,17 +79,20 @@ async def test_enotconn_names_the_nodes_that_are_down() -> None:
         b.come_up()
 
 
+@on_both_kinds
 @pytest.mark.both_loops
-async def test_next_call_uses_disks_that_have_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_call_uses_disks_that_have_returned(
+    tmp_path: Path, mirror_kind: MirrorKind, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The call does not wait for a periodic check. While the disks are offline, checks are rate-limited."""
     monkeypatch.setattr(health, "RETRY_SECONDS", 1000.0)
     checks = []
     open_again = Posix._open_again
     monkeypatch.setattr(Posix, "_open_again", lambda brick: checks.append(brick.name) or open_again(brick))
-    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-    for name in "ab":
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in mirror_kind.replicas]
+    for name in mirror_kind.replicas:
         (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", disks)) as vol:
+    async with volgraph.open(mirror_kind.of(disks)) as vol:
         await vol.write_bytes("/f", b"text")
         await take_offline(*disks)
         for _ in range(5):
@@ -97,7 +101,7 @@ async def test_next_call_uses_disks_that_have_returned(tmp_path: Path, monkeypat
             await anyio.sleep(0.01)
         bring_back(*disks)
         assert await vol.read_bytes("/f") == b"text"
-        assert all(checks.count(name) <= 3 for name in "ab")
+        assert all(checks.count(name) <= 3 for name in mirror_kind.replicas)
 
 
 async def take_offline(*disks: Posix) -> None:
@@ -112,12 +116,12 @@ def bring_back(*disks: Posix) -> None:
         disk._watch._next_request = -math.inf  # as if ON_DEMAND_SECONDS had passed
 
 
+@on_both_kinds
 @pytest.mark.both_loops
-async def test_open_file_survives_outage_of_all_disks(tmp_path: Path) -> None:
-    disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-    for name in "ab":
-        (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", disks)) as vol, await vol.open("/f", "a+b") as file:
+async def test_open_file_survives_outage_of_all_disks(tmp_path: Path, mirror_kind: MirrorKind) -> None:
+    disks = [Posix(name, directory=str(tmp_path / name)) for name in mirror_kind.replicas]
+    mirror_kind.make_directories(tmp_path)
+    async with volgraph.open(mirror_kind.of(disks)) as vol, await vol.open("/f", "a+b") as file:
         await file.write(b"1")
         await take_offline(*disks)
         with pytest.raises(OSError, match=r"a: .*/a\b"):

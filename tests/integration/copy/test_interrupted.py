@@ -13,6 +13,7 @@ from fsspec import Callback
 
 import volgraph
 from tests.support.commands import interrupted_command
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds
 from volgraph import Translator, Volume
 from volgraph.command import main
 from volgraph.fsspec.filesystem import VolumeFileSystem
@@ -80,7 +81,8 @@ async def test_copy_in_spares_existing_file_if_new_cannot_fit(
     old, new = b"o" * 2 * MEBI, b"n" * size * MEBI
     (tmp_path / "new").write_bytes(new)
     replicas = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
-    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as volume:
+    kind = RECOMMENDED if len(disks) == 3 else DEFAULT
+    async with volgraph.open(kind.of(replicas, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/f", old)
         if fits:
             await volume.copy_in(tmp_path / "new", "/f")
@@ -231,17 +233,18 @@ async def test_cancelled_overwrite_keeps_file_and_reports_eintr(scratch: Volume,
     assert [(error.errno, error.filename) for error in errors] == [(errno.EINTR, "/old")]
 
 
+@on_both_kinds
 @pytest.mark.both_loops
 @pytest.mark.parametrize("existing", ["nothing", "a file"])
 async def test_cancel_during_open_removes_only_newly_created_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, existing: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, existing: str, mirror_kind: MirrorKind
 ) -> None:
     """The request is already in flight to the replicas, and cannot be recalled."""
     (tmp_path / "photo").write_bytes(b"photo")
     brick = Memory("m")
     slow = DelayGen("slow", [brick], delay_percentage=100, delay_duration=10_000, enable="create,open,ftruncate")
     errors: list[OSError] = []
-    async with volgraph.open(Afr("mirror", [slow, Memory("n")])) as volume:
+    async with volgraph.open(mirror_kind.of([slow, *map(Memory, mirror_kind.replicas[1:])])) as volume:
         if existing == "a file":
             await volume.write_bytes("/photo", b"older photo")
         with anyio.CancelScope() as scope:
@@ -317,17 +320,22 @@ async def test_lost_open_reply_warns_that_file_may_be_empty(anyio_backend: str, 
     assert "may be left empty" not in str(getattr(later, "__notes__", ""))
 
 
-@pytest.mark.parametrize("exception", [SystemExit(3), KeyboardInterrupt()], ids=repr)
+@pytest.mark.parametrize(
+    ("exception", "mirror_kind"),
+    [(SystemExit(3), DEFAULT), (KeyboardInterrupt(), RECOMMENDED)],
+    ids=["exit-default", "interrupt-recommended"],
+)
 @pytest.mark.parametrize("callback", ["progress", "choose", "heal"])
 def test_exit_raised_in_callback_propagates_and_volume_stays_usable(
-    tmp_path: Path, exception: BaseException, callback: str
+    tmp_path: Path, exception: BaseException, callback: str, mirror_kind: MirrorKind
 ) -> None:
     def raise_exit(*args: object) -> bool:
         raise exception
 
     (tmp_path / "file").write_bytes(b"text")
-    a, b = Memory("a"), Memory("b")
-    with volgraph.open_sync(Afr("mirror", (a, b), self_heal_daemon=False)) as volume:
+    mirror = mirror_kind.in_memory(self_heal_daemon=False)
+    b = mirror.children[1]
+    with volgraph.open_sync(mirror) as volume:
         volume._portal.call(b.crash)
         volume.write_bytes("/missed", b"by b")
         volume._portal.call(b.restart)

@@ -4,6 +4,7 @@ import errno
 import os
 import resource
 from contextlib import closing
+from itertools import product
 from operator import itemgetter
 from random import Random
 
@@ -13,7 +14,8 @@ import pytest
 
 from benchmarks.tiers import LimitedUplinks
 from tests.support.cases import soak_except
-from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, elapsed, served, simulate, source_tree
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds
+from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, elapsed, served, served_mirror, simulate, source_tree
 from tests.support.protocol.trees import new_site
 from tests.support.stack_matrix import KINDS, Stack
 from tests.support.storage.buckets import BucketBrick
@@ -105,6 +107,7 @@ def test_large_file_is_copied_near_the_speed_of_the_link(tmp_path):
     simulate(main)
 
 
+@pytest.mark.nightly
 def test_tree_of_16_receives_45_mib_per_second(tmp_path):
     (tmp_path / "f").write_bytes(b"x" * (32 * MIB))
 
@@ -175,10 +178,11 @@ def test_short_reads_leave_no_gap(large, monkeypatch):
     simulate(main)
 
 
+@on_both_kinds
 @pytest.mark.parametrize("after", [0.5, 3, 8])
-def test_cancelled_copy_removes_its_file_at_10_mbit(large, after):
+def test_cancelled_copy_removes_its_file_at_5_mbit_per_replica(large, after, mirror_kind):
     async def main():
-        async with served([Memory("a"), Memory("b")], bytes_per_second=1.25e6) as volume:
+        async with served_mirror(mirror_kind, bytes_per_second=625e3 * len(mirror_kind.replicas)) as volume:
             with anyio.move_on_after(after) as scope:
                 await volume.copy_in(large, "/f")
             assert anyio.current_time() - scope.deadline < 6
@@ -187,15 +191,19 @@ def test_cancelled_copy_removes_its_file_at_10_mbit(large, after):
     simulate(main)
 
 
-@pytest.mark.parametrize("round_trips", range(4, 14))
-def test_cancelled_copy_finishes_its_directories(tmp_path, round_trips):
+@pytest.mark.parametrize(
+    ("mirror_kind", "round_trips"),
+    [*product([DEFAULT], range(4, 14, 2)), *product([RECOMMENDED], range(9, 24, 3))],
+    ids=str,
+)
+def test_cancelled_copy_finishes_its_directories(tmp_path, round_trips, mirror_kind):
     source, after = tmp_path / "source", (round_trips + 0.25) * ROUND_TRIP
     for name in "abc":
         (source / name / "d").mkdir(parents=True)
         (source / name / "f").write_bytes(b"data")
 
     async def main():
-        async with served([Memory("a"), Memory("b")]) as volume:
+        async with served_mirror(mirror_kind) as volume:
             with anyio.move_on_after(after) as scope:
                 await volume.copy_in(source, "/t")
             assert scope.cancelled_caught
@@ -285,7 +293,8 @@ ORDERS = [order for kind in KINDS[:-1] for order in (f"{kind}/server", f"server/
 @pytest.mark.anyio
 @pytest.mark.usefixtures("open_files_limit")
 @pytest.mark.parametrize(
-    "order", soak_except([*ORDERS, "shard/afr/server", "afr/server/unify", "trash/afr/server"], ci=["afr/server"])
+    "order",
+    soak_except([*ORDERS, "shard/afr/server", "afr/server/unify", "trash/afr/server"], ci=[], nightly=["afr/server"]),
 )
 async def test_wide_tree_copy_stays_within_1024_open_files(tmp_path, order):
     for number in range(300):
@@ -303,6 +312,7 @@ async def test_wide_tree_copy_stays_within_1024_open_files(tmp_path, order):
     assert snapshot(tmp_path / "back") == snapshot(tmp_path / "source")
 
 
+@pytest.mark.nightly
 @pytest.mark.anyio
 @pytest.mark.usefixtures("open_files_limit")
 async def test_directory_caches_of_four_bricks_fit_1024_open_files(tmp_path):
@@ -313,6 +323,7 @@ async def test_directory_caches_of_four_bricks_fit_1024_open_files(tmp_path):
         assert len(os.listdir("/proc/self/fd")) < 600
 
 
+@pytest.mark.nightly
 @pytest.mark.anyio
 @pytest.mark.usefixtures("open_files_limit")
 async def test_fsspec_batch_fits_1024_open_files_on_the_server(tmp_path):

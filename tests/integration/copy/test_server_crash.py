@@ -1,10 +1,13 @@
 """A copy survives the loss of a server at any moment, and the heal then keeps everything that it has written."""
 
 import os
+from functools import partial
+from itertools import product
 
 import anyio
 import pytest
 
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.protocol.distant_mirror import ROUND_TRIP, served, simulate
 from volgraph.translators import Memory
 
@@ -12,15 +15,18 @@ DATA = b"x" * 300_000
 MTIME_NS = 10**15
 
 
-@pytest.mark.parametrize("round_trips", range(6, 16))
-def test_heal_keeps_attributes_copied_during_server_loss(tmp_path, round_trips):
+@pytest.mark.parametrize(
+    ("mirror_kind", "round_trips"), [*product([DEFAULT], range(6, 16)), *product([RECOMMENDED], [6, 12, 18])], ids=str
+)
+def test_heal_keeps_attributes_copied_during_server_loss(tmp_path, round_trips, mirror_kind):
     (tmp_path / "f").write_bytes(DATA)
     originals = {"/d": tmp_path, "/d/f": tmp_path / "f"}
     for original in originals.values():
         os.utime(original, ns=(MTIME_NS, MTIME_NS))
 
     async def main():
-        async with served([Memory("a"), Memory("b"), Memory("c")]) as volume:
+        mirror = partial(mirror_kind.of, self_heal_daemon=False)
+        async with served([Memory("a"), Memory("b"), Memory("c")], mirror) as volume:
             network = volume.graph.top.seams.network._network
             async with anyio.create_task_group() as group:
                 group.start_soon(volume.copy_in, tmp_path, "/d")

@@ -4,7 +4,8 @@ import anyio
 import pytest
 
 from tests.support.follow import NEVER
-from tests.support.protocol.distant_mirror import MIB, served, simulate
+from tests.support.mirror_kinds import on_both_kinds
+from tests.support.protocol.distant_mirror import MIB, served, served_mirror, simulate
 from volgraph.admin import admin_of
 from volgraph.graph import Call
 from volgraph.graph.sparse import SparseReader
@@ -27,19 +28,21 @@ async def seconds_to_cancel(work, after):
     return anyio.current_time() - scope.deadline
 
 
-def test_copy_keeps_its_connections_at_1_mbit(large):
+@on_both_kinds
+def test_copy_keeps_its_connections_at_500_kbit_per_replica(large, mirror_kind):
     async def main():
-        async with served([Memory("a"), Memory("b")], bytes_per_second=MEGABIT) as volume:
+        async with served_mirror(mirror_kind, bytes_per_second=MEGABIT / 2 * len(mirror_kind.replicas)) as volume:
             await volume.copy_in(large, "/f")
             assert await volume.read_bytes("/f") == DATA
 
     simulate(main)
 
 
+@on_both_kinds
 @pytest.mark.parametrize("after", [0.5, 5, 13])
-def test_cancelled_copy_removes_its_file_at_4_mbit(large, after):
+def test_cancelled_copy_removes_its_file_at_2_mbit_per_replica(large, after, mirror_kind):
     async def main():
-        async with served([Memory("a"), Memory("b")], bytes_per_second=4 * MEGABIT) as volume:
+        async with served_mirror(mirror_kind, bytes_per_second=2 * MEGABIT * len(mirror_kind.replicas)) as volume:
             await seconds_to_cancel(volume.copy_in(large, "/f"), after)
             assert not await volume.exists("/f")
 

@@ -15,7 +15,9 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.daemon.kept_mirror import PLAN, MirrorClient, ServedMirror, mirror_client, served_mirror
+from tests.support.cases import nightly
+from tests.support.daemon.kept_mirror import PLAN, MirrorClient, ServedMirror, served_mirror
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
 from tests.support.mirrors import disk_mirror
 from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
@@ -34,12 +36,12 @@ MessagesOf = Callable[[Act], list[str]]
 
 
 @pytest.fixture
-def messages_of(caplog: pytest.LogCaptureFixture) -> MessagesOf:
+def messages_of(caplog: pytest.LogCaptureFixture, mirror_kind: MirrorKind) -> MessagesOf:
     """A function that runs a scenario, waits a minute, asserts equal replicas, and returns the event messages."""
 
     def run_scenario(act: Act) -> list[str]:
         async def main() -> None:
-            async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN) as keeper:
+            async with served_mirror(mirror_kind) as site, site.keeper() as keeper:
                 await site.user.volume.write_bytes("/f", b"old")
                 await anyio.sleep(10)
                 await act(site, keeper)
@@ -61,6 +63,7 @@ def refusing(code: int) -> Callable[[str, tuple[Any, ...]], OSError | None]:
     return lambda fop, args: fail(code) if fop in ("writev", "ftruncate") else None
 
 
+@on_recommended
 def test_healthy_mirror_emits_no_events(messages_of: MessagesOf) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for number in range(30):
@@ -70,6 +73,7 @@ def test_healthy_mirror_emits_no_events(messages_of: MessagesOf) -> None:
     assert messages_of(act) == []
 
 
+@on_both_kinds
 def test_outage_emits_offline_online_and_healed_events(messages_of: MessagesOf) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
@@ -86,6 +90,7 @@ def test_outage_emits_offline_online_and_healed_events(messages_of: MessagesOf) 
     ]
 
 
+@on_recommended
 def test_healed_event_names_three_files_and_counts_the_rest(messages_of: MessagesOf) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
@@ -115,6 +120,7 @@ def test_healed_event_counts_files_beyond_the_list_limit(
     assert re.fullmatch(r"mirror has healed /\d+(, /\d+)? and 19 more on b", messages_of(act)[-1])
 
 
+@on_both_kinds
 def test_keeper_heals_write_missed_by_another_client(messages_of: MessagesOf) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         site.user.b.refuse = refusing(errno.EIO)
@@ -136,7 +142,7 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
 
     async def main() -> list[bool]:
         healed = list[bool]()
-        async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN):
+        async with served_mirror() as site, site.keeper():
             for number in range(4):
                 site.user.b.refuse = refusing(errno.EIO)
                 await site.user.volume.write_bytes("/f", bytes([number]))
@@ -148,7 +154,10 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
     assert run(main, seed=1).value == [True] * 4
 
 
-def test_full_disk_is_reported_once_and_healed_after_freeing_space(messages_of: MessagesOf) -> None:
+@pytest.mark.parametrize("mirror_kind", [DEFAULT, nightly(RECOMMENDED)], ids=str)
+def test_full_disk_is_reported_once_and_healed_after_freeing_space(
+    messages_of: MessagesOf, mirror_kind: MirrorKind
+) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await site.user.volume.write_bytes("/ballast", bytes(1 << 20))
         keeper.b.refuse = site.user.b.refuse = refusing(errno.ENOSPC)
@@ -157,8 +166,9 @@ def test_full_disk_is_reported_once_and_healed_after_freeing_space(messages_of: 
         keeper.b.refuse = site.user.b.refuse = lambda fop, args: None
         await site.user.volume.unlink("/ballast")
 
+    cause = "b" if mirror_kind.is_recommended else "not healed on b"
     assert messages_of(act) == [
-        "mirror cannot heal /f now: not healed on b: No space left on device",
+        f"mirror cannot heal /f now: {cause}: No space left on device",
         "mirror has healed /f on b",
     ]
 
@@ -224,7 +234,7 @@ def test_second_conflict_in_same_directory_is_also_reported(messages_of: Message
 
 def test_continuously_written_file_does_not_keep_healer_busy() -> None:
     async def main() -> int:
-        async with served_mirror() as site, mirror_client(site.network, "keeper", PLAN) as keeper:
+        async with served_mirror() as site, site.keeper() as keeper:
             heals = list[object]()
             keeper.volume.graph.find(Afr)[0].healer.listeners.append(lambda *heal: heals.append(heal))
             async with site.user.volume.open("/f", "wb") as file:
@@ -251,9 +261,7 @@ async def test_disk_loss_is_logged_once_by_mirror_and_brick(tmp_path: Path, caps
 
 def test_quarantined_replica_event_has_accept_command(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> str:
-        for name in "ab":
-            (tmp_path / name).mkdir(exist_ok=True)
-        async with Graph(disk_mirror(tmp_path / "a", tmp_path / "b")) as graph, kept(graph, PLAN):
+        async with Graph(RECOMMENDED.on_disks(tmp_path)) as graph, kept(graph, PLAN):
             await graph.heard_from_all(HANG_SECONDS)
             numbers = metrics(await health_of(graph))
             await until(lambda: not graph.top.kept_out or bool(events(caplog)))
@@ -273,10 +281,10 @@ def test_quarantined_replica_event_has_accept_command(tmp_path: Path, caplog: py
 
 def test_promptly_accepted_disk_emits_no_quarantine_event(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        for name in "ab":
+        for name in "abc":
             (tmp_path / name).mkdir()
-        bricks = [Posix(name, directory=str(tmp_path / name), health_check_interval=0.05) for name in "ab"]
-        async with Graph(Afr("mirror", bricks)) as graph, kept(graph, PLAN):
+        bricks = [Posix(name, directory=str(tmp_path / name), health_check_interval=0.05) for name in "abc"]
+        async with Graph(Afr.recommended("mirror", bricks)) as graph, kept(graph, PLAN):
             await graph.heard_from_all(HANG_SECONDS)
             shutil.rmtree(tmp_path / "b")
             while bricks[1].state is State.UP:

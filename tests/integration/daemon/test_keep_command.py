@@ -19,7 +19,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 import volgraph
-from tests.support.volumes import MIRROR
+from tests.support.mirror_kinds import on_recommended
 from volgraph.cli.serve import unlogged_warnings
 from volgraph.command import main
 from volgraph.graph import link
@@ -91,6 +91,11 @@ def write(directory: Path, name: str, text: str) -> None:
     assert main(["cp", f"--set=dir={directory}", "text", f"m.vol:/{name}"]) == 0
 
 
+def write_served_spec() -> None:
+    server = "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
+    Path("served.vol").write_text(Path("m.vol").read_text() + server)
+
+
 def test_keeper_reports_heal_to_log_and_event_command(mirror_directory: Path, keep: Start) -> None:
     odd = "odd\n$(touch hacked)\x1b[2J"
     write(mirror_directory, "first", "old")
@@ -113,13 +118,12 @@ def test_keeper_reports_heal_to_log_and_event_command(mirror_directory: Path, ke
     assert not (mirror_directory / "hacked").exists()
 
 
+@on_recommended
 def test_serve_heals_the_mirror_it_exports(mirror_directory: Path, keep: Start) -> None:
     write(mirror_directory, "first", "old")
     (mirror_directory / "b").rename(mirror_directory / "away")
     write(mirror_directory, "first", "new")
-    (mirror_directory / "served.vol").write_text(
-        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
-    )
+    write_served_spec()
     process = keep("served.vol", command="serve")
     process.read_until("b is offline")
     (mirror_directory / "away").rename(mirror_directory / "b")
@@ -128,6 +132,7 @@ def test_serve_heals_the_mirror_it_exports(mirror_directory: Path, keep: Start) 
     assert process.stop() == 0
 
 
+@on_recommended
 def test_keeper_notifies_systemd_of_its_state(mirror_directory: Path, keep: Start) -> None:
     write(mirror_directory, "first", "old")
     (mirror_directory / "b").rename(mirror_directory / "away")
@@ -145,9 +150,10 @@ def test_keeper_notifies_systemd_of_its_state(mirror_directory: Path, keep: Star
         assert process.process.wait(30) == 0
 
 
+@on_recommended
 def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_directory: Path, keep: Start) -> None:
     began = time.monotonic()
-    process = keep("--until-idle", "1", "-", spec=MIRROR)
+    process = keep("--until-idle", "1", "-", spec=Path("m.vol").read_text())
 
     assert process.process.wait(30) == 0
     assert time.monotonic() - began > 1
@@ -181,6 +187,7 @@ def test_invalid_keep_arguments_print_the_reason(
     assert message in capsys.readouterr().err
 
 
+@on_recommended
 def test_second_keeper_waits_and_takes_over(mirror_directory: Path, keep: Start) -> None:
     first = keep("m.vol")
     assert first.process.stdout is not None
@@ -197,9 +204,7 @@ def test_second_keeper_waits_and_takes_over(mirror_directory: Path, keep: Start)
 
 
 def test_serve_names_the_owner_it_waits_for(mirror_directory: Path, keep: Start) -> None:
-    (mirror_directory / "served.vol").write_text(
-        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
-    )
+    write_served_spec()
     first = keep("m.vol")
     assert first.process.stdout is not None
     assert first.process.stdout.readline() == "keeping mirror\n"
@@ -216,9 +221,7 @@ def test_serve_hints_how_to_resume_stopped_owner(mirror_directory: Path, keep: S
     first = keep("m.vol").process
     assert first.stdout is not None
     assert first.stdout.readline() == "keeping mirror\n"
-    (mirror_directory / "served.vol").write_text(
-        MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
-    )
+    write_served_spec()
     first.send_signal(signal.SIGSTOP)
     second = keep("served.vol", command="serve").process
 
@@ -246,6 +249,7 @@ def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
 # --- beside another owner of the bricks ------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_standby_serves_page_and_events_before_and_after_takeover(mirror_directory: Path, keep: Start) -> None:
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
         process = keep("--http", "0", "--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
@@ -260,7 +264,7 @@ def test_standby_serves_page_and_events_before_and_after_takeover(mirror_directo
         owner.write_text("/first", "old")
         (mirror_directory / "b").rename(mirror_directory / "away")
         process.read_until("b is offline")
-        assert health()["replicas"] == {"good": 1, "total": 2}
+        assert health()["replicas"] == {"good": 2, "total": 3}
         (mirror_directory / "away").rename(mirror_directory / "b")
         process.read_until("b is back online")
     assert process.process.stdout.readline() == "keeping mirror\n"

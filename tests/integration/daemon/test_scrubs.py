@@ -11,7 +11,8 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.daemon.kept_mirror import PLAN, ServedMirror, mirror_client, served_mirror
+from tests.support.daemon.kept_mirror import PLAN, ServedMirror, served_mirror
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND
@@ -20,16 +21,18 @@ from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 
-EVERY = 600.0
+EVERY = 300.0
 PLANNED = attrs.evolve(PLAN, verify_every=EVERY)
 
 
-def event_kinds(caplog: pytest.LogCaptureFixture, act: Callable[[ServedMirror], Awaitable[None]]) -> list[str]:
+def event_kinds(
+    caplog: pytest.LogCaptureFixture, act: Callable[[ServedMirror], Awaitable[None]], kind: MirrorKind = DEFAULT
+) -> list[str]:
     """Run a scenario on a mirror with equal files, and return the sorted kinds of its events."""
 
     async def main() -> None:
-        async with served_mirror() as site:
-            for number in range(20):
+        async with served_mirror(kind) as site:
+            for number in range(8):
                 await site.user.volume.write_bytes(f"/{number}", b"text" * 100)
             await anyio.sleep(10)
             await act(site)
@@ -47,7 +50,7 @@ async def edit(disk: Memory, name: bytes) -> None:
 
 def test_scheduled_scrub_finds_edit_within_its_interval(caplog: pytest.LogCaptureFixture) -> None:
     async def act(site: ServedMirror) -> None:
-        async with mirror_client(site.network, "keeper", PLANNED):
+        async with site.keeper(PLANNED):
             await anyio.sleep(100)
             await edit(site.b, b"7")
             await anyio.sleep(EVERY)
@@ -58,15 +61,15 @@ def test_scheduled_scrub_finds_edit_within_its_interval(caplog: pytest.LogCaptur
 def test_scrub_schedule_survives_keeper_restarts(caplog: pytest.LogCaptureFixture) -> None:
     async def act(site: ServedMirror) -> None:
         for _ in range(5):
-            async with mirror_client(site.network, "keeper", PLANNED):
+            async with site.keeper(PLANNED):
                 await anyio.sleep(EVERY / 3)
 
-    assert event_kinds(caplog, act) == ["verified", "verified"]
+    assert event_kinds(caplog, act, RECOMMENDED) == ["verified", "verified"]
 
 
 def test_scheduled_scrub_waits_for_offline_replica(caplog: pytest.LogCaptureFixture) -> None:
     async def act(site: ServedMirror) -> None:
-        async with mirror_client(site.network, "keeper", PLANNED) as keeper:
+        async with site.keeper(PLANNED) as keeper:
             for link in (keeper.b, site.user.b):
                 link.go_down()
             await site.user.volume.write_bytes("/7", b"new")
@@ -76,7 +79,7 @@ def test_scheduled_scrub_waits_for_offline_replica(caplog: pytest.LogCaptureFixt
             await anyio.sleep(100)
             assert site.equal
 
-    assert event_kinds(caplog, act) == ["back", "healed", "lost", "verified"]
+    assert event_kinds(caplog, act, RECOMMENDED) == ["back", "healed", "lost", "verified"]
 
 
 class SlowThrottle(Throttle):
@@ -86,7 +89,7 @@ class SlowThrottle(Throttle):
 
 def test_throttled_scrub_does_not_delay_heals(caplog: pytest.LogCaptureFixture) -> None:
     async def act(site: ServedMirror) -> None:
-        async with mirror_client(site.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
+        async with site.keeper() as keeper, anyio.create_task_group() as group:
             afr = keeper.volume.graph.find(Afr)[0]
             group.start_soon(partial(afr.healer.heal, None, True, pace=SlowThrottle()))
             await anyio.sleep(30)

@@ -1,4 +1,4 @@
-"""One of three server processes delays writes and syncs. `top`, the status page and the metrics must name it."""
+"""One of three servers delays writes and syncs. `top`, the status page and the metrics must name it."""
 
 import json
 import re
@@ -7,15 +7,16 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.daemon.browser import CHROMIUM, browser
 from tests.support.daemon.profiles import fetch, page_url, samples, top_frames
 from tests.support.docs import code_blocks
+from tests.support.mirrors import recommended_lines
 from tests.support.reloading import Writer, service
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 DELAY_SECONDS = 0.4
-STRICT = ("strict-writes on", "strict-reads on", "laggard-timeout 5")
 
 
 def volume(name, kind, *options, below=""):
@@ -45,7 +46,7 @@ def three_servers(directory, options):
                 + volume("brick", "debug/delay-gen", *delays, f"trigger-file {directory}/slow-{name}", below="disk")
                 + exporting("brick")
             )
-            address = stack.enter_context(service("serve", f"{name}.vol", cwd=directory)).line.split()[-1]
+            address = stack.enter_context(volgraph.open_sync(directory / f"{name}.vol")).graph.top.address
             spec += client(name, address, "brick")
         yield spec + volume("mirror", "cluster/afr", *options, below="a b c"), address
 
@@ -71,7 +72,7 @@ def check_page(url, address, directory):
         tab.wait_for("document.querySelector('h1').className === 'silent'")
 
 
-@pytest.mark.parametrize("options", [(), STRICT], ids=["default", "strict"])
+@pytest.mark.parametrize("options", [nightly(()), recommended_lines(over_servers=True)], ids=["default", "recommended"])
 def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
     with three_servers(tmp_path, options) as (mirror, address), ExitStack() as stack:
         (spec := tmp_path / "gateway.vol").write_text(mirror + exporting("mirror"))
@@ -96,5 +97,5 @@ def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
         found = wait_until(metrics_that_flag_c)
         seconds, calls = (found[f'volgraph_fop_seconds_{part}{{node="c",fop="writev"}}'] for part in ("sum", "count"))
         assert seconds / calls > DELAY_SECONDS / 2
-        if CHROMIUM is not None and not options:
+        if CHROMIUM is not None and options:
             check_page(url, address, tmp_path / "browser")

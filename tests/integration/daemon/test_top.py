@@ -168,7 +168,7 @@ def test_top_refuses_bad_arguments_and_a_spec_that_nothing_runs(tmp_path, words,
 @pytest.mark.virtual_time
 async def test_slow_flag_expires_while_the_counters_stay():
     slow = DelayGen("c", [Memory("disk")], delay_percentage=100, delay_duration=400_000, enable="writev")
-    async with volgraph.open(Afr("m", [Memory("a"), Memory("b"), slow]), seams=simulated(1)) as vol:
+    async with volgraph.open(Afr.recommended("m", [Memory("a"), Memory("b"), slow]), seams=simulated(1)) as vol:
         with recorded(vol.graph) as history:
             await vol.write_bytes("/f", b"x")
             for pause, flag in (RECENT_SECONDS - 1, 1), (SAMPLE_SECONDS + 2, 0):

@@ -21,6 +21,7 @@ from anyio.to_thread import run_sync
 from tests.support.cluster.bench import FaultyLink, ReplyGate
 from tests.support.daemon.browser import CHROMIUM, browser
 from tests.support.daemon.kept_mirror import PLAN
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import kept
@@ -61,11 +62,11 @@ class StatusPage:
 
 
 @asynccontextmanager
-async def status_page(**options: Any) -> AsyncIterator[StatusPage]:
-    a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
-    async with Graph(Afr("photos", (a, b), **options)) as graph, kept(graph, HTTP_PLAN) as url:
+async def status_page(kind: MirrorKind = DEFAULT, **options: Any) -> AsyncIterator[StatusPage]:
+    links = [FaultyLink(name, (Memory(f"{name}-disk"),)) for name in kind.replicas]
+    async with Graph(kind.of(links, "photos", **options)) as graph, kept(graph, HTTP_PLAN) as url:
         await graph.heard_from_all(HANG_SECONDS)
-        yield StatusPage(Volume(graph), a, b, url)
+        yield StatusPage(Volume(graph), *links[:2], url)
 
 
 async def edit_out_of_band(replica: FaultyLink, *names: bytes) -> None:
@@ -119,7 +120,7 @@ async def test_browser_shows_outage_heal_and_conflict_with_escaped_names(tmp_pat
 
 
 async def test_json_and_metrics_report_degraded_mirror() -> None:
-    async with status_page() as page:
+    async with status_page(RECOMMENDED) as page:
         page.b.go_down()
         await page.volume.write_bytes("/f", b"new")
         status, text, headers = await page.request("/health.json")
@@ -134,7 +135,7 @@ async def test_json_and_metrics_report_degraded_mirror() -> None:
 
 
 async def test_first_request_after_state_change_reflects_it() -> None:
-    async with status_page() as page:
+    async with status_page(RECOMMENDED) as page:
 
         async def poll() -> tuple[str, bool]:
             _, text, _ = await page.request("/metrics")
@@ -245,7 +246,7 @@ async def exchange(url: str, request: bytes) -> tuple[bytes, bytes]:
     ],
 )
 async def test_minimal_http_requests_get_expected_status(sent: bytes, status: int) -> None:
-    async with status_page() as page:
+    async with status_page(RECOMMENDED) as page:
         head, body = await exchange(page.url, sent + b"\r\n\r\n")
 
     assert int(head.split()[1]) == status

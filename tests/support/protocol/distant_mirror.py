@@ -1,13 +1,14 @@
 """Served volumes 20 ms away, on virtual time and with limited bandwidth."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import anyio
 
 import volgraph
 from benchmarks.tiers import LimitedUplinks
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Client, Server
+from volgraph.translators import Afr, Client, Memory, Server
 
 MIB = 1 << 20
 GIGABIT = 125e6
@@ -36,6 +37,11 @@ async def served(bricks, top=mirror, bytes_per_second=GIGABIT):
         await volume.mkdir("/first")
         await anyio.sleep(5)
         yield volume
+
+
+def served_mirror(kind, **link):
+    """Like `served`, for a `MirrorKind` in memory."""
+    return served([Memory(name) for name in kind.replicas], partial(kind.of, self_heal_daemon=False), **link)
 
 
 async def elapsed(work):
