@@ -18,6 +18,7 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.init import fill, refused, snapshot, succeeds
 from tests.support.paths import ROOT
 from volgraph.cli.deploy import layout, units
+from volgraph.translators.cluster.afr import recommended_options
 
 THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
 ODD = "x y%n$HOME${z}'\"\\n`id`#"
@@ -49,7 +50,7 @@ def holders(pattern):
 @pytest.mark.parametrize(
     ("members", "rules", "keepers", "may_split"),
     [
-        (THREE, {"strict-writes", "strict-reads", "laggard-timeout"}, [*"abc"], False),
+        (THREE, set(recommended_options(over_servers=True)), [*"abc"], False),
         ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer"}, [*"ab"], True),
         ((*THREE, "d:/x", "--tree"), set(), [*"abcd"], True),
         ((*THREE, "here"), set(), ["client"], False),
@@ -118,7 +119,7 @@ def test_missing_cryptography_names_the_extra(monkeypatch):
     assert ".[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
-@pytest.mark.parametrize("shape", [(), ("--strict",), ("--pool",), ("d:/x", "--tree")])
+@pytest.mark.parametrize("shape", [(), ("--strict",), ("--recommended",), ("--pool",), ("d:/x", "--tree")])
 def test_existing_volume_keeps_its_names_and_options(shape):
     succeeds("init", "data.vol", *THREE, *shape)
     deploy()
@@ -349,7 +350,7 @@ def test_server_spec_refuses_the_mount_point_of_a_missing_disk(tmp_path):
 
 def test_mirror_formats_a_guarded_brick_only_when_it_is_accepted():
     fill("one", {"file": "kept"})
-    succeeds("init", "m.vol", "one", "two")
+    succeeds("init", "--recommended", "m.vol", "one", "two", "three")
     spec = Path("m.vol")
     spec.write_text(spec.read_text().replace("storage/posix", "storage/posix\n option auto-format off"))
     shutil.rmtree("two")

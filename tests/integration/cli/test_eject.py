@@ -9,6 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
+from tests.support.mirror_kinds import MirrorKind, on_both_kinds, on_recommended
 from tests.support.mirrors import memory_mirror
 from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import wait_until
@@ -19,8 +20,15 @@ from volgraph.translators import Afr, Posix
 pytestmark = pytest.mark.anyio
 
 
-async def test_writes_continue_during_eject_and_are_healed_after_undo(tmp_path: Path) -> None:
-    spec = write_mirror_spec(tmp_path)
+@pytest.fixture
+def spec(tmp_path: Path, mirror_kind: MirrorKind) -> str:
+    mirror_kind.make_directories(tmp_path)
+    (tmp_path / "mirror.vol").write_text(mirror_kind.disk_volfile())
+    return str(tmp_path / "mirror.vol")
+
+
+@on_both_kinds
+async def test_writes_continue_during_eject_and_are_healed_after_undo(spec: str, tmp_path: Path) -> None:
     async with volgraph.open(spec) as vol:
         async with vol.open("/open", "wb") as file:
             await file.write(b"before, ")
@@ -61,15 +69,16 @@ async def test_eject_refuses_diskless_or_unknown_replica(tmp_path: Path) -> None
             await admin_of(graph).eject("c")
 
 
-def test_eject_command_confirms_without_warnings(tmp_path: Path) -> None:
-    result = command("eject", write_mirror_spec(tmp_path), "b")
+@on_recommended
+def test_eject_command_confirms_without_warnings(spec: str) -> None:
+    result = command("eject", spec, "b")
 
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.startswith("b is ejected")
 
 
-def test_owner_releases_ejected_disk_and_keeps_serving_clients(tmp_path: Path) -> None:
-    spec = write_mirror_spec(tmp_path)
+@on_recommended
+def test_owner_releases_ejected_disk_and_keeps_serving_clients(spec: str, tmp_path: Path) -> None:
     with client_process(spec) as owner, volgraph.open_sync(spec) as vol:
         result = command("eject", spec, "a")
         assert result.stdout.startswith("a is ejected"), result
@@ -99,9 +108,8 @@ def test_read_from_ejected_pool_disk_reports_the_cause(tmp_path: Path) -> None:
     assert f"({disk}: ejected" in result
 
 
-def test_owner_reclaims_ejected_disk_that_a_command_wrote_to(tmp_path: Path) -> None:
+def test_owner_reclaims_ejected_disk_that_a_command_wrote_to(spec: str, tmp_path: Path) -> None:
     """With the other disk lost, commands cannot reach the owner, which would otherwise miss their writes."""
-    spec = write_mirror_spec(tmp_path)
     with client_process(spec) as owner:
         owner.evaluate("vol.write_bytes('/f', b'old')")
         assert command("eject", spec, "b").returncode == 0

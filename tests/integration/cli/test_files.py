@@ -1,4 +1,4 @@
-"""ls, cat, stat, cp, rm, mkdir, mv through `main`, on a mirror of two directories."""
+"""ls, cat, stat, cp, rm, mkdir, mv through `main`, on a mirror of directories."""
 
 import os
 import shutil
@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+import volgraph
 from tests.support.commands import Runner, runner
+from tests.support.mirror_kinds import on_recommended
 from volgraph.cli.common import NOT_MADE_ABOVE
 from volgraph.command import main
 
@@ -24,6 +26,7 @@ def run(workdir: Path, capfd: pytest.CaptureFixture[str]) -> Runner:
     return runner(capfd, "--set", f"dir={workdir}")
 
 
+@on_recommended
 def test_file_round_trips_through_cp_ls_and_cat(run: Runner, workdir: Path) -> None:
     (workdir / "text").write_text("some text\n")
 
@@ -46,6 +49,7 @@ def test_cp_of_directory_requires_recursive_flag(run: Runner, workdir: Path) -> 
     assert (workdir / "out/f").read_text() == "x"
 
 
+@on_recommended
 def test_cp_copies_within_a_volume(run: Runner, workdir: Path) -> None:
     (workdir / "text").write_text("x")
     run("cp", "text", "m.vol:/one")
@@ -54,6 +58,7 @@ def test_cp_copies_within_a_volume(run: Runner, workdir: Path) -> None:
     assert run("cat", "m.vol:/two")[1] == "x"
 
 
+@on_recommended
 def test_cp_refuses_to_copy_onto_or_into_itself(run: Runner, workdir: Path) -> None:
     (workdir / "t/d").mkdir(parents=True)
     (workdir / "t/f").write_text("x")
@@ -65,6 +70,7 @@ def test_cp_refuses_to_copy_onto_or_into_itself(run: Runner, workdir: Path) -> N
     assert run("cat", "m.vol:/t/f")[1] == "x"
 
 
+@on_recommended
 def test_mkdir_mv_and_rm_manage_directories(run: Runner) -> None:
     assert run("mkdir", "m.vol:/d") == (0, "", "")
     assert run("mkdir", "m.vol:/d") == (1, "", "volgraph: m.vol:/d: File exists\n")
@@ -93,6 +99,7 @@ def test_rm_of_volume_root_requires_everything_flag(run: Runner, workdir: Path) 
     assert run("mkdir", "m.vol:/d") == (0, "", "")
 
 
+@on_recommended
 def test_long_listing_and_stat_show_attributes(run: Runner, workdir: Path) -> None:
     (workdir / "text").write_text("12345")
     os.chmod(workdir / "text", 0o640)
@@ -109,6 +116,7 @@ def test_long_listing_and_stat_show_attributes(run: Runner, workdir: Path) -> No
     assert long.endswith(" text\n")
 
 
+@on_recommended
 def test_ls_prints_undecodable_name_as_raw_bytes(workdir: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     Path(os.fsdecode(b"odd\xff")).write_text("x")
     main(["mkdir", "--set", f"dir={workdir}", "m.vol:/d"])
@@ -176,6 +184,7 @@ def test_expected_quoting_matches_gnu_ls(tmp_path: Path) -> None:
     assert sorted(listing.stdout.decode().splitlines()) == sorted(ODD_NAMES.values())
 
 
+@on_recommended
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -214,8 +223,10 @@ def test_expected_quoting_matches_gnu_ls(tmp_path: Path) -> None:
     ],
 )
 def test_failed_file_command_names_path_in_one_line(run: Runner, arguments: tuple[str, ...], message: str) -> None:
-    assert run("mkdir", "m.vol:/café")[0] == 0
-    assert run("cp", "m.vol", "m.vol:/here")[0] == run("cp", "m.vol", "m.vol:/café/x")[0] == 0
+    with volgraph.open_sync("m.vol", params={"dir": os.getcwd()}) as vol:
+        vol.mkdir("/café")
+        for path in ("/here", "/café/x"):
+            vol.write_text(path, "text")
     assert run(*arguments) == (1, "", f"volgraph: {message}\n")
 
 
@@ -242,6 +253,7 @@ def test_usage_error_exits_2_with_the_reason(run: Runner, arguments: tuple[str, 
     assert "Traceback" not in error
 
 
+@on_recommended
 def test_command_continues_after_one_path_fails(run: Runner) -> None:
     run("mkdir", "m.vol:/a", "m.vol:/b", "m.vol:/b/c")
 
@@ -260,6 +272,7 @@ def test_volume_is_opened_once_for_all_path_arguments(run: Runner, workdir: Path
     assert run("mkdir", "once.vol:/a", "once.vol:/a/b") == (0, "", "")
 
 
+@on_recommended
 def test_ls_and_stat_show_symlink_targets(run: Runner, workdir: Path) -> None:
     os.symlink("some where", workdir / "link")
     os.mkdir(workdir / "t")
@@ -277,6 +290,7 @@ def test_cp_to_full_device_reports_enospc_with_path(run: Runner, workdir: Path) 
     assert run("cp", "m.vol:/text", "/dev/full") == (1, "", "volgraph: /dev/full: No space left on device\n")
 
 
+@on_recommended
 def test_down_volume_error_has_reason_followed_by_hints(run: Runner, workdir: Path) -> None:
     for name in ("a", "b"):
         (workdir / name).rmdir()

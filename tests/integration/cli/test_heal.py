@@ -14,12 +14,14 @@ from typing import Any
 import pytest
 
 import volgraph
-from tests.support.commands import Runner, runner, shell
+from tests.support.commands import Runner, run_printed, runner
+from tests.support.mirror_kinds import on_recommended
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
 from volgraph import HealItem, HealReport, Volume
 from volgraph.cli.common import PeriodicProgress
 from volgraph.cli.files import when
+from volgraph.cli.heal import SHOWN
 from volgraph.cli.heal_output import ProgressLine
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.healing import HealProgress
@@ -71,8 +73,8 @@ def test_printed_resolve_commands_quote_special_file_names(run: Runner, tmp_path
     _, out, _ = run("scrub", "m.vol")
     (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph resolve .*)$", out, re.MULTILINE)
     (read_a,) = printed_commands(out)
-    shell(read_a, tmp_path)
-    shell(keep_b, tmp_path)
+    run_printed(read_a)
+    run_printed(keep_b)
 
     assert (tmp_path / "HERE").read_text() == "on a"
     assert (tmp_path / "a/photos" / name).read_text() == "another on b"
@@ -130,6 +132,7 @@ def test_scrub_lists_every_conflicting_path(run: Runner, tmp_path: Path) -> None
 
 
 def test_heal_lists_the_entries_it_removes(run: Runner, tmp_path: Path) -> None:
+    """Only the default rules forecast and list removals."""
     put(tmp_path, {"2020/01/x": "x", "2020/01/y": "y", "new": "new"})
     assert run("cp", "-r", "2020", "new", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")
@@ -195,16 +198,17 @@ def test_versions_lists_conflict_copies_with_working_hints(run: Runner, tmp_path
     assert (status, count) == (0, "2 kept")
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}  11 bytes, newer than its file  .*", one)
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}.txt  11 bytes, newer than its file  .*", two)
-    shell(take_one, tmp_path)
+    run_printed(take_one)
     assert (tmp_path / "a/tree/x").read_text() == "by a person"
     assert (tmp_path / "a/tree/x.txt").read_text() == "today's"
-    assert shell(remove_one.replace(" rm ", " rm -f "), tmp_path) == ""
+    assert run_printed(remove_one.replace(" rm ", " rm -f ")) == ""
     assert "2 of them newer than the file" in out
-    assert "1 discarded" in shell(remove_all, tmp_path)
+    assert "1 discarded" in run_printed(remove_all)
     assert run("versions", "m.vol")[1] == "0 kept\n"
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
 
+@on_recommended
 def test_versions_warns_when_conflict_copy_has_no_original(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"x.conflict-b-2025-12-31": "work"})
     assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
@@ -270,6 +274,7 @@ def test_invalid_heal_flag_combination_names_the_valid_usage(run: Runner, given:
     assert (out, error.count("\n"), named in error) == ("", 1, True)
 
 
+@on_recommended
 def test_heal_of_missing_path_fails(run: Runner) -> None:
     for given in ((), ("--info",)):
         assert run("heal", *given, "m.vol:/none") == (1, "", "volgraph: m.vol:/none: No such file or directory\n")
@@ -362,6 +367,7 @@ def test_forgetting_dead_replica_clears_its_pending_heals(run: Runner, tmp_path:
     assert "it was forgotten" in run("status", "m.vol")[1]
 
 
+@on_recommended
 def test_cp_of_directory_contents_completes_partial_copy(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"src/one": "1", "src/d/two": "2"})
     assert run("mkdir", "m.vol:/src")[0] == 0
@@ -427,9 +433,10 @@ def test_forget_hint_for_offline_replica_shows_newest_remaining_mtime(run: Runne
     assert when(int((tmp_path / "b/x").stat().st_mtime)) in error
 
 
+@on_recommended
 def test_heal_lists_and_counts_every_healed_object(run: Runner, tmp_path: Path) -> None:
     """No background healer may repair them first."""
-    names = [f"{number:02}" for number in range(60)]
+    names = [f"{number:02}" for number in range(SHOWN + 5)]
     put(tmp_path, {f"tree/{name}": name for name in names})
     (tmp_path / "b").rename(tmp_path / "away")
     (tmp_path / "b").mkdir()
@@ -507,11 +514,12 @@ def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.Capture
     assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
 
 
+@on_recommended
 def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_directory: Path) -> None:
     script = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
     heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_directory}", "m.vol"]
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
-        owner.write_bytes("/large", b"x" * (16 << 20))
+        owner.write_bytes("/large", b"x" * (8 << 20))
         with subprocess.Popen(heal, stderr=subprocess.PIPE, text=True) as process:
             try:
                 assert any("B/s" in line for line in process.stderr or ())
@@ -595,7 +603,7 @@ def test_versions_suggests_renaming_directory_conflict_copy(run: Runner, tmp_pat
 
     out = run("versions", "m.vol")[1]
     keep, _, _ = printed_commands(out)
-    shell(keep, tmp_path)
+    run_printed(keep)
 
     assert "directories too" in out
     assert (tmp_path / "b/trip-2/new").read_text() == "only here"
@@ -609,6 +617,6 @@ def test_suggested_directory_name_is_unused_and_keeps_underscore_prefix(
     assert run("scrub", "m.vol")[0] == 0
 
     keep, _, _ = printed_commands(run("versions", "m.vol")[1])
-    shell(keep, tmp_path)
+    run_printed(keep)
 
     assert (tmp_path / "b" / own / "new").read_text() == "only here"

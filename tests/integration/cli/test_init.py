@@ -4,7 +4,6 @@ import errno
 import os
 import shlex
 import signal
-import socket
 import stat
 import subprocess
 import tempfile
@@ -15,9 +14,10 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import VOLGRAPH, command, shell, shell_environment
+from tests.support.commands import VOLGRAPH, command, run_printed, shell, shell_environment, shell_words
 from tests.support.docs import code_blocks
-from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
+from tests.support.init import FILES, files_in, fill, refused, remote, snapshot, succeeds
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli.common import UsageError
 from volgraph.cli.init_specs import Member, Specs, parse_member, with_names, with_ports
@@ -33,31 +33,36 @@ def in_tmp_path(tmp_path, monkeypatch):
 # --- local members ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("members", "source"), [("ab", "a"), ("ab", "b"), ("abc", "b"), ("abc", "c")])
-def test_init_copies_existing_files_to_other_members(members, source):
+@pytest.mark.parametrize(
+    ("kind", "members", "source"),
+    [(DEFAULT, "ab", "a"), (DEFAULT, "abc", "b"), (RECOMMENDED, "abc", "a"), (RECOMMENDED, "abc", "c")],
+    ids=str,
+)
+def test_init_copies_existing_files_to_other_members(kind, members, source):
     fill(source)
     Path(source).chmod(0o750)
-    succeeds("init", "m.vol", *members)
+    succeeds("init", *kind.init_flags, "m.vol", *members)
 
     assert [files_in(member) for member in members] == [FILES] * len(members)
     assert {stat.S_IMODE(os.stat(member).st_mode) for member in members} == {0o750}
     succeeds("status", "--check", "m.vol")
 
 
-def test_init_accepts_empty_members_with_different_modes():
+@on_both_kinds
+def test_init_accepts_empty_members_with_different_modes(mirror_kind):
     for name, mode in (("a", 0o700), ("b", 0o755), ("c", 0o775)):
         Path(name).mkdir()
         Path(name).chmod(mode)
-    succeeds("init", "m.vol", "a", "b", "c")
+    succeeds("init", *mirror_kind.init_flags, "m.vol", "a", "b", "c")
 
     assert {stat.S_IMODE(os.stat(member).st_mode) for member in "abc"} == {0o700}
 
 
-@pytest.mark.parametrize("spec", ["-my #1 $spec.vol", "m.yaml"])
-def test_init_handles_special_characters_in_paths(spec):
+@pytest.mark.parametrize(("spec", "kind"), [("-my #1 $spec.vol", DEFAULT), ("m.yaml", RECOMMENDED)], ids=str)
+def test_init_handles_special_characters_in_paths(spec, kind):
     members = ['it\'s "a" #1', "${b} `c` \\", "~", "volume", "./a:b", os.fsdecode(b"caf\xe9")]
     fill(members[0])
-    succeeds("init", "--", spec, *members)
+    succeeds("init", *kind.init_flags, "--", spec, *members)
 
     assert [files_in(member) for member in members] == [FILES] * len(members)
 
@@ -74,7 +79,7 @@ def test_symlinked_member_is_resolved():
 
 def test_spec_and_members_can_be_moved_together():
     fill("old/a")
-    succeeds("init", "old/m.vol", "old/a", "old/b")
+    succeeds("init", "--recommended", "old/m.vol", "old/a", "old/b", "old/c")
     os.rename("old", "new")
 
     assert succeeds("cat", "new/m.vol:/letter") == "dear"
@@ -127,7 +132,7 @@ def test_dry_run_prints_spec_and_changes_nothing():
     assert Path("m.vol").read_text() == printed
 
 
-@pytest.mark.parametrize("shape", [[], ["--pool"], ["--tree"]])
+@pytest.mark.parametrize("shape", [["--recommended"], ["--pool"], ["--tree"]], ids=" ".join)
 def test_init_sets_up_working_trash_and_offsite_copy(shape):
     fill("a")
     succeeds("init", *shape, "--trash", "--offsite", "far", "m.vol", *"abcd")
@@ -148,7 +153,12 @@ def test_init_places_bucket_follower_below_the_trash():
 
 
 def test_init_examples_of_the_reference_create_their_specs(tmp_path):
-    shell(next(text for kind, text in code_blocks("docs/reference/commands/init.md") if kind == "sh"), tmp_path)
+    script = next(text for kind, text in code_blocks("docs/reference/commands/init.md") if kind == "sh")
+    for line in script.splitlines():
+        if line.startswith("volgraph "):
+            run_printed(line)
+        else:
+            shell(line, tmp_path)
 
     assert {path.stem for path in Path().glob("*.vol")} == {"photos", "films", "big", "work"}
 
@@ -164,16 +174,16 @@ def healed(self, count):
         os.kill(os.getpid(), signal.{signal})
 
 ProgressLine.healed = healed
-sys.exit(main(["init", "m.vol", "a", "b"]))
+sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("signal", ["SIGKILL", "SIGINT"])
-def test_partly_filled_replica_never_serves_alone_and_init_resumes(signal):
+@pytest.mark.parametrize(("signal", "kind"), [("SIGKILL", DEFAULT), ("SIGINT", RECOMMENDED)], ids=str)
+def test_partly_filled_replica_never_serves_alone_and_init_resumes(signal, kind):
     files = {f"{'d/' * depth}f": "text" for depth in range(20)}
     fill("a", files)
     done = subprocess.run(
-        [VOLGRAPH[0], "-c", KILLED.format(signal=signal)],
+        [VOLGRAPH[0], "-c", KILLED.format(signal=signal), "init", *kind.init_flags, "m.vol", *kind.replicas],
         env=shell_environment(),
         capture_output=True,
         text=True,
@@ -192,14 +202,17 @@ def test_partly_filled_replica_never_serves_alone_and_init_resumes(signal):
     succeeds("status", "--check", "m.vol")
 
 
-def test_init_resume_does_not_resurrect_deleted_files():
+@on_both_kinds
+def test_init_resume_does_not_resurrect_deleted_files(mirror_kind):
     fill("a", {"f": "text"})
-    succeeds("init", "m.vol", "a", "b")
+    succeeds("init", *mirror_kind.init_flags, "m.vol", *mirror_kind.replicas)
     os.rename("a", "unplugged")
     succeeds("rm", "m.vol:/f")
     assert command("init", "--resume", "m.vol").returncode == 1
     os.rename("unplugged", "a")
     succeeds("init", "--resume", "m.vol")
+    if mirror_kind.is_recommended:  # init has nothing left to do for a converted mirror
+        succeeds("heal", "m.vol")
 
     assert files_in("a") == files_in("b") == {}
 
@@ -317,7 +330,7 @@ def test_space_check_sums_replicas_on_one_file_system():
     fill("a", {"big": os.urandom(350_000).hex()})
     os.link("a/big", "a/link")
     with open("a/sparse", "wb") as file:
-        file.truncate(1 << 30)
+        file.truncate(4 << 20)
     succeeds("init", "--dry-run", "m.vol", "a", "b")
     assert "not enough space" in refused("m.vol", "a", "b", "c")
     succeeds("init", "--dry-run", "--pool", "m.vol", "a", "b", "c")
@@ -379,40 +392,40 @@ def test_check_leaves_no_trace_of_its_probe(monkeypatch):
 # --- remote members ---------------------------------------------------------------------------------------------------
 
 
-def remote(*directories):
-    """Return members on free loopback ports."""
-    with ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in directories]
-    return [f"127.0.0.1:{port}:{os.path.abspath(each)}" for port, each in zip(ports, directories, strict=True)]
-
-
 @pytest.fixture
 def follow_steps():
     """A function that starts the servers as init's output instructs, and runs its last command."""
-    servers = []
 
-    def follow(output):
+    def serve_in_shell(line):
+        script = line.replace("&& volgraph serve", "&& exec volgraph serve")
+        server = subprocess.Popen(script, shell=True, env=shell_environment(), stdout=subprocess.PIPE, text=True)
+        servers.callback(servers.enter_context(server).terminate)
+        assert any(each.startswith("serving ") for each in server.stdout)
+
+    def serve_in_process(line):
+        mkdir, *preparations, serve = line.split(" && ")
+        shell(mkdir, Path.cwd())
+        for each in preparations:
+            run_printed(each)
+        servers.enter_context(volgraph.open_sync(shell_words(serve)[-1]))
+
+    def follow(output, in_shell=False):
         *starts, finish = [line.strip() for line in output.splitlines() if line.startswith("    ")]
         for line in starts:
-            script = line.replace("&& volgraph serve", "&& exec volgraph serve")
-            server = subprocess.Popen(script, shell=True, env=shell_environment(), stdout=subprocess.PIPE, text=True)
-            servers.append(server)
-            assert any(each.startswith("serving ") for each in server.stdout)
+            (serve_in_shell if in_shell else serve_in_process)(line)
         return command(*shlex.split(finish)[1:])
 
-    yield follow
-    for server in reversed(servers):
-        with server:
-            server.terminate()
+    with ExitStack() as servers:
+        yield follow
 
 
 def test_printed_commands_finish_mirror_with_server(follow_steps):
     fill("it's $here")
-    output = succeeds("init", "my photos.vol", "it's $here", *remote("far #1"))
+    output = succeeds("init", "--recommended", "my photos.vol", "it's $here", *remote("far #1"), "c")
     assert {stat.S_IMODE(path.stat().st_mode) for path in Path().glob("*.vol")} == {0o600}
     assert volgraph.link(volgraph.load("my photos.vol")).top.children[1].password not in output
 
-    done = follow_steps(output)
+    done = follow_steps(output, in_shell=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert files_in("far #1") == FILES
     succeeds("status", "--check", "my photos.vol")
@@ -482,7 +495,7 @@ def test_space_of_server_is_checked_before_copy(follow_steps, monkeypatch):
 def test_recovered_client_spec_lacks_only_the_password(follow_steps):
     fill("a")
     members = ["a", *remote("b")]
-    follow_steps(succeeds("init", "m.vol", *members))
+    follow_steps(succeeds("init", "m.vol", *members), in_shell=True)
     password = volgraph.link(volgraph.load("m.vol")).top.children[1].password
     os.unlink("m.vol")
 

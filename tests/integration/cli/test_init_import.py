@@ -59,7 +59,7 @@ def follow_hints(text):
     return [command(*shlex.split(words)) for words in re.findall(r"run: volgraph (.*)", text)]
 
 
-@pytest.mark.parametrize("words", ["a b", "a b c", "--tree a b c d e", "--pool a b c", "--pool a"])
+@pytest.mark.parametrize("words", ["a b", "--recommended a b c", "--tree a b c d e", "--pool a b c", "--pool a"])
 def test_import_recovers_layout_in_any_order_without_writing_bricks(words):
     create(*words.split())
     before = snapshot()
@@ -128,7 +128,8 @@ def test_arbiter_patterns_are_restored_or_asked_for():
 
 
 @pytest.mark.parametrize(
-    ("words", "survivors"), [("b a", "a"), ("b a c", "ca"), ("--tree b a c d", "dca"), ("--pool a b", "a")]
+    ("words", "survivors"),
+    [("b a", "a"), ("--recommended b a c", "ca"), ("--tree b a c d", "dca"), ("--pool a b", "a")],
 )
 def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
     create(*words.split(), spec="m.vol")

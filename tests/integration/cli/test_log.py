@@ -19,7 +19,7 @@ from volgraph.graph.logs import get_logger, warn_lines
 HOSTILE_NAME = "/old\nINFO forged\x1b[2J"
 
 
-@pytest.fixture(params=[(), ("--strict",)], ids=["default", "strict-writes"])
+@pytest.fixture(params=[(), ("--recommended",)], ids=["default", "recommended"])
 def stale_replica(request, tmp_path, monkeypatch):
     """A mirror whose replica c has missed a write, a removal and a creation."""
     monkeypatch.chdir(tmp_path)
@@ -83,8 +83,8 @@ def full_pipe():
         yield reader, writer
 
 
-@pytest.mark.usefixtures("stale_replica")
-def test_keeper_heals_and_stops_although_stderr_is_full(full_pipe):
+@pytest.mark.parametrize("stale_replica", [()], indirect=True, ids=["default"])
+def test_keeper_heals_and_stops_although_stderr_is_full(stale_replica, full_pipe):
     with subprocess.Popen([*VOLGRAPH, "keep", "m.vol"], stdout=subprocess.DEVNULL, stderr=full_pipe[1]) as keeper:
         try:
             wait_until(lambda: Path("c/notes/plan.txt").read_text().endswith("final"), "the file is healed")
@@ -113,7 +113,7 @@ def test_hint_joins_its_line_while_names_stay_escaped(capsys):
     assert capsys.readouterr().err.endswith("WARNING a\\nb is offline; hint: mount it\n")
 
 
-@pytest.mark.parametrize("stale_replica", [("--strict",)], indirect=True)
+@pytest.mark.parametrize("stale_replica", [("--recommended",)], indirect=True, ids=["recommended"])
 def test_strict_scrub_logs_conflict_copy_with_original_path(stale_replica):
     assert command("heal", "m.vol").returncode == 0
     Path("b/notes/plan.txt").write_text("edited")

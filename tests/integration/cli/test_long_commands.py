@@ -68,6 +68,7 @@ def test_adopt_shows_progress_and_stops_at_sigint(has_owner):
     assert findings(status("p.vol")) == [("adoption-unfinished", "pool")]
 
 
+@pytest.mark.nightly
 def test_each_long_command_prints_progress(monkeypatch):
     monkeypatch.setattr(common, "LINE_SECONDS", 0)
     monkeypatch.setattr(common, "POLL_SECONDS", 0)

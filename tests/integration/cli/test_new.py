@@ -22,13 +22,13 @@ def run(*arguments: str, site: Path, directory: Path) -> subprocess.CompletedPro
 
 
 def test_generated_translator_installs_and_passes_its_own_tests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[Path], Path]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[Path], Path], example_stages: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["new", "my-cipher"]) == 0
     package = tmp_path / "volgraph-my-cipher"
     site = install(package)
-    tested = run("pytest", "-q", "-p", "no:cacheprovider", site=site, directory=package)
+    tested = run("pytest", "-q", "-p", "no:cacheprovider", example_stages, site=site, directory=package)
     explained = run("volgraph", "explain", "features/my-cipher", site=site, directory=tmp_path)
     checked = run("volgraph", "check", "example.vol", site=site, directory=package)
 

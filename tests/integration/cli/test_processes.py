@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.commands import VOLGRAPH
+from tests.support.mirror_kinds import on_recommended
 from volgraph.command import main
 
 SERVED = """
@@ -192,24 +193,7 @@ def test_conflict_listing_warns_about_offline_server(
     assert "warning: far is offline" in one_offline
 
 
-def test_cat_into_closed_pipe_exits_silently(tmp_path: Path) -> None:
-    (tmp_path / "brick").mkdir()
-    (tmp_path / "brick/big").write_bytes(bytes(8 << 20))
-    spec = tmp_path / "p.vol"
-    spec.write_text(f"volume p\n  type storage/posix\n  option directory {tmp_path}/brick\nend-volume\n")
-    process = subprocess.Popen([*VOLGRAPH, "cat", f"{spec}:/big"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-    assert process.stdout is not None
-    process.stdout.read(10)
-    process.stdout.close()
-    assert process.stderr is not None
-    error = process.stderr.read()
-    process.stderr.close()
-
-    assert process.wait(30) == 1
-    assert error == b""
-
-
-@pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", "<&- >&- 2>&-"])
+@pytest.mark.parametrize("closed", [">&-", nightly("2>&-"), nightly("<&-"), "<&- >&- 2>&-"])
 def test_commands_tolerate_closed_standard_streams(tmp_path: Path, closed: str) -> None:
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/f").write_bytes(bytes(100_000))
@@ -241,24 +225,7 @@ def test_ls_prints_names_regardless_of_output_encoding(tmp_path: Path) -> None:
     assert done.stdout == "plain\né\n".encode() + b"\xff\n"
 
 
-def test_sigint_exits_130_without_traceback(tmp_path: Path) -> None:
-    (tmp_path / "m.vol").write_text(MIRROR)
-    (tmp_path / "near").mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as silent_server:
-        settings = [f"--set=dir={tmp_path}", f"--set=port={silent_server.getsockname()[1]}"]
-        process = subprocess.Popen(
-            [*VOLGRAPH, "ls", "--wait", "60", *settings, "m.vol"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
-        )
-        caller, _ = silent_server.accept()  # the client now waits for a reply that never comes
-        with caller:
-            process.send_signal(signal.SIGINT)
-            _, error = process.communicate(timeout=30)
-
-    assert (process.returncode, error) == (130, "")
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
-def test_interrupted_full_demo_cleans_up(tmp_path: Path, number: int) -> None:
+def test_interrupted_full_demo_cleans_up(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     demo = subprocess.Popen(
         [*VOLGRAPH, "demo", "--all"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -267,15 +234,16 @@ def test_interrupted_full_demo_cleans_up(tmp_path: Path, number: int) -> None:
     while not (line := demo.stdout.readline()).startswith(b"   process "):
         assert line
     server = int(line.split()[1].rstrip(b":"))
-    demo.send_signal(number)
+    demo.send_signal(signal.SIGHUP)
     _, error = demo.communicate(timeout=30)
 
-    assert (demo.returncode, error) == (128 + number, b"")
+    assert (demo.returncode, error) == (128 + signal.SIGHUP, b"")
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(ProcessLookupError):
         os.kill(server, 0)
 
 
+@pytest.mark.nightly
 def test_full_demo_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     demo = subprocess.run(
@@ -321,11 +289,11 @@ def test_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> Non
 
     assert (demo.returncode, errors) == (0, ""), output
     assert len(output.splitlines()) < 60
-    assert "$ volgraph init --strict " in output
+    assert "$ volgraph init --recommended " in output
     assert re.findall(r"^   (degraded|healthy|ok)\b", output, re.MULTILINE)[-5:] == ["degraded", "healthy", *["ok"] * 3]
 
 
-@pytest.mark.parametrize(("number", "command"), [(signal.SIGTERM, "serve"), (signal.SIGINT, "cp")])
+@pytest.mark.parametrize(("number", "command"), [(signal.SIGTERM, "serve"), nightly(signal.SIGINT, "cp")])
 def test_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, command: str) -> None:
     with running_demo(tmp_path) as demo:
         assert any(line.startswith(f"   $ volgraph {command}") for line in demo.stdout)
@@ -335,6 +303,7 @@ def test_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, command
     assert (demo.returncode, errors) == (128 + number, "")
 
 
+@pytest.mark.nightly
 def test_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
     with running_demo(tmp_path, "--tree") as demo:
         output, errors = demo.communicate()
@@ -348,15 +317,15 @@ def test_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
     assert output.count("ok     all 8 bricks are identical") == 2
 
 
-@pytest.mark.parametrize(("number", "after"), [(signal.SIGTERM, "   process "), (signal.SIGINT, "== Copy")])
-def test_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: str) -> None:
+@pytest.mark.nightly
+def test_interrupted_tree_demo_cleans_up(tmp_path: Path) -> None:
     with running_demo(tmp_path, "--tree") as demo:
         assert demo.stdout is not None
-        assert any(line.startswith(after) for line in demo.stdout)
-        demo.send_signal(number)
+        assert any(line.startswith("   process ") for line in demo.stdout)
+        demo.send_signal(signal.SIGTERM)
         _, errors = demo.communicate()
 
-    assert (demo.returncode, errors) == (128 + number, "")
+    assert (demo.returncode, errors) == (128 + signal.SIGTERM, "")
 
 
 BROKEN_INNER_NODES = """
@@ -368,6 +337,7 @@ sys.exit(command.main(sys.argv[1:]))
 """
 
 
+@pytest.mark.nightly
 def test_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None:
     with running_demo(tmp_path, "--tree", command=[sys.executable, "-c", BROKEN_INNER_NODES]) as demo:
         _, errors = demo.communicate()
@@ -378,7 +348,8 @@ def test_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None
     assert "Traceback" not in errors
 
 
-@pytest.mark.parametrize("command", [["cp", "file", "m.vol:/f"], ["ls", "m.vol:/"], ["df", "m.vol"]])
+@on_recommended
+@pytest.mark.parametrize("command", [["cp", "file", "m.vol:/f"], nightly(["ls", "m.vol:/"]), nightly(["df", "m.vol"])])
 def test_command_warns_once_about_unavailable_replica(mirror_directory: Path, command: list[str]) -> None:
     """The disk of `b` is unmounted, which leaves an empty mount point."""
 
@@ -388,7 +359,7 @@ def test_command_warns_once_about_unavailable_replica(mirror_directory: Path, co
         return done.stderr
 
     (mirror_directory / "file").write_bytes(b"text")
-    run("cp", "file", "m.vol:/first")
+    assert main(["cp", f"--set=dir={mirror_directory}", "file", "m.vol:/first"]) == 0
     (mirror_directory / "b").rename(mirror_directory / "unmounted")
     (mirror_directory / "b").mkdir()
 

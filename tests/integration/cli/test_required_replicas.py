@@ -7,6 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
+from tests.support.mirror_kinds import on_both_kinds
 from volgraph.cli import heal_wait
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Client, Memory, Server
@@ -51,11 +52,11 @@ async def test_required_replicas_follow_quorum_and_replica_counts(names, options
     assert (await tree_of(mirror(names, **options))).required == tuple(required)
 
 
-@pytest.mark.parametrize("strict", [False, True])
-async def test_replicas_of_one_server_stop_together(strict):
+@on_both_kinds
+async def test_replicas_of_one_server_stop_together(mirror_kind):
     async with serving(Memory("a"), Memory("b")) as both, serving(Memory("c")) as single:
         replicas = [client("a", both, "a"), client("b", both, "b"), client("c", single, "c")]
-        assert (await tree_of(Afr("mirror", replicas, strict_writes=strict))).required == ("a", "b")
+        assert (await tree_of(mirror_kind.of(replicas))).required == ("a", "b")
 
 
 async def test_warnings_cover_nested_and_served_mirrors():

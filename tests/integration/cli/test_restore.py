@@ -12,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.commands import VOLGRAPH
 from tests.support.gluster.volfiles import volume as node
+from tests.support.mirror_kinds import DEFAULT, on_recommended
 from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import wait_until
 from volgraph.cli.common import moment
@@ -33,34 +34,35 @@ end-volume
 
 
 @pytest.fixture
-def workdir(tmp_path, monkeypatch, run):
+def workdir(tmp_path, monkeypatch, run, mirror_kind):
     """The current directory, with `v.vol`, whose two files are on the target."""
     monkeypatch.chdir(tmp_path)
-    for name in ("a", "b", "far", "docs"):
+    for name in (*mirror_kind.replicas, "far", "docs"):
         (tmp_path / name).mkdir()
     for name in ("one", "two"):
         (tmp_path / "docs" / name).write_text(name)
-    write_spec(tmp_path, delay="1hr")
+    write_spec(tmp_path, mirror_kind, delay="1hr")
     assert run("cp", "-r", "docs", "v.vol:/")[0] == run("heal", "v.vol")[0] == 0
     return tmp_path
 
 
-def write_spec(workdir, delay):
-    (workdir / "v.vol").write_text(mirror_volfile("a", "b") + FOLLOW.replace("${delay}", delay))
+def write_spec(workdir, kind, delay):
+    (workdir / "v.vol").write_text(kind.disk_volfile() + FOLLOW.replace("${delay}", delay))
 
 
 def lag(run):
     return json.loads(run("status", "--format", "json", "v.vol")[1])["lag"]
 
 
-def lose_both_disks():
-    for name in ("a", "b"):
+def lose_disks(names):
+    for name in names:
         shutil.rmtree(name)
         os.mkdir(name)
 
 
-def test_target_takeover_needs_complete_restore_or_anyway_flag(workdir, run):
-    lose_both_disks()
+@on_recommended
+def test_target_takeover_needs_complete_restore_or_anyway_flag(workdir, run, mirror_kind):
+    lose_disks(mirror_kind.replicas)
     (workdir / "far/docs/two").unlink()
     status, output = run("heal", "v.vol")
     assert (status, "run: volgraph restore v.vol" in output) == (1, True)
@@ -108,6 +110,7 @@ def test_missing_target_is_reported_and_volume_stays_usable(workdir, run):
     assert not lag(run)["in_sync"]
 
 
+@on_recommended
 def test_unmounted_target_is_filled_only_after_accept(workdir, run):
     (workdir / "far").rename(workdir / "unplugged")
     (workdir / "far").mkdir()
@@ -122,7 +125,7 @@ def test_unmounted_target_is_filled_only_after_accept(workdir, run):
 
 
 def test_keeper_resumes_after_target_outage_and_serves_restores(workdir, run):
-    write_spec(workdir, delay="0")
+    write_spec(workdir, DEFAULT, delay="0")
     (workdir / "far").rename(workdir / "unplugged")
     log = workdir / "log"
     with log.open("w") as file, subprocess.Popen([*VOLGRAPH, "keep", "v.vol"], stdout=file, stderr=file) as keeper:
@@ -161,6 +164,7 @@ def hinted(output, word):
     return next(words for words in commands if word in words)
 
 
+@on_recommended
 def test_listed_time_selects_its_version_and_hints_keep_the_options(workdir, run):
     run("cp", "docs/two", "v.vol:/docs/one")
     run("heal", "v.vol")
@@ -202,6 +206,7 @@ def test_printed_time_is_unambiguous_when_the_clocks_go_back(monkeypatch):
         time.tzset()
 
 
+@on_recommended
 def test_check_finds_bit_rot_and_its_hint_repairs_it(workdir, run):
     assert run("restore", "--check", "v.vol")[0] == 0
     rotten = workdir / "far/docs/one"
@@ -252,6 +257,7 @@ def test_conflict_behind_a_server_is_not_overwritten(workdir, run):
     assert [(workdir / path).read_text() for path in ("a/docs/one", "b/docs/one", "b/docs/two")] == ["a", "b", "two"]
 
 
+@on_recommended
 def test_holes_are_restored_as_holes(workdir, run):
     with volgraph.open_sync("v.vol") as volume, volume.open("/image", "wb") as file:
         for megabytes in range(8):
@@ -315,6 +321,7 @@ def test_hints_for_lost_pool_files_put_restore_before_discard(flag, pool, run):
     assert run("cat", "v.vol:/x", "v.vol:/y") == (0, "xy")
 
 
+@pytest.mark.nightly
 def test_offsite_demo_passes_its_checks(tmp_path):
     done = subprocess.run(
         [*VOLGRAPH, "demo", "--offsite"], env={**os.environ, "TMPDIR": str(tmp_path)}, capture_output=True, text=True

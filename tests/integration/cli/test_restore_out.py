@@ -11,7 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.folding import files_in, fold_names
-from tests.support.mirrors import mirror_volfile
+from tests.support.mirror_kinds import on_recommended
 from volgraph.cli.restore import time_text
 from volgraph.translators.features.follow.extraction import OutputDirectory
 from volgraph.translators.features.follow.restore import UNFINISHED
@@ -33,15 +33,15 @@ TRASH = node("trash", "features/trash", "offsite")
 
 
 @pytest.fixture
-def create(tmp_path, monkeypatch, run):
+def create(tmp_path, monkeypatch, run, mirror_kind):
     """Return a function that writes `v.vol` with these nodes above a mirror, fills the volume and sends it."""
     monkeypatch.chdir(tmp_path)
 
     def create(nodes=PLAIN):
-        for name in ("a", "b", "far"):
+        for name in (*mirror_kind.replicas, "far"):
             os.mkdir(name)
         assert run("keygen", "key")[0] == 0
-        Path("v.vol").write_text(mirror_volfile("a", "b") + nodes)
+        Path("v.vol").write_text(mirror_kind.disk_volfile() + nodes)
         with volgraph.open_sync("v.vol") as vol:
             vol.makedirs("/docs/empty")
             vol.write_bytes("/docs/one", b"one")
@@ -66,6 +66,7 @@ def hint(output, word):
     return shlex.split(line.partition("run: volgraph ")[2])
 
 
+@on_recommended
 @pytest.mark.parametrize(
     "nodes",
     [
@@ -75,7 +76,7 @@ def hint(output, word):
     ],
     ids=["plain", "key", "stacked target"],
 )
-def test_every_kind_of_object_is_extracted_without_the_bricks(create, run, nodes):
+def test_every_kind_of_object_is_extracted_without_the_bricks(create, run, nodes, mirror_kind):
     create(nodes)
     with volgraph.open_sync("v.vol") as vol:
         vol.write_bytes(b"/docs/\xff", b"start")
@@ -90,8 +91,8 @@ def test_every_kind_of_object_is_extracted_without_the_bricks(create, run, nodes
             vol.utime(path, (1000, 1000))
     assert run("heal", "v.vol")[0] == 0
     expected = tree("a/docs")
-    shutil.rmtree("a")
-    shutil.rmtree("b")
+    for name in mirror_kind.replicas:
+        shutil.rmtree(name)
 
     status, output = run("restore", "--out", "new/out", "v.vol")
 
@@ -106,6 +107,7 @@ def test_every_kind_of_object_is_extracted_without_the_bricks(create, run, nodes
     assert (status, "--out" in output, os.path.exists("a")) == (0, True, False)
 
 
+@on_recommended
 def test_earlier_version_is_extracted_beside_a_running_volume_and_the_target_stays(create, run):
     create()
     with volgraph.open_sync("v.vol") as vol:
@@ -176,6 +178,7 @@ def test_directory_that_becomes_a_symlink_during_the_restore_is_not_followed(cre
     assert (tree("outside"), os.path.islink("out/docs")) == (outside, True)
 
 
+@on_recommended
 def test_bricks_and_invalid_destinations_are_refused_without_a_change(create, run):
     create()
     shutil.rmtree("b")
@@ -190,6 +193,7 @@ def test_bricks_and_invalid_destinations_are_refused_without_a_change(create, ru
     assert tree(".") == before
 
 
+@on_recommended
 def test_restore_resumes_over_a_symlink_to_a_brick_and_its_own_copy_of_one(create, run):
     create()
     with volgraph.open_sync("v.vol") as vol:
@@ -217,11 +221,13 @@ def test_damaged_object_is_not_extracted(create, run):
     assert os.listdir("out/docs") == ["empty"]
 
 
+@on_recommended
 def test_copy_of_ciphertext_is_not_extracted(create, run):
     create(PLAIN + node("cipher", "features/cipher", "offsite", "key-file key"))
     assert (run("restore", "--out", "out", "v.vol")[0], os.path.exists("out")) == (1, False)
 
 
+@on_recommended
 @pytest.mark.parametrize("nodes", [PLAIN + TRASH, node("trash", "features/trash", "mirror")], ids=["both", "trash"])
 def test_restore_names_the_trash_only_if_that_has_the_path(create, run, nodes):
     create(nodes)
@@ -236,6 +242,7 @@ def test_restore_names_the_trash_only_if_that_has_the_path(create, run, nodes):
     assert Path("a/back/docs/unsent").read_text() == "new"
 
 
+@on_recommended
 @pytest.mark.parametrize("nodes", [PLAIN + TRASH, PLAIN], ids=["both", "off-site"])
 def test_trash_restore_names_the_offsite_copy_unless_that_lacks_the_path(create, run, nodes):
     create(nodes)

@@ -1,4 +1,4 @@
-"""`heal --until-healthy` with real server processes."""
+"""`heal --until-healthy` with real servers."""
 
 import shutil
 import signal
@@ -13,10 +13,13 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.commands import VOLGRAPH, command, command_process, shell_environment
+from tests.support.cases import nightly
+from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.gluster.volfiles import volume
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds, on_recommended
 from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.cli import heal_wait
 from volgraph.cli.demo.mirror import differences
 from volgraph.cli.heal_wait import HealthWait
 
@@ -24,11 +27,14 @@ NO_HEALER = {"self-heal-daemon": "off"}
 
 
 class Cluster:
-    """Servers that restart on their ports. Each exports the volume of its own name."""
+    """Servers that restart on their ports. Each exports the volume of its own name.
 
-    def __init__(self, directory, stack):
-        self.directory, self._stack = directory, stack
-        self.ports, self.processes = {}, {}
+    Those in `own_process` run as `volgraph serve`, so that they can get signals. The others run in this process.
+    """
+
+    def __init__(self, directory, stack, kind, own_process):
+        self.directory, self._stack, self._kind, self._own_process = directory, stack, kind, own_process
+        self.ports, self.processes, self._volumes = {}, {}, {}
 
     def brick(self, name):
         (self.directory / name).mkdir(exist_ok=True)
@@ -40,7 +46,7 @@ class Cluster:
 
     def mirror(self, names, client_options=None, options=NO_HEALER, name="mirror"):
         clients = "".join(self.client(each, client_options) for each in names)
-        return clients + volume(name, "cluster/afr", options, *names)
+        return clients + volume(name, "cluster/afr", self._kind.options(over_servers=True) | options, *names)
 
     def spec(self, text, name="client"):
         (self.directory / f"{name}.vol").write_text(text)
@@ -58,8 +64,12 @@ class Cluster:
 
     def start(self, *names, wait=True):
         for name in names:
-            self.processes[name] = self.spawn(*VOLGRAPH, "serve", self.directory / f"{name}.vol")
-        for name in names if wait else ():
+            spec = self.directory / f"{name}.vol"
+            if name in self._own_process:
+                self.processes[name] = self.spawn(*VOLGRAPH, "serve", spec)
+            else:
+                self._volumes[name] = self._stack.enter_context(volgraph.open_sync(spec))
+        for name in self.processes.keys() & names if wait else ():
             assert self.processes[name].stdout.readline().startswith("serving")
 
     def spawn(self, *words, stderr=None):
@@ -68,14 +78,27 @@ class Cluster:
         return process
 
     def stop(self, name, number=signal.SIGTERM):
-        self.processes[name].send_signal(number)
-        self.processes[name].wait(HANG_SECONDS)
+        if name in self._own_process:
+            self.processes[name].send_signal(number)
+            self.processes[name].wait(HANG_SECONDS)
+        else:
+            self._volumes[name].close()
+
+
+def with_processes(names):
+    """Mark a test in which these servers have their own processes."""
+    return pytest.mark.parametrize("cluster", [set(names)], indirect=True, ids=["processes"])
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def cluster(request, tmp_path, monkeypatch, mirror_kind):
+    own_process = getattr(request, "param", set())
+    monkeypatch.setattr(heal_wait, "EXIT_SECONDS", HANG_SECONDS)  # its watchdog would exit this process
+    if not own_process:  # checks need only be further apart than the servers cache their status
+        monkeypatch.setattr("volgraph.translators.protocol.server.extensions.FRESH_SECONDS", 0.1)
+        monkeypatch.setattr(heal_wait, "POLL_SECONDS", 0.2)
     with ExitStack() as stack:
-        yield Cluster(tmp_path, stack)
+        yield Cluster(tmp_path, stack, mirror_kind, own_process)
 
 
 @pytest.fixture
@@ -93,7 +116,7 @@ def write(spec, data):
 
 
 def assert_becomes_healthy(spec):
-    done = command_process("heal", "--until-healthy", str(HANG_SECONDS - 10), spec)
+    done = command("heal", "--until-healthy", str(HANG_SECONDS - 10), spec)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("healthy")
 
@@ -116,20 +139,20 @@ def outstanding(spec, *options):
 
 
 @contextmanager
-def writing(vol):
-    """Append to a locked log and replace files without a pause. Yield the records, and a wait for ten more."""
+def writing(vol, pause):
+    """Append to a locked log and replace files. Yield the records, and a wait for five more."""
     records, done = [], threading.Event()
 
     def work():
         with vol.open("/log", "a") as log, log.lock():
-            while not done.is_set():
+            while not done.wait(pause):
                 log.write(record := b"%d\n" % len(records))
                 vol.write_bytes("/new", record)
                 vol.rename("/new", f"/slot{len(records) % 5}")
                 records.append(record)
 
     def advance():
-        goal = len(records) + 10
+        goal = len(records) + 5
         wait_until(lambda: writer.result() if writer.done() else len(records) >= goal, "more writes")
 
     with ThreadPoolExecutor() as pool:
@@ -142,10 +165,15 @@ def writing(vol):
         writer.result()
 
 
-@pytest.mark.parametrize(("healer", "number"), [("off", signal.SIGTERM), ("on", signal.SIGKILL)])
-def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number):
+@with_processes("abc")
+@pytest.mark.parametrize(
+    ("mirror_kind", "healer", "number", "pause"),
+    [nightly(DEFAULT, "off", signal.SIGTERM, 0), (RECOMMENDED, "on", signal.SIGKILL, 0.1)],
+    ids=["default", "recommended"],
+)
+def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number, pause):
     with volgraph.open_sync(cluster.mirror("abc", options={"self-heal-daemon": healer})) as vol:  # noqa: SIM117
-        with writing(vol) as (records, advance):
+        with writing(vol, pause) as (records, advance):
             for name in "abc":
                 cluster.stop(name, number)
                 advance()
@@ -160,15 +188,17 @@ def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer,
     assert differences(tmp_path / "a", tmp_path / "b") == differences(tmp_path / "a", tmp_path / "c") == []
 
 
+@on_recommended
 def test_until_healthy_waits_for_stopped_servers(cluster, spec):
     cluster.stop("c")
     assert outstanding(spec) == {("offline", "c")}
     cluster.stop("b")
     assert ("offline", "mirror") in outstanding(spec)
-    cluster.start("b", "c", wait=False)
+    cluster.start("b", "c")
     assert_becomes_healthy(spec)
 
 
+@on_both_kinds
 def test_until_healthy_waits_for_client_to_reconnect(cluster, spec):
     cluster.stop("c")
     with volgraph.open_sync(cluster.mirror("abc", {"reconnect-interval": 1000})):
@@ -177,8 +207,9 @@ def test_until_healthy_waits_for_client_to_reconnect(cluster, spec):
     assert_becomes_healthy(spec)
 
 
+@on_both_kinds
 def test_until_healthy_waits_for_lock_reacquisition(cluster, spec, monkeypatch):
-    monkeypatch.setattr("volgraph.translators.cluster.afr.mirror.locks.posix.RETRY_SECONDS", 15)
+    monkeypatch.setattr("volgraph.translators.cluster.afr.mirror.locks.posix.RETRY_SECONDS", 3)
     cluster.stop("c")
     with volgraph.open_sync(spec) as vol, vol.open("/new", "w") as file, file.lock():
         cluster.start("c")
@@ -215,16 +246,20 @@ def test_until_healthy_waits_for_and_heals_inner_mirror(cluster, tmp_path, serve
     write(spec, b"new")
     assert ("offline", "c") in outstanding(spec)
 
-    cluster.start("c", wait=False)
+    cluster.start("c")
     assert_becomes_healthy(spec)
     assert (tmp_path / "c/file").read_bytes() == b"new"
 
 
+@on_recommended
+@with_processes("c")
 def test_until_healthy_reports_frozen_server_as_offline(cluster, spec):
     cluster.processes["c"].send_signal(signal.SIGSTOP)
     assert ("offline", "c") in outstanding(spec, "--wait", "1")
 
 
+@pytest.mark.nightly
+@with_processes("c")
 def test_timeout_ends_a_heal_whose_server_freezes(cluster, spec, tmp_path):
     cluster.stop("c")
     write(spec, b"x" * 20_000_000)
@@ -255,13 +290,14 @@ def test_split_brain_fails_without_waiting_for_the_timeout(local_spec, tmp_path)
         write(local_spec, f"without {name}".encode())
         (tmp_path / "offline").rename(tmp_path / name)
 
-    done = command_process("heal", "--until-healthy", "inf", local_spec)
+    done = command("heal", "--until-healthy", "inf", local_spec)
 
     assert done.returncode == 1
     assert "heal --info" in done.stderr
     assert [(tmp_path / name / "file").read_text() for name in "ab"] == ["without b", "without a"]
 
 
+@pytest.mark.nightly
 def test_documented_restart_recipe_stops_at_first_failure(local_spec, tmp_path):
     (recipe,) = (text for _, text in code_blocks("docs/guide/deploy.md") if "--until-healthy" in text)
     restart = "restart() { echo $1 >>restarted; [ $1 = srv1 ] || rm client.vol; }\n"
@@ -302,6 +338,6 @@ def test_probe_that_times_out_does_not_count_as_healthy(local_spec, monkeypatch)
     ],
 )
 def test_unusable_arguments_fail_without_waiting(local_spec, tmp_path, words, status):
-    done = command_process("heal", "--until-healthy", *words.split(), cwd=tmp_path)
+    done = command("heal", "--until-healthy", *words.split(), cwd=tmp_path)
     assert (done.returncode, done.stdout) == (status, "")
     assert "Traceback" not in done.stderr

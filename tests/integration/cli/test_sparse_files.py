@@ -69,7 +69,7 @@ def test_init_does_not_read_holes(tmp_path):
     with (tmp_path / "a/image").open("wb") as file:
         write_image(file, b"data")
 
-    assert command("init", "v.vol", "a", "b", cwd=tmp_path).returncode == 0
+    assert command("init", "--recommended", "v.vol", *"abc", cwd=tmp_path).returncode == 0
     assert_is_image(tmp_path / "b/image", b"data")
 
 

@@ -17,7 +17,8 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.commands import Runner, runner
+from tests.support.commands import Runner, run_printed, runner
+from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.mirrors import disk_mirror
 from tests.support.status import commands, findings, printed_commands
 from tests.support.waiting import HANG_SECONDS
@@ -59,16 +60,17 @@ def tree(out: str) -> list[str]:
 # --- status ----------------------------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_status_shows_state_latency_and_free_space_per_brick(run: Runner, tmp_path: Path) -> None:
     status, out, error = run("status", "m.vol")
-    top, a, b = tree(out)
+    top, *bricks = tree(out)
     nodes = status_by_name(run)
     space = os.statvfs(tmp_path)
 
     assert status == 0
     assert NEW in error
     assert top == "mirror (cluster/afr) up, 0 to be healed"
-    for line in (a, b):
+    for line in bricks:
         assert " (storage/posix) up, " in line
         assert " ms, " in line
         assert line.endswith(" free")
@@ -79,6 +81,7 @@ def test_status_shows_state_latency_and_free_space_per_brick(run: Runner, tmp_pa
         assert 0 < nodes[name]["free"] <= nodes[name]["size"]
 
 
+@on_recommended
 def test_status_shows_offline_brick_with_reason_and_pending_count(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
@@ -87,7 +90,7 @@ def test_status_shows_offline_brick_with_reason_and_pending_count(run: Runner, t
     nodes = status_by_name(run)
 
     assert status == 0
-    (b,) = (line for line in out.splitlines() if line.startswith("└── b (storage/posix) down: "))
+    (b,) = (line for line in out.splitlines() if line.startswith("├── b (storage/posix) down: "))
     assert f"{tmp_path}/b" in b
     assert nodes["mirror"]["pending"] >= 1
     assert nodes["b"]["state"] == "down"
@@ -96,6 +99,7 @@ def test_status_shows_offline_brick_with_reason_and_pending_count(run: Runner, t
     assert run("status", "m.vol")[0] == 1
 
 
+@on_recommended
 def test_status_shows_which_replica_is_stale(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
@@ -106,8 +110,8 @@ def test_status_shows_which_replica_is_stale(run: Runner, tmp_path: Path) -> Non
     assert nodes["a"]["health"] == []
     assert nodes["b"]["health"] == [f"misses {nodes['mirror']['pending']}"]
     assert nodes["mirror"]["pending"] >= 1
-    _, _, b = tree(run("status", "m.vol")[1])
-    assert b.startswith(f"└── b (storage/posix) up, misses {nodes['mirror']['pending']}, ")
+    _, _, b, _ = tree(run("status", "m.vol")[1])
+    assert b.startswith(f"├── b (storage/posix) up, misses {nodes['mirror']['pending']}, ")
 
 
 def test_status_names_silent_server_that_blocks_first_use(run: Runner, tmp_path: Path) -> None:
@@ -165,6 +169,7 @@ def test_empty_replica_beside_populated_one_gets_accept_hint(run: Runner, tmp_pa
     assert (tmp_path / "b/photos").is_dir()
 
 
+@on_both_kinds
 def test_rolled_back_replica_is_reported_with_accept_hint(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "new").write_text("last week")
     assert run("cp", "new", "m.vol:/f")[0] == 0
@@ -184,6 +189,7 @@ def test_rolled_back_replica_is_reported_with_accept_hint(run: Runner, tmp_path:
     assert tree(run("status", "m.vol")[1])[0] == "mirror (cluster/afr) up, 0 to be healed"
 
 
+@on_both_kinds
 def test_empty_or_stale_mirror_gets_no_empty_replica_warning(run: Runner, tmp_path: Path) -> None:
     assert NEW in run("ls", "m.vol")[2]
     assert run("ls", "m.vol") == (0, "", "")
@@ -266,6 +272,7 @@ def test_sizes_are_formatted_in_binary_units() -> None:
 # --- df --------------------------------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_df_reports_free_space_as_text_and_json(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "small.vol").write_text("volume m\n  type storage/memory\n  option size-limit 64MB\nend-volume\n")
     status, out, error = run("df", "m.vol", "small.vol:/")
@@ -287,6 +294,7 @@ def test_df_reports_free_space_as_text_and_json(run: Runner, tmp_path: Path) -> 
 # --- tree ------------------------------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_tree_draws_names_in_order_with_links_and_counts(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "-p", "m.vol:/b/deep/er", "m.vol:/a")
     (tmp_path / "f").write_text("x")
@@ -329,6 +337,7 @@ async def test_probe_reports_suspect_posix_brick(tmp_path: Path, anyio_backend: 
 # --- status --check and --watch ---------------------------------------------------------------------------------------
 
 
+@on_recommended
 def test_status_check_is_silent_unless_unhealthy(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     healthy = run("status", "--check", "m.vol")
@@ -417,14 +426,16 @@ def test_each_unmounted_disk_gets_its_own_mount_command(
     assert printed_commands(run("status", "m.vol")[1]) == [f"mount {tmp_path}/a", f"mount {tmp_path}/b"]
 
 
+@on_recommended
 def test_status_row_marks_only_the_quarantined_replica(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "old")
     (tmp_path / "b").mkdir()
 
-    assert ["quarantined" in row for row in tree(run("status", "m.vol")[1])] == [False, False, True]
+    assert ["quarantined" in row for row in tree(run("status", "m.vol")[1])] == [False, False, True, False]
 
 
+@on_recommended
 def test_refused_forget_has_hint_and_no_errno_text(run: Runner) -> None:
     run("mkdir", "m.vol:/d")
     status, _, error = run("forget", "m.vol", "b")
@@ -434,6 +445,7 @@ def test_refused_forget_has_hint_and_no_errno_text(run: Runner) -> None:
     assert os.strerror(errno.EBUSY) not in error
 
 
+@on_recommended
 def test_status_hint_runs_verbatim_in_a_shell(run: Runner, tmp_path: Path) -> None:
     """The spec's directory has a space and a quote in its name."""
     odd = tmp_path / "it's odd"
@@ -445,7 +457,7 @@ def test_status_hint_runs_verbatim_in_a_shell(run: Runner, tmp_path: Path) -> No
     (tmp_path / "away").rename(tmp_path / "b")
     _, out, _ = run("status", f"{odd}/m.vol")
     (line,) = printed_commands(out)
-    subprocess.run(["bash", "-c", line.replace("volgraph", f"{sys.executable} -m volgraph", 1)], check=True)
+    run_printed(line)
 
     assert (tmp_path / "b/e").is_dir()
     healed = run("status", "m.vol")[1]
@@ -472,9 +484,11 @@ def test_watch_reports_outage_once_although_its_reason_changes(
     assert [line.split(" ", 2)[2] for line in out.splitlines()] == [polls[0].sentence, "healthy"]
 
 
+@on_recommended
 def test_watch_prints_each_change_once(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
-    words = [sys.executable, "-m", "volgraph", "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
+    script = "import volgraph.cli.status as s, volgraph.command as c; s.WATCH_SECONDS = 0.3; c.main()"
+    words = [sys.executable, "-c", script, "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watching:
         assert watching.stdout is not None
         first = watching.stdout.readline()

@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
+from tests.support.mirrors import recommended_lines
 from tests.support.reloading import service
 from tests.support.status import findings, health_of, status
 from tests.support.waiting import HANG_SECONDS
@@ -26,14 +27,16 @@ from volgraph.translators import Memory, Server
 
 LAYOUTS = {
     "mirror": {"top": ("afr", "a b")},
+    "recommended": {"top": ("afr", "a b c", *recommended_lines())},
     "tiered": {"pair": ("afr", "a c"), "top": ("afr", "pair b")},
     "pool": {"top": ("unify", "a b", "namespace c")},
     "pool of mirrors": {"one": ("afr", "a b"), "names": ("afr", "c d"), "top": ("unify", "one", "namespace names")},
 }
 
 
-def cluster(name, kind, children, option=""):
-    return f"volume {name}\ntype cluster/{kind}\n{option and f'option {option}'}\nsubvolumes {children}\nend-volume\n"
+def cluster(name, kind, children, *options):
+    lines = "".join(f"option {each}\n" for each in options)
+    return f"volume {name}\ntype cluster/{kind}\n{lines}subvolumes {children}\nend-volume\n"
 
 
 def brick(name, metadata="auto"):
@@ -114,7 +117,8 @@ async def after_normal_start():
 
 
 SITUATIONS = [never_used, never_used_with_files, never_used_and_missing, use, stale, replaced, copied]
-CASES = [(layout, each) for layout in LAYOUTS for each in SITUATIONS] + [("mirror", killed), ("mirror", power_loss)]
+CASES = [(layout, each) for layout in LAYOUTS for each in SITUATIONS]
+CASES += [(layout, each) for layout in ("mirror", "recommended") for each in (killed, power_loss)]
 CASES.remove(("pool of mirrors", never_used_with_files))  # a normal start lists the root, which records what b lacks
 
 
@@ -125,7 +129,7 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("layout", "situation", "metadata"),
-    [(*case, "auto") for case in CASES] + [(*case, "sidecar") for case in CASES if case[0] == "mirror"],
+    [(*case, "sidecar" if case[0] == "mirror" else "auto") for case in CASES],
 )
 def test_status_changes_nothing_and_matches_findings_of_normal_start(layout, situation, metadata, caplog):
     write_spec(layout, metadata)
@@ -158,7 +162,7 @@ async def test_status_does_not_initialize_new_remote_replica():
 
 @pytest.mark.anyio
 async def test_dry_run_does_not_lock_the_bricks():
-    write_spec("mirror", "auto")
+    write_spec("recommended", "auto")
     for _ in ("never used", "used"):
         async with entered(as_dry_run(graph_of("m.vol")), HANG_SECONDS), volgraph.open("m.vol") as vol:
             await vol.write_text("/f", "text")
@@ -167,7 +171,7 @@ async def test_dry_run_does_not_lock_the_bricks():
 
 def test_status_starts_no_successor_if_the_owner_exits(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    write_spec("mirror", "auto")
+    write_spec("recommended", "auto")
     successors, ask_owner = [], RemoteAdmin.status
 
     async def after_the_exit(admin):

@@ -11,22 +11,17 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.docs import code_blocks, section
+from tests.support.mirror_kinds import on_recommended
 from tests.support.quick_reader import QuickReader
 
 BLOCKS = dict(code_blocks("docs/guide/trash.md"))
-SPEC = f"""
-volume a type storage/posix option directory a end-volume
-volume b type storage/posix option directory b end-volume
-volume mirror type cluster/afr subvolumes a b end-volume
-{BLOCKS["vol"]}"""
 
 
 @pytest.fixture
-def notes(tmp_path, monkeypatch):
+def notes(tmp_path, monkeypatch, mirror_kind):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "notes.vol").write_text(SPEC)
-    for name in "ab":
-        (tmp_path / name).mkdir()
+    (tmp_path / "notes.vol").write_text(mirror_kind.disk_volfile() + BLOCKS["vol"])
+    mirror_kind.make_directories(tmp_path)
 
 
 def trash(*words):
@@ -45,6 +40,7 @@ def test_trash_guide_examples_print_documented_output(tmp_path, monkeypatch):
     assert paths("list", "notes.vol") == []
 
 
+@on_recommended
 def test_trash_items_are_selected_by_path_and_time(notes, tmp_path):
     with volgraph.open_sync("notes.vol") as vol:
         vol.mkdir("/my notes")
@@ -89,6 +85,7 @@ def test_invalid_trash_arguments_print_an_error(notes, words, status):
     assert done.stderr.startswith("volgraph")
 
 
+@on_recommended
 def test_restore_counts_skipped_items_and_fails_for_lost_link(notes):
     with volgraph.open_sync("notes.vol") as vol:
         old = f"/.trashcan/{os.geteuid()}/{datetime.now(UTC) - timedelta(1):%Y-%m-%dT%H.%M.%S.%fZ}-00000000/p"
@@ -108,6 +105,7 @@ def test_restore_counts_skipped_items_and_fails_for_lost_link(notes):
     assert "1 item" in done.stderr
 
 
+@on_recommended
 @pytest.mark.parametrize("mode", [0o700, 0o755])
 def test_hint_for_a_recreated_path_keeps_both_files(notes, tmp_path, mode):
     with volgraph.open_sync("notes.vol") as vol:
@@ -137,7 +135,8 @@ def test_hint_names_the_backup_file_of_an_editor(notes):
 
 @pytest.mark.parametrize(("keep", "seconds", "warns"), [("14", 14, True), ("14s", 14, False), ("1d", 86400, False)])
 def test_check_and_open_warn_of_keep_without_a_unit(notes, tmp_path, caplog, keep, seconds, warns):
-    (tmp_path / "notes.vol").write_text(SPEC.replace("keep 14d", f"keep {keep}"))
+    spec = tmp_path / "notes.vol"
+    spec.write_text(spec.read_text().replace("keep 14d", f"keep {keep}"))
 
     checked = command("check", "notes.vol")
     with volgraph.open_sync("notes.vol") as volume:
