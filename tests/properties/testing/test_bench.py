@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.proofs.mutants.detectors import majority, mirror, with_fencing
+from tests.support.cases import nightly
 from volgraph.graph import Fd
 from volgraph.testing.sweeps.harness import Bench, Replicate, as_coroutine, opened_inline, run_delayed_work, run_inline
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, Moment, Phase
@@ -43,7 +44,7 @@ def run_trial(bench: Bench, choices: Drawn | Given, chosen: list[Fate], late: bo
 
 
 @pytest.mark.parametrize("operation", [WRITEV, APPEND, WRITE_AND_LEAVE, CREATE, UNLINK, RENAMES_ELSEWHERE[1]])
-@pytest.mark.parametrize(("replicate", "copies"), [(mirror, 2), (majority, 3), (with_fencing, 2)])
+@pytest.mark.parametrize(("replicate", "copies"), [nightly(mirror, 2), nightly(majority, 3), (with_fencing, 2)])
 def test_reused_bench_gives_same_trial_as_new_bench(replicate: Replicate, copies: int, operation: Operation) -> None:
     late = replicate is with_fencing
     used, drawn = Bench(replicate, operation, copies, any_child), Drawn(seed=3, count=12)

@@ -6,12 +6,14 @@ from functools import partial
 import pytest
 
 from tests.proofs import plugin_bugs
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak, soak_except
 from tests.support.kit.plugins import CORRECT, Cache, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
+from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, Placement
 from volgraph.testing import CheckFailed, _options, check_translator
+from volgraph.testing.conformance import contracts
 from volgraph.testing.translator import STAGES
 from volgraph.translators import Afr, Shard
 from volgraph.translators.base import ChangeHook
@@ -30,7 +32,7 @@ def failure(*args, **kwargs):
 
 
 @pytest.mark.parametrize(("examples", "seed"), [(1, 0), *(soak(4, seed) for seed in range(4))])
-@pytest.mark.parametrize("cls", soak_except(CORRECT, ci=[Compressor, Store, NoCase, Stripe]))
+@pytest.mark.parametrize("cls", soak_except(CORRECT, ci=[NoCase], nightly=[Compressor, Store, Stripe]))
 def test_correct_plugin_passes_translator_check(cls, examples, seed, tmp_path):
     stats = check_translator(**arguments(cls, tmp_path), examples=examples, seed=seed)
 
@@ -39,16 +41,35 @@ def test_correct_plugin_passes_translator_check(cls, examples, seed, tmp_path):
     assert cls is Store or {*stats.passed, *stats.left_out} == {*STAGES}
 
 
+@pytest.mark.usefixtures("no_shrinking")
 @pytest.mark.parametrize("cls", plugin_bugs.BUGS)
-def test_defaults_find_planted_bug(cls, tmp_path):
+def test_expected_stage_finds_planted_bug(cls, tmp_path):
+    """Run only the stage, or its named contract, with the same cases as in a whole check."""
     stage, name = plugin_bugs.BUGS[cls]
     plugin = arguments(cls, tmp_path)
+    is_contract = name in {each.title for each in contracts()}
 
-    found = failure(**plugin)
+    found = failure(**plugin, replay=f"{stage}: {name}" if is_contract else stage)
+
+    assert name in found.report
+    assert failure(**plugin, replay=found.replay).replay == found.replay
+
+
+@pytest.mark.parametrize(
+    "cls",
+    [
+        plugin_bugs.CacheIgnoresTruncate,
+        nightly(plugin_bugs.StoreNeverCommits),
+        nightly(plugin_bugs.FilterHidesTheTrash),
+    ],
+)
+def test_defaults_find_planted_bug(cls, tmp_path):
+    stage, name = plugin_bugs.BUGS[cls]
+
+    found = failure(**arguments(cls, tmp_path))
 
     assert found.replay.startswith(f"{stage}:"), found
     assert name in found.report
-    assert failure(**plugin, replay=found.replay).replay == found.replay
 
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -59,6 +80,7 @@ class UndeclaredShard(Shard):
         return Placement()
 
 
+@pytest.mark.usefixtures("no_shrinking")
 @pytest.mark.parametrize("stage", ["above-itself", "above-trash", "above-follower"])
 def test_misbehaving_stack_fails_unless_it_is_declared(stage):
     assert "Placement(" in failure(over(UndeclaredShard, shard_block_size=1 << 19), replay=stage).report
@@ -178,7 +200,7 @@ ORDINARY_USER_CASES = (
 )
 
 
-@pytest.mark.parametrize("cls", [Cache, Compressor, WriteOnce])
+@pytest.mark.parametrize("cls", [nightly(Cache), nightly(Compressor), WriteOnce])
 def test_directory_stage_passes_for_an_ordinary_user(cls):
     with user_directory() as directory:
         check = partial(check_translator, **arguments(cls, directory), temp_dir=directory)
@@ -190,6 +212,7 @@ def test_directory_stage_passes_for_an_ordinary_user(cls):
         assert "steps" in run_unprivileged(run_all)
 
 
+@pytest.mark.usefixtures("no_shrinking")
 def test_short_consistency_search_finds_a_cache_that_ignores_other_clients():
     def stack(disks):
         return plugin_bugs.CacheIgnoresOtherClients("cache", [Afr("mirror", disks)])

@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from tests.support.kit.replica_wrappers import Header, NoJournal
+from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, ChildDown
 from volgraph.graph.xdata import MISSED_KEY
@@ -59,9 +60,9 @@ def test_every_check_takes_examples_seed_and_replay(name):
     assert {"examples", "seed", "replay"} <= inspect.signature(getattr(testing, name)).parameters.keys()
 
 
+@pytest.mark.usefixtures("no_shrinking")
 @pytest.mark.parametrize("name", FAILING)
-def test_every_check_raises_replayable_picklable_failure(name, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.simulation.simulate.shrink", lambda history: history)
+def test_every_check_raises_replayable_picklable_failure(name):
     check, arguments = getattr(testing, name), FAILING[name]
     with pytest.raises(CheckFailed) as found:
         check(*arguments, examples=100 if name == "check_crash_safety" else 3, seed=1)
@@ -180,6 +181,7 @@ def test_declared_journal_loss_skips_journal_contracts():
     assert "the_journal_outlives_its_directory" in result.inapplicable
 
 
+@pytest.mark.nightly
 def test_leg_that_changes_file_sizes_is_safe_in_mirror():
     result = testing.check_in_mirror(lambda child: Header("header", [child]), examples=1)
 
@@ -187,12 +189,19 @@ def test_leg_that_changes_file_sizes_is_safe_in_mirror():
     assert result.outages >= result.scenarios
 
 
+@pytest.mark.usefixtures("no_shrinking")
 @pytest.mark.parametrize("leg", [NoJournal, VolatileJournal, DropsWithDirectory])
 def test_leg_that_loses_journal_fails_mirror_check(leg):
     with pytest.raises(CheckFailed) as caught:
         testing.check_in_mirror(lambda child: leg("leg", [child]), positions=["leg"], examples=1)
 
     assert "offline a" in caught.value.replay
+
+
+def test_mirror_check_shrinks_failing_scenario():
+    with pytest.raises(CheckFailed) as caught:
+        testing.check_in_mirror(lambda child: NoJournal("leg", [child]), positions=["leg"], examples=1)
+
     assert caught.value.replay.count(";") < 8
 
 

@@ -8,6 +8,7 @@ import pytest
 from examples.plugin_mirror import Backup
 from examples.quorum import Quorum, Transaction
 from tests.proofs.quorum_bugs import SmallReadQuorum, replicator
+from tests.support.cases import nightly
 from tests.support.kit.machines import machine_of, mirror
 from tests.support.kit.write_all import WriteAll
 from tests.support.simulation.toy_replicator import Toy
@@ -63,7 +64,7 @@ def violated(check, *args, **kwargs):
 
 
 @pytest.mark.parametrize("check", [faults, heal_faults, stack, simulation])
-@pytest.mark.parametrize(("make", "names"), [(WriteAll, "ab"), (Quorum, "abc")])
+@pytest.mark.parametrize(("make", "names"), [(WriteAll, "ab"), nightly(Quorum, "abc")])
 def test_correct_replicator_passes_without_changelog_or_healer(check, make, names):
     result = check(make, names)
 

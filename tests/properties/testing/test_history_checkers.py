@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from tests.support.kit.events import MIRROR, completed_event
 from volgraph.testing.simulation.history import Event, History, registers
 from volgraph.testing.simulation.linearizability import search, zones
@@ -44,6 +46,7 @@ def random_history(seed: int, honest: bool) -> History:
     return History(seed, "asyncio", MIRROR, [], faults, events)
 
 
+@pytest.mark.nightly
 def test_linearizability_checkers_agree_on_histories_with_power_loss() -> None:
     """Neither may reject a history because of writes that a power loss can undo."""
     verdicts: list[bool] = []

@@ -45,6 +45,7 @@ def test_quorum_and_race_scenes_find_planted_bug(bug, only_fixed_scenes, monkeyp
     assert caught.value.timeline.kind in ("lost", "order")
 
 
+@pytest.mark.nightly
 def test_correct_replicator_passes_every_fixed_scene(only_fixed_scenes):
     stats = testing.check_consistency(replicator(), copies=3)
 

@@ -41,6 +41,7 @@ def sweep_toy(copies: int = 2, faults_max: int | None = None) -> SweepReport:
     return sweep(toy(), WRITEV, copies, quorum=Majority(copies), invariants=NO_HEAL, faults_max=faults_max)
 
 
+@pytest.mark.nightly
 def test_correct_two_way_replicator_passes_every_schedule() -> None:
     report = sweep_toy()
 
@@ -166,6 +167,7 @@ def test_duplicate_random_schedules_count_once() -> None:
     assert sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, fates=fates, drawn=200).schedules == 4
 
 
+@pytest.mark.nightly
 def test_sweep_parts_add_up_to_whole_sweep() -> None:
     whole = sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, faults_max=2)
     parts = [
