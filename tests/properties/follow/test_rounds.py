@@ -194,10 +194,10 @@ async def cut_round(site, is_first, cut_at, with_effect):
     ("kind", "encrypted", "is_first", "with_effect", "keep"),
     soak_except(
         product(("bucket", "volume"), *[(False, True)] * 3, (0, KEEP)),
-        ci=[
+        ci=[("bucket", True, False, True, 0)],
+        nightly=[
             ("bucket", False, False, False, 0),
             ("bucket", False, False, True, KEEP),
-            ("bucket", True, False, True, 0),
             ("bucket", True, True, True, 0),
         ],
     ),
@@ -273,6 +273,7 @@ async def play(site, plan):
             assert set(contents_of((await site.restored())[0]).values()) <= versions
 
 
+@pytest.mark.nightly
 @settings(max_examples=settings().max_examples // 3)
 @given(st.sampled_from(TARGETS), st.sampled_from([0, KEEP]), st.lists(steps, min_size=10, max_size=40))
 def test_offsite_copy_converges_after_random_changes_and_crashes(key_file, target, keep, plan):
@@ -311,7 +312,9 @@ async def play_history(site, processes):
         await assert_converges(site, volume)
 
 
-@pytest.mark.parametrize(("kind", "encrypted"), soak_except(TARGETS, ci=[("bucket", False), ("volume", True)]))
+@pytest.mark.parametrize(
+    ("kind", "encrypted"), soak_except(TARGETS, ci=[("bucket", False)], nightly=[("volume", True)])
+)
 @settings(max_examples=settings().max_examples // 10)
 @given(st.lists(rounds_of_a_process, min_size=2, max_size=4))
 def test_every_listed_state_restores_exactly(key_file, kind, encrypted, processes):
@@ -368,7 +371,8 @@ async def damage_object(site, number, damage):
     ("kind", "encrypted", "damage"),
     soak_except(
         [(*target, damage) for target in TARGETS for damage in DAMAGES],
-        ci=[("bucket", False, "flipped"), ("bucket", True, "deleted"), ("volume", False, "truncated")],
+        ci=[("bucket", False, "flipped")],
+        nightly=[("bucket", True, "deleted"), ("volume", False, "truncated")],
     ),
 )
 def test_damaged_object_is_reported_and_loses_at_most_one_file(kind, encrypted, damage, key_file):

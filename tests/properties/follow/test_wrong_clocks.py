@@ -5,15 +5,20 @@ from itertools import product
 import pytest
 
 from tests.support import follow_clocks as scenarios
-from tests.support.cases import soak_except
+from tests.support.cases import nightly_except, soak_except
 from tests.support.follow_clocks import HOUR, YEAR, run
 from volgraph.translators.features.follow import store
 
 KINDS = ("disk", "bucket", "server")
 
 
-@pytest.mark.parametrize("kind", ["disk", "bucket"])
-@pytest.mark.parametrize("error", [-20 * YEAR, -2 * HOUR, 2 * HOUR, YEAR])
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    nightly_except(
+        product(["disk", "bucket"], [-20 * YEAR, -2 * HOUR, 2 * HOUR, YEAR]),
+        ci=[("bucket", -20 * YEAR), ("bucket", -2 * HOUR), ("bucket", 2 * HOUR), ("disk", YEAR)],
+    ),
+)
 def test_wrong_round_never_selects_another_state(kind, error):
     run(scenarios.wrong_round_never_selects_another_state, kind, error)
 
@@ -49,7 +54,11 @@ def test_scenario(scenario, kind):
 
 @pytest.mark.parametrize(
     ("kind", "seed"),
-    soak_except(product(KINDS, range(50)), ci=[*product(["disk", "bucket"], [0, 15, 25, 30]), ("server", 4)]),
+    soak_except(
+        product(KINDS, range(50)),
+        ci=[("bucket", 0), ("disk", 15), ("disk", 25), ("bucket", 30)],
+        nightly=[*product(["disk", "bucket"], [0, 15, 25, 30]), ("server", 4)],
+    ),
 )
 def test_history_tolerates_random_clocks(kind, seed, monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 4)

@@ -14,7 +14,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.histories.model import Snapshot, snapshot_of
 from tests.support.histories.plans import draw_plan
 from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERVAL, Runner
@@ -115,7 +115,8 @@ def run_on_processes(tree: Tree, seed: int, rounds: int, healer: str, directory:
 
 
 @pytest.mark.parametrize(
-    ("stack", "seed", "rounds", "healer"), [("two", 6, 5, "on"), soak("three", 6, 5, "on"), ("tiered", 3, 3, "off")]
+    ("stack", "seed", "rounds", "healer"),
+    [("two", 6, 5, "on"), soak("three", 6, 5, "on"), nightly("tiered", 3, 3, "off")],
 )
 def test_history_on_server_processes_matches_model(
     stack: str, seed: int, rounds: int, healer: str, tmp_path: Path

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.histories.model import Mismatch, Op
 from tests.support.histories.plans import Freeze, Heal, Kill, Restart, draw_plan
 from tests.support.histories.simulated import run_simulated, shrink
@@ -26,12 +26,15 @@ def check(stack: str, seed: int, rounds: int) -> Counter[str]:
 @pytest.mark.parametrize(
     ("stack", "rounds", "seed"),
     [
-        *((stack, 4, seed) for stack in ("two", "three") for seed in range(2)),
+        ("two", 4, 0),
+        nightly("two", 4, 1),
+        nightly("three", 4, 0),
+        ("three", 4, 1),
         ("two", 3, 7),  # the control for the planted bug below
         ("tiered", 2, 0),
-        ("tiered", 2, 1),
+        nightly("tiered", 2, 1),
         soak("depth-3", 1, 1),
-        ("depth-4", 1, 0),
+        nightly("depth-4", 1, 0),
     ],
 )
 def test_simulated_history_matches_model(stack: str, rounds: int, seed: int) -> None:

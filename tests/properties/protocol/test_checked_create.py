@@ -13,6 +13,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.protocol.path_hints import A, record_messages, served, with_files
 from tests.support.protocol.simulated import CALL, both_backends, fails, run_with_server
 from volgraph import testing
@@ -121,7 +122,9 @@ def files_below(top):
 @pytest.mark.anyio
 @pytest.mark.both_loops
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.parametrize(("make", "disks"), [("write_bytes", "a"), ("open x", "b"), ("open a", "a"), ("open w", "ab")])
+@pytest.mark.parametrize(
+    ("make", "disks"), [("write_bytes", "a"), nightly("open x", "b"), nightly("open a", "a"), ("open w", "ab")]
+)
 @pytest.mark.parametrize("change", [*OUT_OF_BAND, "the file was removed"])
 async def test_checked_create_matches_lookup_after_out_of_band_change(tmp_path, monkeypatch, change, make, disks):
     async def scenario(directory):
@@ -172,10 +175,22 @@ def test_checked_create_sees_change_that_one_replica_missed(change, offline, mak
         assert (result, names, more) == ("ENOENT", ["0"], ["moved"])
 
 
-@each_creator
-@pytest.mark.parametrize("name", ["0", "free"])
-@pytest.mark.parametrize("lost", "ab")
-def test_checked_create_survives_server_loss_at_any_time(lost, name, make):
+@pytest.mark.parametrize(
+    ("lost", "name", "creator"),
+    [
+        ("a", "free", "open x"),
+        ("b", "0", "write_bytes"),
+        nightly("a", "0", "open x"),
+        nightly("b", "free", "write_bytes"),
+        nightly("a", "0", "open w"),
+        nightly("b", "free", "open w"),
+        nightly("b", "0", "open a"),
+        nightly("a", "free", "open a"),
+    ],
+)
+def test_checked_create_survives_server_loss_at_any_time(lost, name, creator):
+    make = CREATORS[creator]
+
     async def main(seconds):
         network = testing.SimNetwork(1)
         async with served(network, "client") as [vol]:

@@ -7,7 +7,7 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.protocol.path_hints import record_messages, with_files
 from tests.support.protocol.simulated import CALL, both_backends, create_file, fails
 from tests.support.protocol.trees import client, new_site
@@ -146,8 +146,7 @@ def test_small_file_is_created_without_a_lookup(monkeypatch):
     run(main, 1)
 
 
-@pytest.mark.parametrize("mode", "xa")
-@pytest.mark.parametrize("leaf", LEAVES)
+@pytest.mark.parametrize(("leaf", "mode"), [("n00", "x"), nightly("n01", "a"), nightly("n10", "x"), ("n11", "a")])
 def test_checked_create_detects_file_on_any_single_leaf(leaf, mode):
     async def main():
         async with filling_tree() as (site, volume):
@@ -189,8 +188,8 @@ def test_degraded_mirror_declines_a_checked_create():
 
 
 @pytest.mark.parametrize("steps", [4, soak(40)])
-@pytest.mark.parametrize("name", ["0", "free"])
-@pytest.mark.parametrize("link", [("n0", "n00"), ("client", "n1")], ids=["leaf", "site"])
+@pytest.mark.parametrize("name", [nightly("0"), "free"])
+@pytest.mark.parametrize("link", [("n0", "n00"), nightly(("client", "n1"))], ids=["leaf", "site"])
 def test_checked_create_survives_a_cut_at_any_time(link, name, steps):
     async def main(delay):
         async with filling_tree() as (site, volume):

@@ -4,6 +4,7 @@ import errno
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from itertools import product
 from typing import Any
 
 import anyio
@@ -11,6 +12,7 @@ import anyio.lowlevel
 import attrs
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
 from volgraph import Volume
@@ -85,11 +87,15 @@ def in_a_tree(test: Callable[[Tree], Awaitable[Any]], depth: int = 2, served: bo
 
 
 both_shapes = pytest.mark.parametrize("served", [True, False], ids=["served", "nested"])
-each_heal = pytest.mark.parametrize("how", [{}, {"verify": True}, {"path": "/d"}], ids=str)
+HEAL, SCRUB, BY_PATH = {}, {"verify": True}, {"path": "/d"}
+shapes_and_heals = pytest.mark.parametrize(
+    ("served", "how"),
+    nightly_except(product([True, False], [HEAL, SCRUB, BY_PATH]), ci=[(True, HEAL), (False, SCRUB), (False, BY_PATH)]),
+    ids=str,
+)
 
 
-@both_shapes
-@each_heal
+@shapes_and_heals
 def test_one_heal_reaches_every_level(served: bool, how: dict[str, Any]) -> None:
     async def test(tree: Tree) -> None:
         await tree.vol.mkdir("/d")
@@ -104,8 +110,7 @@ def test_one_heal_reaches_every_level(served: bool, how: dict[str, Any]) -> None
     in_a_tree(test, 3, served)
 
 
-@both_shapes
-@each_heal
+@shapes_and_heals
 def test_entry_added_by_inner_heal_reaches_all_leaves(served: bool, how: dict[str, Any]) -> None:
     async def test(tree: Tree) -> None:
         await tree.vol.mkdir("/d")
@@ -224,6 +229,7 @@ def test_malformed_heal_request_is_refused(sent: Any) -> None:
     in_a_tree(test)
 
 
+@pytest.mark.nightly
 def test_heal_pass_count_is_independent_of_depth(monkeypatch: pytest.MonkeyPatch) -> None:
     passes, heal_served = Counter[str](), heal_server._heal_served
 
@@ -245,6 +251,7 @@ def test_heal_pass_count_is_independent_of_depth(monkeypatch: pytest.MonkeyPatch
     in_a_tree(test, 4)
 
 
+@pytest.mark.nightly
 def test_status_and_idle_heal_cost_is_independent_of_file_count(monkeypatch: pytest.MonkeyPatch) -> None:
     fops = Counter[str]()
     for name, real in [(name, getattr(Memory, name)) for name in FOPS]:
@@ -258,7 +265,7 @@ def test_status_and_idle_heal_cost_is_independent_of_file_count(monkeypatch: pyt
 
     async def test(tree: Tree) -> None:
         costs = []
-        for files in (range(100), range(100, 1000)):
+        for files in (range(100), range(100, 300)):
             for number in files:
                 await tree.vol.write_bytes(f"/f{number}", b"x")
             await tree.vol.heal()

@@ -180,6 +180,7 @@ def test_corrupt_request_raises_no_unexpected_exception(fop: str, data: st.DataO
         read_request(BY_FOP[fop], data.draw(damage(body)))
 
 
+@pytest.mark.nightly
 @more_examples
 @given(fop=st.sampled_from(FOPS), data=st.data())
 def test_corrupt_reply_raises_no_unexpected_exception(fop: str, data: st.DataObject) -> None:
@@ -190,6 +191,7 @@ def test_corrupt_reply_raises_no_unexpected_exception(fop: str, data: st.DataObj
         plain(procedure.decode_reply(Reader(data.draw(damage(body)))))
 
 
+@pytest.mark.nightly
 @more_examples
 @given(name=st.sampled_from(sorted(RECORDS)), data=st.data())
 def test_corrupt_glusterfs_record_raises_no_unexpected_exception(name: str, data: st.DataObject) -> None:

@@ -65,26 +65,11 @@ def _as_bytes(text: str) -> bytes:
 @given(graphs())
 def test_any_graph_prints_and_parses_back_equal(values: list[Values]) -> None:
     spec = build(values)
+    vol, yaml = spec.to_vol(), spec.to_yaml()
 
-    assert parse(spec.to_vol()) == spec
-    assert parse_yaml(spec.to_yaml()) == spec
-
-
-@given(graphs())
-def test_any_graph_round_trips_through_bytes(values: list[Values]) -> None:
-    spec = build(values)
-
-    assert parse(_as_bytes(spec.to_vol())) == spec
-    assert parse_yaml(spec.to_yaml().encode()) == spec
-
-
-@given(graphs())
-def test_reprinting_parsed_spec_gives_same_text(values: list[Values]) -> None:
-    spec = build(values)
-
-    assert parse(spec.to_vol()).to_vol() == spec.to_vol()
-    assert parse_yaml(spec.to_yaml()).to_yaml() == spec.to_yaml()
-    assert parse(spec.to_vol()).to_yaml() == spec.to_yaml()
+    for parsed in parse(vol), parse(_as_bytes(vol)), parse_yaml(yaml), parse_yaml(yaml.encode()):
+        assert parsed == spec
+        assert (parsed.to_vol(), parsed.to_yaml()) == (vol, yaml)
 
 
 @given(graphs())

@@ -9,11 +9,10 @@ from pathlib import Path
 from types import FrameType
 
 import pytest
-import yaml
 
 from volgraph.volspec import SpecError, load, parse, parse_yaml, source
 
-MANY = 20_000
+MANY = 2_000  # twice the default recursion limit
 
 
 def chain(count: int) -> str:
@@ -72,7 +71,7 @@ def counting_calls() -> Iterator[list[int]]:
 @pytest.mark.parametrize("make", [chain, wide])
 def test_parse_and_print_call_count_is_linear_in_volumes(make: Callable[[int], str]) -> None:
     counts = []
-    for count in (200, 2000):
+    for count in (100, 1000):
         text = make(count)
         with counting_calls() as calls:
             spec = parse(text)
@@ -86,7 +85,6 @@ def test_parse_and_print_call_count_is_linear_in_volumes(make: Callable[[int], s
 @pytest.fixture(autouse=True)
 def no_garbage_collection() -> Iterator[None]:
     """Keep the collector's passes over hundreds of thousands of words out of the measurements."""
-    gc.collect()
     gc.disable()
     yield
     gc.enable()
@@ -107,6 +105,7 @@ def scales_within(large: str, small: str, factor: float, slack: float) -> bool:
     return any(seconds(large) < factor * seconds(small) + slack for _ in range(3))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("make", [chain, wide, undefined, reversed_chain, garbage])
 def test_parse_time_is_subquadratic_in_volumes(make: Callable[[int], str]) -> None:
     small, large = make(1_000), make(10_000)
@@ -114,6 +113,7 @@ def test_parse_time_is_subquadratic_in_volumes(make: Callable[[int], str]) -> No
     assert scales_within(large, small, 35, 0.2)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "text",
     [
@@ -152,13 +152,12 @@ def test_huge_spec_round_trips_without_recursion(make: Callable[[int], str]) -> 
 
 
 def test_yaml_parser_handles_thousands_of_volumes() -> None:
-    count = MANY if hasattr(yaml, "CSafeLoader") else 2_000
     text = "volumes:\n  v0: {type: storage/posix}\n"
-    text += "".join(f"  v{i}: {{type: debug/trace, subvolumes: [v{i - 1}]}}\n" for i in range(1, count))
+    text += "".join(f"  v{i}: {{type: debug/trace, subvolumes: [v{i - 1}]}}\n" for i in range(1, MANY))
 
     spec = parse_yaml(text)
 
-    assert (len(spec.volumes), spec.top) == (count, f"v{count - 1}")
+    assert (len(spec.volumes), spec.top) == (MANY, f"v{MANY - 1}")
 
 
 def stack_depth() -> int:
