@@ -11,8 +11,9 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.commands import command_process
-from tests.support.sharing.client_processes import SPEC, write_mirror_spec
+from tests.support.cases import nightly
+from tests.support.forked.process import forked_command
+from tests.support.sharing.client_processes import RECOMMENDED_SPEC, SPEC, write_mirror_spec, write_recommended_spec
 from tests.support.waiting import until
 from volgraph import reloading
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail
@@ -24,10 +25,12 @@ pytestmark = pytest.mark.anyio
 
 OPTION = SPEC.replace("subvolumes", "option read-subvolume b\n subvolumes")
 NOWHERE = SPEC.replace("directory ", "directory missing/")
+RECOMMENDED_OPTION = RECOMMENDED_SPEC.replace("subvolumes", "option read-subvolume b\n subvolumes")
+RECOMMENDED_NOWHERE = RECOMMENDED_SPEC.replace("directory ", "directory missing/")
 
 
-def on_top(kind):
-    return f"{SPEC}volume top\n type {kind}\n subvolumes mirror\nend-volume\n"
+def on_top(kind, below=SPEC):
+    return f"{below}volume top\n type {kind}\n subvolumes mirror\nend-volume\n"
 
 
 def saved(text):
@@ -42,6 +45,12 @@ def spec(tmp_path, monkeypatch):
     return write_mirror_spec(tmp_path)
 
 
+@pytest.fixture
+def recommended(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return write_recommended_spec(tmp_path)
+
+
 async def errno_of(work):
     with pytest.raises(OSError) as caught:
         await work
@@ -53,7 +62,7 @@ async def take(file, **how):
 
 
 @pytest.mark.both_loops
-async def test_writers_continue_through_accepted_and_refused_specs(spec, tmp_path):
+async def test_writers_continue_through_accepted_and_refused_specs(recommended, tmp_path):
     count, done = 0, False
 
     async def write():
@@ -64,17 +73,22 @@ async def test_writers_continue_through_accepted_and_refused_specs(spec, tmp_pat
             count += 1
             await anyio.sleep(0.001)
 
-    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/log", "a") as log:
+    async with volgraph.open(recommended, reloadable=True) as vol, vol.open("/log", "a") as log:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(write)
-            for text in (OPTION, on_top("features/locks"), SPEC, OPTION):
+            for text in (
+                RECOMMENDED_OPTION,
+                on_top("features/locks", RECOMMENDED_SPEC),
+                RECOMMENDED_SPEC,
+                RECOMMENDED_OPTION,
+            ):
                 await until(lambda before=count: count > before)
                 await vol.reconfigure(text)
-                assert await errno_of(vol.reconfigure(NOWHERE, anyway=True)) == errno.ENOTCONN
+                assert await errno_of(vol.reconfigure(RECOMMENDED_NOWHERE, anyway=True)) == errno.ENOTCONN
             done = True
         assert vol.graph.top.read_subvolume == "b"
         assert (await vol.pending()).clean
-    for brick in "ab":
+    for brick in "abc":
         assert (tmp_path / brick / "log").read_bytes() == b"".join(b"%d\n" % each for each in range(count))
         assert {(tmp_path / brick / str(each)).read_bytes() for each in range(count)} == {b"small"}
 
@@ -92,7 +106,7 @@ async def test_reloadable_graph_keeps_its_shape_and_fast_paths(spec):
         assert type(vol.graph.front.stat(Call(), ROOT_LOC)) is ReadyReply
 
 
-async def test_reload_keeps_lock_and_its_waiter(spec):
+async def test_reload_keeps_lock_and_its_waiter(recommended):
     order = []
 
     async def wait():
@@ -100,7 +114,7 @@ async def test_reload_keeps_lock_and_its_waiter(spec):
             order.append("granted")
 
     async with (
-        volgraph.open(spec, reloadable=True) as vol,
+        volgraph.open(recommended, reloadable=True) as vol,
         vol.open("/db", "w") as holder,
         vol.open("/db", "w") as waiter,
         anyio.create_task_group() as tasks,
@@ -108,7 +122,7 @@ async def test_reload_keeps_lock_and_its_waiter(spec):
         async with holder.lock():
             tasks.start_soon(wait)
             await anyio.wait_all_tasks_blocked()
-            await vol.reconfigure(OPTION)
+            await vol.reconfigure(RECOMMENDED_OPTION)
             async with vol.open("/db", "w") as third:
                 assert await errno_of(take(third, wait=False)) == errno.EAGAIN
             order.append("released")
@@ -124,12 +138,12 @@ async def test_reload_does_not_reacquire_released_lock(spec):
         await take(two, wait=False)
 
 
-async def test_reload_reopens_read_only_file_writable_without_truncating(spec):
-    async with volgraph.open(spec, reloadable=True) as vol:
+async def test_reload_reopens_read_only_file_writable_without_truncating(recommended):
+    async with volgraph.open(recommended, reloadable=True) as vol:
         async with vol.open("/file", "w", 0o444) as file:
             await file.write(b"one ")
             await vol.rename("/file", "/moved")
-            await vol.reconfigure(OPTION)
+            await vol.reconfigure(RECOMMENDED_OPTION)
             await file.write(b"two")
         assert await vol.read_bytes("/moved") == b"one two"
 
@@ -277,22 +291,22 @@ async def test_failed_flush_refuses_reload_and_reaches_application(spec):
 
 
 async def keygen(name):
-    await anyio.to_thread.run_sync(command_process, "keygen", name)
+    await anyio.to_thread.run_sync(forked_command, "keygen", name)
 
 
-def layer(kind, *options):
+def layer(kind, *options, below=SPEC):
     lines = "".join(f" option {each}\n" for each in options)
-    return on_top(kind).replace(" subvolumes mirror", f"{lines} subvolumes mirror")
+    return on_top(kind, below).replace(" subvolumes mirror", f"{lines} subvolumes mirror")
 
 
 POOL = "volume c\n type storage/posix\n option directory c\nend-volume\n" + SPEC.replace(
     "cluster/afr", "cluster/unify\n option namespace c"
 )
 STACKS = {
-    "write-behind": layer("performance/write-behind", "active on"),
+    "write-behind": layer("performance/write-behind", "active on", below=RECOMMENDED_SPEC),
     "cipher": layer("features/cipher", "key-file key"),
     "trash": layer("features/trash"),
-    "shard": layer("features/shard"),
+    "shard": layer("features/shard", below=RECOMMENDED_SPEC),
     "unify": POOL,
 }
 
@@ -319,11 +333,16 @@ async def listed_from(front, fd, offset):
     return [entry.name for entry in entries]
 
 
-LISTED = {"mirror": SPEC, "unify": POOL, "distribute": SPEC.replace("cluster/afr", "cluster/distribute")}
+LISTED = {
+    "mirror": SPEC,
+    "recommended": RECOMMENDED_SPEC,
+    "unify": POOL,
+    "distribute": SPEC.replace("cluster/afr", "cluster/distribute"),
+}
 
 
 @pytest.mark.parametrize("stack", LISTED)
-@pytest.mark.parametrize(("pages", "removes"), [(1, True), (3, True), (3, False)])
+@pytest.mark.parametrize(("pages", "removes"), [nightly(1, True), (3, True), (3, False)])
 async def test_listing_continues_through_two_reloads(stack, pages, removes, spec, tmp_path):
     (tmp_path / "c").mkdir()
     names = [b"file-%02d" % number for number in range(40)]
@@ -456,21 +475,21 @@ async def test_running_command_or_stuck_call_refuses_reload(spec, monkeypatch):
         await vol.reconfigure(OPTION)
 
 
-async def test_reload_completes_despite_cancellation_and_close(spec):
-    async with volgraph.open(spec, reloadable=True) as vol, anyio.create_task_group() as tasks:
-        tasks.start_soon(vol.reconfigure, OPTION)
+async def test_reload_completes_despite_cancellation_and_close(recommended):
+    async with volgraph.open(recommended, reloadable=True) as vol, anyio.create_task_group() as tasks:
+        tasks.start_soon(vol.reconfigure, RECOMMENDED_OPTION)
         while vol.graph.reloading is None:
             await anyio.lowlevel.checkpoint()
         tasks.cancel_scope.cancel()
     assert vol.graph.top.read_subvolume == "b"
-    async with volgraph.open(spec) as again:
+    async with volgraph.open(recommended) as again:
         assert (await again.pending()).clean
 
 
-async def test_reloads_leak_no_descriptors(spec):
-    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/file", "w"):
+async def test_reloads_leak_no_descriptors(recommended):
+    async with volgraph.open(recommended, reloadable=True) as vol, vol.open("/file", "w"):
         counts = []
-        for text in (OPTION, SPEC) * 3:
+        for text in (RECOMMENDED_OPTION, RECOMMENDED_SPEC) * 3:
             await vol.reconfigure(text)
             counts.append(len(os.listdir("/proc/self/fd")))
     assert counts[-1] <= counts[1] + 2
@@ -497,14 +516,14 @@ end-volume
 """
 
 
-async def test_server_reload_keeps_client_connection_file_and_lock(spec):
+async def test_server_reload_keeps_client_connection_file_and_lock(recommended):
     served = SERVER.format(export="mirror")
-    async with volgraph.open(saved(SPEC + served), reloadable=True) as server:
+    async with volgraph.open(saved(RECOMMENDED_SPEC + served), reloadable=True) as server:
         client = CLIENT.format(port=server.graph.top.port, export="mirror")
         async with volgraph.open(client) as vol, vol.open("/file", "w") as file, file.lock():
             await file.write(b"one ")
-            assert await errno_of(server.reconfigure(NOWHERE + served, anyway=True)) == errno.ENOTCONN
-            await server.reconfigure(OPTION + served)
+            assert await errno_of(server.reconfigure(RECOMMENDED_NOWHERE + served, anyway=True)) == errno.ENOTCONN
+            await server.reconfigure(RECOMMENDED_OPTION + served)
             await file.write(b"two")
             assert server.graph.top.accepted == 1
             assert (await vol.probe()).behind.name == "mirror"
@@ -579,5 +598,5 @@ async def test_first_local_brick_added_by_reload_gets_control_socket(spec, tmp_p
             await vol.reconfigure(saved(far + brick.format("a") + mirror.replace("far", "far a")))
             await vol.heal(accept="a")
             await until((tmp_path / "a/.glusterfs/volgraph.sock").exists)
-            assert (await anyio.to_thread.run_sync(command_process, "cat", "saved.vol:/file")).stdout == "data"
+            assert (await anyio.to_thread.run_sync(forked_command, "cat", "saved.vol:/file")).stdout == "data"
     assert (tmp_path / "a/file").read_bytes() == b"data"

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.docs import code_blocks
 from tests.support.reloading import (
     BYPASS,
@@ -137,7 +138,7 @@ def test_successor_inherits_spec_reloaded_by_attached_process(spec, tmp_path):
         assert vol.read_bytes("/hello") == b"hello"
 
 
-@pytest.mark.parametrize("top", ["mirror", "trash"])
+@pytest.mark.parametrize("top", [nightly("mirror"), "trash"])
 def test_waiting_keeper_takes_over_with_reloaded_spec(top, spec, tmp_path, capfd):
     with ExitStack() as later, ExitStack() as owner:
         vol = owner.enter_context(volgraph.open_sync(spec, reloadable=True))

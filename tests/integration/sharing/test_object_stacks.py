@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak
-from tests.support.commands import command_process
+from tests.support.cases import nightly, soak
+from tests.support.forked.process import forked_command
 from tests.support.paths import ROOT
 from tests.support.reloading import service
 from tests.support.sharing import stacks
@@ -25,7 +25,7 @@ PLUGIN = ("--plugin", f"{stacks.__name__}:Upper")
 
 @pytest.fixture
 def root(tmp_path):
-    for name in "ab":
+    for name in "abc":
         (tmp_path / name).mkdir()
     yield tmp_path
     stop_successor(tmp_path / "a")
@@ -43,9 +43,9 @@ def is_closed_cleanly(root):
     return all("clean 1" in (root / brick / ".glusterfs/volgraph.owner").read_text() for brick in "ab")
 
 
-@pytest.mark.parametrize("how", ["finish", "kill"])
-def test_keeper_takes_over_stack_of_built_in_types(root, how, caplog):
-    with owner(root, stacks.mirror) as first, volgraph.open_sync(stacks.mirror(root)) as vol:
+@pytest.mark.parametrize(("factory", "how"), [(stacks.mirror, "finish"), (stacks.recommended, "kill")])
+def test_keeper_takes_over_stack_of_built_in_types(root, factory, how, caplog):
+    with owner(root, factory) as first, volgraph.open_sync(factory(root)) as vol:
         assert not caplog.messages
         with vol.open("/f", "wb") as file:
             file.write(b"one")
@@ -128,7 +128,7 @@ def test_client_takes_over_with_the_reloaded_spec(root):
         vol.write_bytes("/f", b"one")
 
         assert owner_pid(root / "a") == os.getpid()
-        assert command_process("cat", f"{path}:/f", *PLUGIN, cwd=ROOT).stdout == "ONE"
+        assert forked_command("cat", f"{path}:/f", *PLUGIN, cwd=ROOT).stdout == "ONE"
 
 
 POOL = """
@@ -163,7 +163,15 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    "case", ["fork", "spawn plugin", "spawn plugin held", soak("spawn"), soak("fork plugin"), soak("forkserver plugin")]
+    "case",
+    [
+        "fork",
+        nightly("spawn plugin"),
+        nightly("spawn plugin held"),
+        soak("spawn"),
+        soak("fork plugin"),
+        soak("forkserver plugin"),
+    ],
 )
 def test_each_task_of_a_process_pool_opens_the_stack(root, case):
     (root / "pool.py").write_text(POOL)
@@ -200,15 +208,15 @@ def test_class_in_the_main_script_matches_only_the_same_code(root):
     assert subprocess.check_output([sys.executable, "script.py", root / "a"], cwd=root).split() == [b"0", b"1"]
 
 
-@pytest.mark.parametrize(("factory", "options"), [(stacks.mirror, ()), (stacks.with_plugin, PLUGIN)])
+@pytest.mark.parametrize(("factory", "options"), [(stacks.recommended, ()), (stacks.with_plugin, PLUGIN)])
 def test_saved_spec_serves_commands_while_stack_is_open(root, factory, options):
     spec = str(root / "saved.vol")
     with owner(root, factory) as first, volgraph.open_sync(factory(root)) as vol:
         first.evaluate(f"volgraph.to_spec(source).save({spec!r})")
-        assert command_process("status", "--check", spec, *options, cwd=ROOT).returncode == 0
+        assert forked_command("status", "--check", spec, *options, cwd=ROOT).returncode == 0
 
         (root / "b/hello").unlink()
-        assert command_process("scrub", spec, *options, cwd=ROOT).returncode == 0
+        assert forked_command("scrub", spec, *options, cwd=ROOT).returncode == 0
         assert stored(root, "hello") == {vol.read_bytes("/hello")}
 
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}

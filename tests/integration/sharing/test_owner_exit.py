@@ -10,9 +10,12 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.gluster.glusterd import is_alive
-from tests.support.sharing.client_processes import AS_OTHER_USER, ClientProcess, client_process, write_mirror_spec
+from tests.support.sharing.client_processes import AS_OTHER_USER, ClientProcess, client_process
+from tests.support.sharing.specs import on_recommended
+from tests.support.sharing.specs import spec as spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
 from volgraph.sharing import client, successor
@@ -25,11 +28,6 @@ def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     if not request.function.__name__.startswith("test_volgraph_keep"):
         monkeypatch.setattr(successor.Successor, "start", lambda self: None)
         monkeypatch.setattr(client, "OWNER_SECONDS", HANG_SECONDS)
-
-
-@pytest.fixture
-def spec(tmp_path: Path) -> str:
-    return write_mirror_spec(tmp_path)
 
 
 class NextOwner:
@@ -65,7 +63,7 @@ def next_owner(spec: str, before: str = "") -> Iterator[NextOwner]:
         owner.program.cleanup()
 
 
-@pytest.mark.parametrize("killed", [True, False])
+@pytest.mark.parametrize(("spec", "killed"), [("recommended", True), ("pair", False)], indirect=["spec"])
 def test_calls_and_open_files_survive_owner_change(spec: str, killed: bool) -> None:
     with (
         next_owner(spec) as second,
@@ -117,7 +115,7 @@ def test_call_refused_by_exiting_owner_waits_for_successor(spec: str, monkeypatc
         assert vol.statvfs("/").f_blocks > 0
 
 
-@pytest.mark.parametrize("noticed", [True, False])
+@pytest.mark.parametrize("noticed", [nightly(True), False])
 def test_volgraph_keep_takes_over_disks_returning_after_owner_exit(spec, tmp_path, monkeypatch, noticed):
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
     checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
@@ -138,6 +136,7 @@ def test_volgraph_keep_takes_over_disks_returning_after_owner_exit(spec, tmp_pat
     wait_until(lambda: not is_alive(keeper), "the keeper has ended")
 
 
+@on_recommended
 def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path) -> None:
     record = tmp_path / "a/.glusterfs/volgraph.owner"
     with client_process(spec) as first:
@@ -161,6 +160,7 @@ def test_closing_client_starts_no_successor(spec: str, monkeypatch: pytest.Monke
         assert started == []
 
 
+@on_recommended
 def test_missing_successor_gives_enotconn_with_hint_until_one_starts(
     spec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +176,7 @@ def test_missing_successor_gives_enotconn_with_hint_until_one_starts(
         assert vol.read_bytes("/hello") == b"hello"  # it is back without being opened again
 
 
+@on_recommended
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
 def test_open_file_made_read_only_stays_writable_after_failover(spec: str) -> None:
     """git does this with each object. The unprivileged client must be able to reopen it on the next owner."""
@@ -221,7 +222,14 @@ INTERRUPTED_CALLS: dict[
 }
 
 
-@pytest.mark.parametrize("fop", INTERRUPTED_CALLS)
+@pytest.mark.parametrize(
+    ("spec", "fop"),
+    [
+        *(("recommended", fop) for fop in ("create", "mkdir", "rename", "removexattr")),
+        *(("pair", fop) for fop in ("symlink", "link", "unlink", "writev")),
+    ],
+    indirect=["spec"],
+)
 def test_call_with_lost_reply_takes_effect_once(spec: str, fop: str) -> None:
     """The owner applies the call and dies before replying. Only an append reports an unknown outcome."""
     change, took_effect = INTERRUPTED_CALLS[fop]
@@ -242,7 +250,7 @@ def swap_in_the_stale_disk(directory: Path) -> None:
     (directory / "b.away").rename(directory / "b")
 
 
-@pytest.mark.parametrize("remedy", ["the newer disk returns", "it is forgotten"])
+@pytest.mark.parametrize("remedy", ["the newer disk returns", nightly("it is forgotten")])
 @pytest.mark.parametrize("killed", [True, False])
 def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Path, killed: bool, remedy: str) -> None:
     Path(spec).write_text(Path(spec).read_text().replace("posix", "posix\n  option health-check-interval 0.2"))

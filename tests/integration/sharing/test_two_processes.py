@@ -18,8 +18,11 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.commands import command, command_process
+from tests.support.commands import command
+from tests.support.forked.process import forked_command, start_python
 from tests.support.sharing.client_processes import AS_OTHER_USER, SPEC, ClientProcess, client_process, write_mirror_spec
+from tests.support.sharing.specs import on_recommended
+from tests.support.sharing.specs import spec as spec
 from tests.support.status import findings
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import until, wait_until
@@ -27,11 +30,6 @@ from volgraph.graph.runtime.local_files import runtime_dir_of
 from volgraph.sharing import acquire, address, client
 from volgraph.sharing.fingerprint import described
 from volgraph.translators import Posix
-
-
-@pytest.fixture
-def spec(tmp_path: Path) -> str:
-    return write_mirror_spec(tmp_path)
 
 
 @pytest.fixture
@@ -43,6 +41,8 @@ def owner(spec: str) -> Iterator[ClientProcess]:
 def test_attached_client_reports_current_brick_state(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "up")]
+        assert (vol.status().state, vol.status().children[0].type) == ("up", "storage/posix")
+        assert [child.name for child in vol.probe().children] == ["a", "b"]
         os.rename(tmp_path / "b", tmp_path / "away")
         vol.write_bytes("/f", b"")
         assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "down")]
@@ -50,6 +50,7 @@ def test_attached_client_reports_current_brick_state(spec: str, owner: ClientPro
         assert (health.verdict, findings(health)) == ("degraded", [("offline", "b")])
 
 
+@on_recommended
 def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/mine", b"mine")
@@ -65,6 +66,7 @@ def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: C
         assert (tmp_path / copy / "log").read_bytes() == b"theirs,mine"
 
 
+@on_recommended
 @pytest.mark.anyio
 @pytest.mark.both_loops
 async def test_client_attaches_from_any_event_loop(spec: str, owner: ClientProcess, anyio_backend: str) -> None:
@@ -126,6 +128,7 @@ def test_file_lock_of_owner_excludes_client(spec: str, owner: ClientProcess) -> 
             pass
 
 
+@on_recommended
 def test_commands_work_while_another_process_owns_bricks(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "new").write_bytes(b"new")
 
@@ -138,9 +141,10 @@ def test_commands_work_while_another_process_owns_bricks(spec: str, owner: Clien
     assert command("df", spec).returncode == 0
 
 
+@on_recommended
 def test_attached_command_warns_about_offline_replica(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "b").rename(tmp_path / "away")
-    result = command_process("cat", f"{spec}:/hello")
+    result = forked_command("cat", f"{spec}:/hello")
     assert result.stdout == "hello"
     assert result.stderr.startswith("mirror works without b: ")
     assert result.stderr.count("\n") - result.stderr.count("\nhint: ") == 1
@@ -190,13 +194,6 @@ def test_describing_brick_that_may_hang_does_not_stat_it(tmp_path: Path, monkeyp
     assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]
 
 
-def test_attached_status_shows_graph_of_owner(spec: str, owner: ClientProcess) -> None:
-    with volgraph.open_sync(spec) as vol:
-        assert vol.status().state == "up"
-        assert [child.name for child in vol.probe().children] == ["a", "b"]
-        assert vol.status().children[0].type == "storage/posix"
-
-
 def test_owner_runs_heal_commands_for_clients(spec: str, tmp_path: Path) -> None:
     with client_process(spec):
         pass
@@ -234,6 +231,7 @@ def test_removed_disk_is_detected_immediately_on_attach(
     assert not (tmp_path / "away/new").exists()
 
 
+@on_recommended
 def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     """It must fill the directory now at that path, not the old one that the owner has open."""
     (tmp_path / "b").rename(tmp_path / "away")
@@ -300,6 +298,7 @@ def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: Cl
         whole.unlink("/hello")
 
 
+@on_recommended
 def test_cp_refuses_destination_inside_brick(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     into = command("cp", f"{spec}:/hello", str(tmp_path / "a/again"))
     assert "brick" in into.stderr
@@ -323,6 +322,7 @@ def test_refused_process_leaves_unowned_brick_untouched(tmp_path: Path) -> None:
         assert (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes() == record
 
 
+@on_recommended
 def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     owner.kill()
     socket_path = tmp_path / "a/.glusterfs/volgraph.sock"
@@ -330,7 +330,7 @@ def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: Clie
 
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
-        assert command_process("cat", f"{spec}:/hello").stdout == "hello"
+        assert forked_command("cat", f"{spec}:/hello").stdout == "hello"
     assert not socket_path.exists()
 
 
@@ -366,6 +366,7 @@ async def compute(began, done):
 """
 
 
+@on_recommended
 @pytest.mark.parametrize("silent", [stopped, busy])
 def test_unresponsive_owner_is_reported_with_pid_and_hint(
     spec: str,
@@ -398,7 +399,7 @@ def test_commands_report_down_volume_through_its_owner(tmp_path: Path) -> None:
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
     line = [sys.executable, "-c", DOWN, spec]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+    with start_python(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
         assert owner.stdout is not None
         assert owner.stdout.readline() == b"down\n"
         status = command("status", spec)
@@ -412,18 +413,20 @@ def test_commands_report_down_volume_through_its_owner(tmp_path: Path) -> None:
         assert result.returncode == 0 or "is reopening its disks: try again in a few seconds" in result.stderr
 
 
+@on_recommended
 def test_concurrent_short_commands_wait_for_each_other(spec: str) -> None:
     """Each exits too soon to serve the others."""
     line = [sys.executable, "-m", "volgraph", "mkdir"]
-    started = [subprocess.Popen([*line, f"{spec}:/{number}"], stderr=subprocess.PIPE) for number in range(4)]
+    started = [start_python([*line, f"{spec}:/{number}"], stderr=subprocess.PIPE) for number in range(4)]
     for each in started:
         assert each.communicate(timeout=60)[1] == b""
         assert each.returncode == 0
     assert command("ls", spec).stdout == "0\n1\n2\n3\n"
 
 
+@on_recommended
 def test_long_running_command_accepts_clients(spec: str) -> None:
-    with subprocess.Popen([sys.executable, "-c", LONG, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as long:
+    with start_python([sys.executable, "-c", LONG, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as long:
         assert long.stdout is not None
         assert long.stdout.readline() == b"at work\n"
         assert command("ls", spec).stdout == "f\n"
@@ -482,6 +485,7 @@ anyio.run(main)
 """
 
 
+@on_recommended
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
 def test_owner_enforces_peer_credentials_from_kernel(spec: str) -> None:
     """The client claims to be root, while the owner is patched to get another uid from the kernel."""
@@ -509,7 +513,7 @@ def test_served_mirror_is_usable_locally_while_server_runs(spec: str, tmp_path: 
     served = tmp_path / "served.vol"
     served.write_text(SPEC + SERVER)
     line = [sys.executable, "-m", "volgraph", "serve", str(served)]
-    with subprocess.Popen(line, stdout=subprocess.PIPE) as server:
+    with start_python(line, stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
         assert server.stdout.readline().startswith(b"serving mirror on")
         try:
