@@ -88,6 +88,7 @@ async def test_upload_with_one_failed_piece_is_not_published():
         assert {"/small", "/large"} & disk.image().keys() == {"/small"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
 async def test_round_to_three_local_replicas_works_within_1024_open_files(tmp_path, io_mode, request):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -3,7 +3,7 @@
 import pytest
 
 import volgraph
-from tests.support.gluster import mounts
+from tests.support.commands import command
 from tests.support.partitions.cluster import MIRROR, REPLICAS, active_replicas, mirror_spec, volume_block
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.notifications import drop_notifications
@@ -49,7 +49,7 @@ def read_blocks(file, count):
 def test_lock_holder_sees_writes_that_missed_its_read_replica(cluster, monkeypatch, kind, below):
     drop_notifications(monkeypatch)
     if kind == "features/cipher":
-        mounts.volgraph("keygen", cluster.root / "key").check_returncode()
+        command("keygen", "key", cwd=cluster.root).check_returncode()
     if kind == "cluster/unify":
         server = Server(
             "server", [Memory("names")], bind_address="127.0.0.1", listen_port=0, auth={"names": ["127.0.0.1"]}

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.partitions.cluster import MIRROR, Cluster, mirror_spec, volume_block
 from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
@@ -52,6 +53,7 @@ def test_suspended_client_does_not_block_a_directory(cluster):
     assert (vol.read_bytes("/one"), vol.read_bytes("/two")) == (b"1", b"2")
 
 
+@pytest.mark.nightly
 def test_busy_sync_client_keeps_contended_lock(cluster):
     busy, other = cluster.client(ping=LEASE), cluster.client()
     with ThreadPoolExecutor() as pool, busy.open("/log", "ab") as file, file.lock():
@@ -65,6 +67,7 @@ def test_busy_sync_client_keeps_contended_lock(cluster):
     assert other.read_bytes("/log") == b"first second"
 
 
+@pytest.mark.nightly
 @pytest.mark.anyio
 async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(cluster):
     spec = mirror_spec(cluster.ports, EAGER, ping=LEASE)
@@ -77,7 +80,7 @@ async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(clus
         assert await vol.read_bytes("/log") == b"123"
 
 
-@pytest.mark.parametrize("loop", ["asyncio", "uvloop", "trio"])
+@pytest.mark.parametrize("loop", ["asyncio", nightly("uvloop"), nightly("trio")])
 def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
     pytest.importorskip(loop)
     other = cluster.client()

@@ -4,11 +4,13 @@ import errno
 
 import pytest
 
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster  # noqa: F401
 
 # ruff: noqa: F811
 
 STRICT = "strict-writes on", "self-heal-daemon off"
+RECOMMENDED = *recommended_lines(over_servers=True), "self-heal-daemon off"
 
 
 def test_acknowledged_write_is_complete_on_a_majority(cluster):
@@ -21,9 +23,9 @@ def test_acknowledged_write_is_complete_on_a_majority(cluster):
     assert [(cluster.root / name / "f").read_bytes() for name in "abc"] == [b"1100", b"1111", b"1111"]
 
 
-@pytest.mark.parametrize("reads", ["strict-reads off", "strict-reads on"])
-def test_file_moved_back_during_rolling_outage_keeps_one_name(cluster, reads):
-    vol = cluster.client(*STRICT, reads)
+@pytest.mark.parametrize("options", [STRICT, RECOMMENDED], ids=["strict-writes", "recommended"])
+def test_file_moved_back_during_rolling_outage_keeps_one_name(cluster, options):
+    vol = cluster.client(*options)
     vol.mkdir("/new")
     vol.mkdir("/cur")
     vol.write_bytes("/new/job", b"job")

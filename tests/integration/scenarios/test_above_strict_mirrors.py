@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
 from tests.support.stack_matrix import assert_heals
 from tests.support.strict_stacks import set_offline, strict_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
@@ -171,8 +172,10 @@ async def test_removed_open_directory_is_empty():
 # --- pools ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("outages", list(product(range(3), [0, 1, None])), ids=str)
-async def test_file_migrated_back_is_not_confused_with_old_copy(outages):
+@pytest.mark.parametrize(
+    ("in_drain", "in_read"), nightly_except(product(range(3), [0, 1, None]), ci=[(0, 1), (1, None), (2, 0)])
+)
+async def test_file_migrated_back_is_not_confused_with_old_copy(in_drain, in_read):
     """It overflows and is drained back, with the same gfid. Replica 0 still has the old copy, in a high term."""
     left, right, names = new_mirror("l", size_limit=4 << 20), new_mirror("r"), new_mirror("n")
     pool = Unify("pool", [left, right], namespace=names, scheduler="nufa", local=("l",))
@@ -189,10 +192,10 @@ async def test_file_migrated_back_is_not_confused_with_old_copy(outages):
         await vol.write_bytes("f", b"x" * (5 << 20))
         assert "/f" in files_on(right)
         await vol.write_bytes("f", b"new")
-        await roll(outages[0])
+        await roll(in_drain)
         await vol.admin.drain("r")
         await vol.admin.undo_drain("r")
-        await roll(outages[1])
+        await roll(in_read)
         assert await vol.read_bytes("f") == b"new"
         await roll(None)
         await assert_heals(vol, verify=True)

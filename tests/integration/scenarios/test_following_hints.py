@@ -4,6 +4,7 @@ import re
 import shutil
 import socket
 import subprocess
+import sys
 import time
 from contextlib import ExitStack
 from itertools import product
@@ -12,14 +13,25 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import command, shell_environment
+from tests.support.cases import soak_except
+from tests.support.commands import command, shell, shell_environment
+from tests.support.forked.process import start_python
 from tests.support.waiting import HANG_SECONDS, wait_until
 
+SHAPES = {"mirror": ([], "ab"), "recommended": (["--recommended"], "abc"), "tree": (["--tree"], "abcd")}
 FILES = {f"dir{number % 2}/file{number}": f"contents {number}" for number in range(6)}
 HINT = re.compile(r"^ *hint: (.*?)(?:, run(?: on \S+)?: (.*))?$", re.MULTILINE)
 FALSE_CONDITION = re.compile(r"not mounted|is back|to start the server|out of band|is found again")
 """Matches the purposes of the hints that do not apply to a disk that has died."""
 RESTART = "restart its server"
+
+
+def start_line(line, **options):
+    """Start a printed command line. Only a plain `volgraph` command does without a shell."""
+    if re.fullmatch(r"volgraph [\w ./:=-]+", line):
+        return start_python([sys.executable, "-m", *line.split()], **options)
+    script = re.sub("volgraph (serve|keep)", r"exec \g<0>", line)
+    return subprocess.Popen(script, shell=True, env=shell_environment(), **options)
 
 
 class Site:
@@ -46,8 +58,9 @@ class Site:
     def start(self, line):
         log = Path(f"{Path(line.split()[-1]).name}.log")
         with log.open("w") as output:
-            script = re.sub("volgraph (serve|keep)", r"exec \g<0>", line)
-            process = subprocess.Popen(script, shell=True, env=shell_environment(), stdout=output, stderr=output)
+            preparation, _, service = line.rpartition("&& ")
+            shell(preparation, Path.cwd())
+            process = start_line(service, stdout=output, stderr=output)
         self.processes[line] = process
         wait_until(lambda: re.search("serving |keeping ", log.read_text()) or process.poll() is not None, line)
         assert process.poll() is None, log.read_text()
@@ -70,14 +83,18 @@ def site(tmp_path, monkeypatch):
 
 
 def run(line):
-    """Run a command line in a shell, and return its output."""
+    """Run a command line, and return its output."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    done = subprocess.run(line, shell=True, env=shell_environment(), text=True, timeout=HANG_SECONDS, **pipes)
-    print(f"$ {line}\n{done.stdout}")
-    assert done.returncode in (0, 1)
-    assert "Traceback" not in done.stdout
-    assert "cannot be filled" not in done.stdout, "the hint names the wrong replica"
-    return done.stdout
+    with start_line(line, text=True, **pipes) as process:
+        try:
+            output, _ = process.communicate(timeout=HANG_SECONDS)
+        finally:
+            process.kill()
+    print(f"$ {line}\n{output}")
+    assert process.returncode in (0, 1)
+    assert "Traceback" not in output
+    assert "cannot be filled" not in output, "the hint names the wrong replica"
+    return output
 
 
 def first_hint(output):
@@ -129,10 +146,10 @@ def replace_disk(site, disk, hot):
         site.start(line)
 
 
-def cases(*values, in_ci):
+def cases(*values, in_ci, nightly):
     """Combine the values with each setup. A hot disk is swapped beneath a running keeper or server."""
     combinations = product(*values, ["local", "local-hot", "served", "served-hot"])
-    return [pytest.param(*each, marks=() if " ".join(each) in in_ci else pytest.mark.soak) for each in combinations]
+    return soak_except(combinations, ci=in_ci, nightly=nightly)
 
 
 def prepare(site, shape, disks, setup):
@@ -144,14 +161,15 @@ def prepare(site, shape, disks, setup):
 @pytest.mark.parametrize(
     ("shape", "dead", "setup"),
     cases(
-        ["mirror", "tree"],
+        SHAPES,
         "ab",
-        in_ci={"mirror a local", "mirror b served-hot", "tree a local-hot", "tree a served-hot"},
+        in_ci=[("mirror", "a", "local"), ("recommended", "b", "served-hot")],
+        nightly=[("mirror", "b", "served-hot"), ("tree", "a", "local-hot"), ("tree", "a", "served-hot")],
     ),
 )
 def test_hints_refill_a_replaced_replica(site, shape, dead, setup):
-    disks = "abcd" if shape == "tree" else "ab"
-    prepare(site, ["--tree"] if shape == "tree" else [], disks, setup)
+    flags, disks = SHAPES[shape]
+    prepare(site, flags, disks, setup)
     replace_disk(site, dead, hot="hot" in setup)
 
     follow_hints(site, dead)
@@ -160,7 +178,8 @@ def test_hints_refill_a_replaced_replica(site, shape, dead, setup):
 
 
 @pytest.mark.parametrize(
-    ("role", "setup"), cases(["data", "namespace"], in_ci={"data local", "data served-hot", "namespace local"})
+    ("role", "setup"),
+    cases(["data", "namespace"], in_ci=[("data", "local"), ("namespace", "local")], nightly=[("data", "served-hot")]),
 )
 def test_hints_discard_only_files_of_dead_pool_disk(site, role, setup):
     prepare(site, ["--pool"], "ab", setup)

@@ -31,6 +31,7 @@ def contents(root):
     return {path.relative_to(root): path.read_bytes() for path in root.rglob("f*")}
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 async def test_heal_through_servers_needs_at_most_1024_open_files(tmp_path):
     source = make_tree(tmp_path / "source", 70, [10] * 15 + [70_000])
@@ -56,6 +57,7 @@ async def test_heal_through_servers_needs_at_most_1024_open_files(tmp_path):
     assert contents(tmp_path / "b/t") == contents(source)
 
 
+@pytest.mark.nightly
 async def test_nested_mirror_heals_small_files_with_few_calls(tmp_path):
     source = make_tree(tmp_path / "source", 1, [100] * 200)
 

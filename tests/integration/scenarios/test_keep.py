@@ -17,6 +17,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.forked.process import start_python
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.serving import ServerProcess, client, mirror_of
 from tests.support.waiting import HANG_SECONDS, wait_until
@@ -24,6 +25,9 @@ from volgraph.translators import Afr
 
 EVENT = re.compile(r"^\S+ \S+ (?:INFO(?! mirror: )|WARNING) (.*)$", re.MULTILINE)
 """Matches events, but not the states and decisions that are logged between them."""
+
+
+QUICK_RECONNECT = "  option reconnect-interval 0.1\n  option remote-subvolume"
 
 
 class Workload(threading.Thread):
@@ -110,8 +114,8 @@ def assert_keeper_heals(directory: Path, rounds: int) -> None:
         ServerProcess.brick(directory / "b") as b,
         log.file.open("w") as stderr,
     ):
-        (directory / "mirror.vol").write_text(mirror_of(a, b))
-        keep = subprocess.Popen(
+        (directory / "mirror.vol").write_text(mirror_of(a, b).replace("  option remote-subvolume", QUICK_RECONNECT))
+        keep = start_python(
             [sys.executable, "-m", "volgraph", "keep", "mirror.vol"],
             cwd=directory,
             stdout=subprocess.PIPE,

@@ -20,7 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import command, command_process
+from tests.support.commands import command
+from tests.support.forked.process import forked_command, start_python
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.scenarios.storm_writer import COUNT, LOG, Acknowledged
@@ -70,7 +71,7 @@ def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Acknowledg
         line = [sys.executable, "-m", "tests.support.scenarios.storm_writer", spec]
         writers = [
             stack.enter_context(
-                subprocess.Popen(
+                start_python(
                     [*line, f"w{n}", f"{seed}{n}"], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
                 )
             )
@@ -87,7 +88,7 @@ def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Acknowledg
             time.sleep(rng.random() * 0.7)  # any moment will do
             os.kill(owner, rng.choice([signal.SIGKILL, signal.SIGTERM]))
             if number % STATUS_EVERY == 1:  # it finds no owner, or briefly owns the bricks itself
-                status = command_process("status", spec)
+                status = forked_command("status", spec)
                 assert status.returncode == 0, status
             owner = wait_while_writing(partial(next_owner, directory / "a", owner), writers, "the next owner")
         acknowledged = [Acknowledged(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]

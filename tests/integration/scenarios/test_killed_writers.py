@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.forked.process import start_python
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, without_links
 from tests.support.scenarios.killed_writer import BLOCK, block, mirror_at_ports
@@ -31,7 +32,7 @@ def killed_after(lines: int, ports: list[int], seed: int, log: Path) -> list[str
     """Kill a writer at an arbitrary moment after it has printed `lines` lines, and return its output."""
     command = [sys.executable, "-m", "tests.support.scenarios.killed_writer", *map(str, ports), str(seed)]
     with log.open("ab") as errors:
-        writer = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors)
+        writer = start_python(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors)
     assert writer.stdout is not None
     output = b""
     try:

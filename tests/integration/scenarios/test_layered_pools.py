@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.status import Code
 from volgraph.graph.xdata import LOST_KEY
@@ -98,7 +98,14 @@ def stored_on(disk):
 
 
 each_stack = pytest.mark.parametrize(
-    "layers", ["afr/server", "afr/cipher", "afr/cipher/server", soak("afr/server/cipher"), soak("afr/server/server")]
+    "layers",
+    [
+        nightly("afr/server"),
+        nightly("afr/cipher"),
+        "afr/cipher/server",
+        soak("afr/server/cipher"),
+        soak("afr/server/server"),
+    ],
 )
 
 

@@ -6,12 +6,13 @@ import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import soak_except
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import LOST_KEY
@@ -68,7 +69,10 @@ class Site:
         assert self.run("status", "--check") == 0
 
 
-@pytest.fixture(params=["local", soak("served"), soak("nested"), "served-nested"])
+LAYOUTS = "local", "served", "nested", "served-nested"
+
+
+@pytest.fixture(params=soak_except(LAYOUTS, ci=["local", "served-nested"]))
 def site(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     site = Site(request.param)
@@ -102,7 +106,15 @@ MISSED = {
 }
 
 
-@pytest.mark.parametrize("missed", MISSED)
+@pytest.mark.parametrize(
+    ("site", "missed"),
+    soak_except(
+        product(LAYOUTS, MISSED),
+        ci=[*product(["local"], MISSED), ("served-nested", "swap")],
+        nightly=product(["served-nested"], MISSED),
+    ),
+    indirect=["site"],
+)
 def test_heal_recovers_lost_files_despite_missed_entry_changes(site, missed):
     steps, expected = MISSED[missed]
     with near_offline(), site.open() as vol:

@@ -54,6 +54,11 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
         yield start
 
 
+async def stop(server: ServerProcess) -> None:
+    """Stop a server without blocking the event loop, since it waits for its clients."""
+    await anyio.to_thread.run_sync(server.stop)
+
+
 def local(directory: Path, name: str) -> Posix:
     return Posix(name, directory=str(directory / name))
 
@@ -110,6 +115,7 @@ async def test_silent_server_delays_one_write_by_timeout(serve: Serve, tmp_path:
     assert_bricks_equal(tmp_path / "one", tmp_path / "two")
 
 
+@pytest.mark.nightly
 async def test_reopening_volume_waits_only_briefly_for_known_silent_server(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,10 +207,10 @@ async def test_new_client_learns_of_stale_replica_from_running_client(serve: Ser
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as volume:
         await volume.write_bytes("/f", b"old")
-        two.stop()
+        await stop(two)
         await until_state(volume, "c2", State.DOWN)
         await volume.write_bytes("/f", b"new")
-        one.stop()
+        await stop(one)
         await until_state(volume, "c1", State.DOWN)
         two.start()
         await until_state(volume, "c2", State.UP)
@@ -227,13 +233,13 @@ async def test_first_client_to_reconnect_refuses_stale_replica(serve: Serve) -> 
     async with volgraph.open(client_mirror(one, two)) as reader:
         await reader.write_bytes("/f", b"old")
         await reader.graph.top.rest()
-        two.stop()
+        await stop(two)
         await until_state(reader, "c2", State.DOWN)
         late = client("c2", two)
         late.reconnect_interval = 600
         async with volgraph.open(Afr("mirror", [client("c1", one), late])) as writer:
             await writer.write_bytes("/f", b"new")
-            one.stop()
+            await stop(one)
             await until_state(reader, "c1", State.DOWN)
             two.start()
             await until_state(reader, "c2", State.UP)

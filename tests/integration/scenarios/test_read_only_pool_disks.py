@@ -196,6 +196,7 @@ def test_rescue_is_refused_for_pool_below_a_mirror() -> None:
     assert caught.value.errno == errno.ENOTCONN
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("then", ["again", "repaired"])
 def test_rescue_interrupted_at_any_change_can_be_resumed(then: str) -> None:
     with volgraph.open_sync(pool()) as vol:

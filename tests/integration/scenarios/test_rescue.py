@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.forked.process import forked_command
 from tests.support.gluster.mounts import afr_volume, bricks, prepare_workdir, served
-from tests.support.gluster.mounts import volgraph as run
 from tests.support.gluster.volfiles import volume
 from tests.support.storage.bricks import fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes
@@ -143,7 +143,7 @@ def test_status_names_directory_on_local_and_served_brick(tmp_path):
                 vol.stat(f"/d/{name}")
                 vol.write_bytes(f"/d/{name}", b"new")
                 assert rescued(tmp_path / name) == {f"d/{name}": LARGE}
-        output = run("status", spec).stdout
+        output = forked_command("status", spec).stdout
     assert [str(tmp_path / name / RESCUED) in output for name in "ab"] == [True, True]
 
 
@@ -154,7 +154,7 @@ def test_files_taken_in_are_exempt(tmp_path, command):
     with served(tmp_path, "ab") as clients:
         spec.write_text(clients + (pool if command == "adopt" else afr_volume("mirror", "ab")))
         (tmp_path / "a/x").write_bytes(b"data")
-        done = run(command, spec, *{"init": ["--resume"], "accept": ["b"], "adopt": []}[command])
+        done = forked_command(command, spec, *{"init": ["--resume"], "accept": ["b"], "adopt": []}[command])
         assert done.returncode == 0, done.stderr
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/x") == b"data"

@@ -1,4 +1,4 @@
-"""Commands, fsspec and a second process on local bricks with `strict-writes`."""
+"""Commands, fsspec and a second process on the recommended mirror of local bricks."""
 
 import errno
 import os
@@ -8,8 +8,9 @@ import fsspec
 import pytest
 
 import volgraph
-from tests.support.commands import command, command_process
-from tests.support.mirrors import mirror_volfile
+from tests.support.commands import command
+from tests.support.forked.process import forked_command
+from tests.support.mirrors import mirror_volfile, recommended_lines
 from volgraph.translators.cluster.afr.strict.copying import Copier
 
 DATA = os.urandom(300_000)
@@ -20,7 +21,7 @@ def spec(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in "abc":
         os.mkdir(name)
-    options = "strict-writes on", "self-heal-daemon off"
+    options = *recommended_lines(), "self-heal-daemon off"
     (tmp_path / "m.vol").write_text(mirror_volfile(*(tmp_path / name for name in "abc"), options=options))
     with volgraph.open_sync("m.vol") as vol:
         vol.write_bytes("/f", b"old")
@@ -68,11 +69,11 @@ def test_second_process_shares_degraded_bricks(spec, tmp_path):
     (tmp_path / "local").write_bytes(DATA)
     with offline("a"), volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/f") == b"old"
-        succeeds(command_process("cp", "local", f"{spec}:/f"))
+        succeeds(forked_command("cp", "local", f"{spec}:/f"))
         assert vol.read_bytes("/f") == DATA
     with volgraph.open_sync(spec):
-        succeeds(command_process("heal", spec))
-        succeeds(command_process("status", spec))
+        succeeds(forked_command("heal", spec))
+        succeeds(forked_command("status", spec))
     assert (tmp_path / "a/f").read_bytes() == DATA
 
 

@@ -3,12 +3,14 @@
 import os
 import subprocess
 import tempfile
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 import volgraph
 from tests.proofs.power_loss.states import scratch_directory
+from tests.support.cases import nightly_except
 from tests.support.cluster.strict_healing import StrictVolume
 from tests.support.storage.bricks import MODES
 from volgraph.testing import FaultInjector
@@ -17,6 +19,7 @@ from volgraph.translators import Afr, Posix
 pytestmark = pytest.mark.anyio
 
 TREE = {"d/f": b"f", "d/sub/g": b"g", "e/h": b"h"}
+BEST_MODE = "xattr" if "xattr" in MODES else "sidecar"
 MISTAKES = {
     "rm d/f": [],
     "rm -r d/sub": [],
@@ -66,8 +69,13 @@ async def s(request):
 
 
 @pytest.mark.parametrize("command", MISTAKES)
-@pytest.mark.parametrize("stale", ["", "a", "c"], ids=["healthy", "on sink", "on source"])
+@pytest.mark.parametrize(
+    ("s", "stale"),
+    nightly_except(product(MODES, ["", "a", "c"]), ci=[(BEST_MODE, ""), ("sidecar", "a"), (BEST_MODE, "c")]),
+    indirect=["s"],
+)
 async def test_heal_undoes_out_of_band_change_on_one_brick(s, command, stale):
+    """The change is made on `a`, which is a sink if it is stale, and a source if `c` is."""
     await s.cut(stale)
     for path in "/d/later", "/e/later":
         await s.vol.write_bytes(path, b"later")

@@ -12,7 +12,9 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.commands import command, command_process
+from tests.support.cases import nightly
+from tests.support.commands import command
+from tests.support.forked.process import forked_command
 from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import wait_until
@@ -85,7 +87,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.parametrize("fault", ["kill", "freeze"])
+@pytest.mark.parametrize("fault", ["kill", nightly("freeze")])
 async def test_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
     timeout = 4 if fault == "freeze" else 42  # the leaves keep the locks of a frozen server for this long
     first, second, west = site.inner("first", timeout), site.inner("second", timeout), site.leaf("west")
@@ -144,7 +146,7 @@ def test_commands_use_server_spec_without_binding_its_port(site: Site) -> None:
         assert site.run("mkdir", "part.vol:/first") == (0, "")
         assert site.run("status", "two.vol")[0] == 0
         assert site.run("heal", "two.vol")[0] == 0
-        assert command_process("keep", "--until-idle", "0.1", "part.vol", cwd=site.directory).returncode == 0
+        assert forked_command("keep", "--until-idle", "0.1", "part.vol", cwd=site.directory).returncode == 0
         status, output = site.run("ls", "two.vol:/")
         assert status == 2
         assert "with --top: c, mirror" in output

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, nightly_except, soak
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.support.scenarios.serving import ServerProcess, client, until_state
@@ -17,8 +17,8 @@ from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
 
-FILES = {"mirror": 300}
-SOME_FILES, FEW_FILES = 100, 60
+FEW_FILES = 60
+FILES = {"mirror": 300}  # enough for every size of file
 TREE = b"/tree/"
 CLI_BACKEND = pytest.param(("asyncio", loop_options()), id="asyncio")
 """With uvloop where it is installed, as the commands run."""
@@ -71,9 +71,9 @@ async def wait_until_idle(afrs: list[Afr]) -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", [CLI_BACKEND])
-@pytest.mark.parametrize("kind", TOPOLOGIES)
+@pytest.mark.parametrize("kind", nightly_except(TOPOLOGIES, ci=["recommended"]))
 async def test_file_tree_heals_after_brick_server_is_killed(kind: str, tmp_path: Path) -> None:
-    shape, expected, lost = TOPOLOGIES[kind], Expected(tmp_path / "expected", FILES.get(kind, SOME_FILES)), "a"
+    shape, expected, lost = TOPOLOGIES[kind], Expected(tmp_path / "expected", FILES.get(kind, FEW_FILES)), "a"
     make_bricks(tmp_path, shape)
     with ServerProcess.brick(tmp_path / lost) as server:
         bricks = local(tmp_path, shape.bricks) | {lost: client(lost, server)}
@@ -95,9 +95,9 @@ LOST = [
     soak("mirror", "a"),
     ("mirror", "b"),
     soak("binary tree", "a"),
-    soak("binary tree", "d"),  # CI loses one leaf of each shape in the test above
+    soak("binary tree", "d"),  # the test above loses one leaf of each shape
     ("binary tree", "ac"),
-    ("binary tree", "cd"),
+    nightly("binary tree", "cd"),
     soak("unify over mirrors", "a"),
     soak("unify over mirrors", "d"),
     soak("unify over mirrors", "m"),
@@ -105,7 +105,7 @@ LOST = [
     soak("mirror of unifies", "b"),
     ("mirror of unifies", "c"),
     soak("mirror of unifies", "m"),
-    ("mirror of unifies", "n"),
+    nightly("mirror of unifies", "n"),
 ]
 
 

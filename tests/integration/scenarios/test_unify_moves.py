@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.forked.process import start_python
 from tests.support.scenarios.serving import ServerProcess, client
 from volgraph.translators import Unify
 
@@ -106,7 +107,7 @@ async def test_drain_through_keeper_loses_no_concurrent_write(root: Path) -> Non
     spec = root / "pool.vol"
     spec.write_text(POOL.replace("{root}", str(root)))
     volgraph_command = [sys.executable, "-m", "volgraph"]
-    with subprocess.Popen([*volgraph_command, "keep", spec], stdout=subprocess.PIPE) as keeper:
+    with start_python([*volgraph_command, "keep", spec], stdout=subprocess.PIPE) as keeper:
         try:
             assert keeper.stdout is not None
             assert keeper.stdout.readline()

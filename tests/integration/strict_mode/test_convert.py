@@ -5,6 +5,7 @@ import itertools
 import os
 import shutil
 from contextlib import ExitStack, suppress
+from copy import deepcopy
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -13,6 +14,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.commands import command, shell
 from tests.support.gluster.our_server import our_server
@@ -88,14 +90,16 @@ class Bricks:
 
 @pytest.mark.anyio
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("to_strict", [True, False])
-@pytest.mark.parametrize("ends_strict", [True, False])
+@pytest.mark.parametrize(
+    ("to_strict", "ends_strict"), [(True, True), (False, False), nightly(True, False), nightly(False, True)]
+)
 async def test_conversion_survives_a_kill_at_every_step(no_sweeps, to_strict, ends_strict):
+    bricks = Bricks()
+    await bricks.fill(not to_strict, "/gone")
+    assert (RECORD_KEY in bricks.xattr_keys()) != to_strict
+    filled = bricks.stores
     for step in itertools.count():
-        bricks = Bricks()
-        await bricks.fill(not to_strict, "/gone")
-        assert (RECORD_KEY in bricks.xattr_keys()) != to_strict
-        bricks.budget = step
+        bricks.stores, bricks.budget = deepcopy(filled), step
         with suppress(OSError):
             await bricks.convert(to_strict)
         was_killed, bricks.budget = bricks.budget < 0, float("inf")

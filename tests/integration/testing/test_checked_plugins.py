@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
 from tests.support.kit.plugins import CORRECT, NoCase, Store, Stripe, WriteOnce
 from volgraph.graph import Graph
 from volgraph.testing import FaultInjector
@@ -44,7 +45,7 @@ async def served_mirror(cls, root, offline=""):
             yield volume
 
 
-@pytest.mark.parametrize("cls", CORRECT)
+@pytest.mark.parametrize("cls", nightly_except(CORRECT, ci=[Store, Stripe]))
 async def test_replica_is_healed_after_an_outage(cls, tmp_path):
     async with served_mirror(cls, tmp_path) as volume:
         for path in "/removed", "/moved", "/appended":

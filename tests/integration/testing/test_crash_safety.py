@@ -261,6 +261,7 @@ def test_numpy_save_is_traceable_only_through_buffer():
     assert check_crash_safety(as_advised, no_check).calls == 2
 
 
+@pytest.mark.nightly
 def test_documented_recipe_table_matches_crash_check():
     def verdict(recipe, check):
         for disk, word in (("posix", "yes"), ("ext4", "on ext4")):

@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 
 import pytest
 
@@ -35,10 +36,8 @@ def test_rehearsal_finds_that_quorum_wait_bridges_a_restart():
 
 
 @pytest.mark.parametrize("examples", [3, soak(100)])
-def test_strict_mirror_stays_consistent(examples):
-    options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": 2, "quorum_wait": 30}
-
-    assert testing.check_consistency(lambda disks: Afr("mirror", disks, **options), copies=3, examples=examples)
+def test_recommended_mirror_stays_consistent(examples):
+    assert testing.check_consistency(partial(Afr.recommended, "mirror", quorum_wait=30), copies=3, examples=examples)
 
 
 @pytest.fixture
@@ -71,11 +70,11 @@ def interrupted_while_waiting(volume):
 @pytest.mark.parametrize(
     ("block", "mode", "buffering"), [("file", "wb", 0), ("file", "wb", -1), ("file", "wt", -1), ("volume", "wb", -1)]
 )
-@pytest.mark.parametrize("strict", [False, True])
-def test_failed_cleanup_does_not_replace_ctrl_c(block, mode, buffering, strict, caplog):
+@pytest.mark.parametrize("mirror", [Afr, Afr.recommended])
+def test_failed_cleanup_does_not_replace_ctrl_c(block, mode, buffering, mirror, caplog):
     bricks = [Memory(name) for name in "abc"]
     stack = ExitStack()
-    volume = stack.enter_context(volgraph.open_sync(Afr("mirror", bricks, quorum_wait=3600, strict_writes=strict)))
+    volume = stack.enter_context(volgraph.open_sync(mirror("mirror", bricks, quorum_wait=3600)))
     file = volume.open("/f", mode, buffering=buffering)
     with interrupted_while_waiting(volume), stack, file if block == "file" else nullcontext():
         for brick in bricks:

@@ -13,7 +13,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, nightly_except, soak, soak_except
 from tests.support.commands import command
 from tests.support.docs import code_blocks
 from tests.support.partitions.cluster import Cluster, mirror_spec, volume_block
@@ -48,7 +48,9 @@ def on_servers(count, *options):
 def guarantees():
     lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/mirrors.md").read_text(), re.MULTILINE)
     assert len(lines) >= 6
-    return [line.split(" | ") for line in lines]
+    rows = [line.split(" | ") for line in lines]
+    without_anomalies = ["no", "no", "no", "1"]  # the recommended mirror
+    return nightly_except(rows, ci=[row for row in rows if row[2:] == without_anomalies])
 
 
 @pytest.mark.parametrize("layout", [on_disks, soak(on_servers)])
@@ -69,6 +71,7 @@ def test_verdicts_match_the_mirrors_page(row, layout):
     assert ("fails" in rows_with("writable")) == {"0": True, "1": False}[offline]
 
 
+@pytest.mark.nightly
 def test_predicted_stall_is_within_20_percent_of_real_servers(tmp_path):
     """Load can only lengthen the real stall, so a measurement that is too long is repeated."""
     ping = 7
@@ -158,7 +161,7 @@ def test_option_that_does_not_clear_the_cell_is_not_suggested(monkeypatch):
     ("spec", "situation", "column", "options", "costs"),
     [
         (on_disks(2), "in-turn", "conflicts", {"quorum-type": "fixed", "quorum-count": "2"}, ["readable", "writable"]),
-        (on_servers(2), "silent", "stall", {"laggard-timeout": "2"}, []),
+        nightly(on_servers(2), "silent", "stall", {"laggard-timeout": "2"}, []),
         soak(on_disks(3), "unhealed", "lost_writes", {"strict-writes": "on"}, []),
         soak(on_servers(3), "partition", "stale_reads", {"strict-reads": "on"}, []),
     ],

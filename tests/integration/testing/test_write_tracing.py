@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.kit import write_patterns
 from volgraph.testing import check_crash_safety
 from volgraph.testing.crash.images import contents_of_directory, contents_of_image, differences
@@ -62,7 +63,13 @@ def run_until_killed(watch, way, directory, last):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # a worker of pytest-xdist has a second thread
-@pytest.mark.parametrize("way", write_patterns.INTERCEPTED, ids=lambda way: way.__name__)
+@pytest.mark.parametrize(
+    "way",
+    nightly_except(
+        write_patterns.INTERCEPTED, ci=[write_patterns.text, write_patterns.links, write_patterns.descriptors]
+    ),
+    ids=lambda way: way.__name__,
+)
 def test_call_log_predicts_disk_state_after_each_kill(way, tmp_path):
     watch = SelfKillingWatch()
     with patched_globally(watch.replacements()):

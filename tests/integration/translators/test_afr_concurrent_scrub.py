@@ -5,6 +5,7 @@ import os
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.protocol.distant_mirror import MIB, elapsed, mirror, served, simulate, source_tree
 from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
@@ -38,7 +39,7 @@ def nested(clients):
     return mirror([Afr("pair", [Memory("x"), Memory("y")], self_heal_daemon=False), *clients])
 
 
-@pytest.mark.parametrize("top", [mirror, nested])
+@pytest.mark.parametrize("top", [mirror, nightly(nested)])
 def test_source_tree_is_scrubbed_in_few_round_trips(tmp_path, top):
     async def main():
         async with served([Memory("a"), Memory("b")], top) as volume:
@@ -157,7 +158,7 @@ DAMAGE = {
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("order", ["afr/server", "afr/afr/server"])
+@pytest.mark.parametrize("order", ["afr/server", nightly("afr/afr/server")])
 async def test_concurrent_and_serial_scrubs_have_the_same_outcome(tmp_path, monkeypatch, order):
     async def outcome(root):
         root.mkdir()

@@ -13,6 +13,7 @@ from functools import partial
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.follow import NEVER, contents_of, populate, tree_of
 from tests.support.small_s3 import KEY_ID, SECRET, SmallS3
 from volgraph.translators import Follow, Memory
@@ -160,7 +161,9 @@ async def test_download_never_mixes_two_versions(s3):
 # --- retries and errors -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("fault", [(10, 503, "SlowDown"), (10, 429, "TooManyRequests"), (6, 500, "InternalError")])
+@pytest.mark.parametrize(
+    "fault", [(10, 503, "SlowDown"), nightly((10, 429, "TooManyRequests")), nightly((6, 500, "InternalError"))]
+)
 async def test_every_request_outlasts_transient_errors(s3, fault):
     s3.fault, s3.page_size = refusing(*fault), 4
     async with opened(s3) as volume:

@@ -129,6 +129,7 @@ def test_disk_mounted_at_brick_directory_gets_remount_hints(subdirectory: str, u
     assert mount.purpose.endswith(f" {usb}")
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
 def test_hints_recover_from_wrongly_mounted_and_replaced_disk(tmp_path: Path) -> None:
     """In a mount namespace of its own."""

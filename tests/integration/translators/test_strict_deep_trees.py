@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.strict_healing import strict_volume
 from volgraph.testing import OK
 
@@ -12,7 +13,9 @@ pytestmark = pytest.mark.anyio
 DEPTH = 30
 
 
-@pytest.mark.parametrize("offline", ["", "a", "c"], ids=["after the outage", "in the next", "in the same"])
+@pytest.mark.parametrize(
+    "offline", [pytest.param("", id="after the outage"), nightly("a", id="in the next"), nightly("c", id="in the same")]
+)
 @pytest.mark.parametrize("change", ["write", "remove"])
 async def test_heal_takes_few_locks_per_level(change, offline):
     async with strict_volume() as s:

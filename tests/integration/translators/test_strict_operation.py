@@ -1,4 +1,4 @@
-"""The operator's commands on a mirror with `strict-writes`, with real servers."""
+"""The operator's commands on the recommended mirror, with real servers."""
 
 import json
 import os
@@ -10,7 +10,8 @@ import pytest
 
 import volgraph
 from tests.support.commands import VOLGRAPH, command
-from tests.support.mirrors import mirror_volfile
+from tests.support.forked.process import start_python
+from tests.support.mirrors import mirror_volfile, recommended_lines
 from tests.support.partitions.cluster import active_replicas, mirror_spec
 from tests.support.scenarios.serving import BRICK, ServerProcess, client
 from tests.support.storage.bricks import MODES
@@ -36,7 +37,7 @@ def servers(tmp_path, monkeypatch):
             name: stack.enter_context(ServerProcess(tmp_path, name, brick_spec(tmp_path / name))) for name in "abc"
         }
         ports = {name: server.port for name, server in servers.items()}
-        (tmp_path / SPEC).write_text(mirror_spec(ports, "strict-writes on", "self-heal-daemon off"))
+        (tmp_path / SPEC).write_text(mirror_spec(ports, *recommended_lines(over_servers=True), "self-heal-daemon off"))
         with volgraph.open_sync(SPEC) as vol:
             vol.mkdir("/d")
             vol.write_bytes("/d/f", b"old")
@@ -154,11 +155,11 @@ def test_keeper_ejects_only_one_disk_and_heals_it_afterwards(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     for name in "abc":
         os.mkdir(name)
-    (tmp_path / SPEC).write_text(mirror_volfile(*(tmp_path / name for name in "abc"), options=["strict-writes on"]))
+    (tmp_path / SPEC).write_text(mirror_volfile(*(tmp_path / name for name in "abc"), options=recommended_lines()))
     run(0, "status", SPEC)
     assert not os.listdir("a")
     with ExitStack() as stack:
-        keeper = stack.enter_context(subprocess.Popen([*VOLGRAPH, "keep", SPEC], stdout=subprocess.PIPE))
+        keeper = stack.enter_context(start_python([*VOLGRAPH, "keep", SPEC], stdout=subprocess.PIPE))
         stack.callback(keeper.terminate)
         assert keeper.stdout.readline()
         run(0, "eject", SPEC, "c")

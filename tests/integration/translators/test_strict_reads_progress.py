@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from tests.proofs.mutants.strict import returning, wrapping
+from tests.support.cases import nightly
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import strict_volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
@@ -61,7 +62,7 @@ async def read_everything(vol):
 # --- beside a heal ----------------------------------------------------------------------------------------------------
 
 
-@both_read_modes
+@pytest.mark.parametrize("strict_reads", [nightly(False), True], ids=["ordinary", "strict"])
 async def test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record(strict_reads):
     async with shared_mirror(strict_writes=True, strict_reads=strict_reads) as shared:
         await leave_c_stale(shared.clients[0])
@@ -272,7 +273,7 @@ async def test_removed_objects_answer_fstat_after_all_connections_were_lost_in_t
 
 
 @pytest.mark.parametrize("strict_reads", [False, pytest.param(True, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("event", ["a leaves", "c returns"])
+@pytest.mark.parametrize("event", [nightly("a leaves"), "c returns"])
 async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(strict_reads, event):
     def interrupt(s, countdown, moment):
         if next(countdown):

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import change, leave_only_partial_copies, new_stores, populate, strict_volume
 from volgraph.graph import FOPS, FopKind
@@ -91,7 +91,7 @@ async def accept_until(stores, step, keep):
 
 @pytest.mark.parametrize("last", [25, soak(1000)])
 @pytest.mark.parametrize("keep", [soak("all"), "synced"])
-@pytest.mark.parametrize("disk", ["new", "restored"])
+@pytest.mark.parametrize("disk", [nightly("new"), "restored"])
 async def test_accept_survives_being_killed_at_any_step(disk, keep, last):
     initial, tree = await with_replaced_disk(disk)
     for step in range(last):

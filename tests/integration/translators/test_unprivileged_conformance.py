@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly_except, soak
 from tests.support.protocol.wired import wired
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from volgraph.graph import Translator
@@ -49,7 +49,7 @@ async def always_fails(bench: object) -> None:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
-@pytest.mark.parametrize("stack", STACKS)
+@pytest.mark.parametrize("stack", nightly_except(STACKS, ci=["posix"]))
 def test_unprivileged_brick_passes_every_contract(stack: str, backend: str, record_property: RecordProperty) -> None:
     with user_directory(None if (stack, backend) == ON_DISK else IN_MEMORY) as directory:
         preload_modules(STACKS[stack], directory, backend)

@@ -5,6 +5,7 @@ import time
 from tests.support.waiting import wait_until
 
 CLOCK_REALTIME_COARSE = 5  # the kernel's clock for files; the `time` module has no name for it
+SHORT_QUIESCENT_NS = 300_000_000  # with the fixture `short_quiescence`
 
 
 def advance_file_clock(by_ns: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Four cluster topologies, each with a check of the contents of its bricks."""
+"""Cluster topologies, each with a check of the contents of its bricks."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -32,6 +32,10 @@ class Topology:
 
 def mirror(bricks: Bricks) -> Translator:
     return Afr("mirror", [bricks["a"], bricks["b"]])
+
+
+def recommended(bricks: Bricks) -> Translator:
+    return Afr.recommended("mirror", [bricks[name] for name in "abc"])
 
 
 def binary_tree(bricks: Bricks) -> Translator:
@@ -102,6 +106,7 @@ def _pending(directory: Path, names: str) -> list[str]:
 
 TOPOLOGIES = {
     "mirror": Topology(tuple("ab"), mirror, full_replicas("ab")),
+    "recommended": Topology(tuple("abc"), recommended, full_replicas("abc")),
     "binary tree": Topology(tuple("abcd"), binary_tree, full_replicas("abcd")),
     "unify over mirrors": Topology(tuple("abcdmn"), unify_over_mirrors, check_unify_over_mirrors),
     "mirror of unifies": Topology(tuple("abcdmn"), mirror_of_unifies, check_mirror_of_unifies),

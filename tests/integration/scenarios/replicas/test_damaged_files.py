@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.scenarios.disk_mirrors import unmounted
@@ -57,6 +58,7 @@ def test_damaged_replica_alone_still_lists_all_entries(damaged: DamagedDisk, a: 
         assert refusal.value.errno in (errno.EBADMSG, errno.EUCLEAN)
 
 
+@pytest.mark.usefixtures("short_quiescence")
 def test_heal_reports_damaged_file_and_repairs_the_rest(damaged: DamagedDisk, a: Path, b: Path) -> None:
     (a / "d" / "x").write_bytes(b"edited on a")
     (a / "d" / "new").write_bytes(b"new on a")
@@ -81,8 +83,10 @@ def test_heal_reports_damaged_file_and_repairs_the_rest(damaged: DamagedDisk, a:
 
 @pytest.mark.parametrize("disk", [errno.EBADMSG], ids=errno.errorcode.get, indirect=True)
 @pytest.mark.parametrize("change", ["overwrite", "replace", "remove", "move"])
-@pytest.mark.parametrize("heals", [False, True])
-@pytest.mark.parametrize("left", ["the old file", "nothing"])
+@pytest.mark.parametrize(
+    ("heals", "left"),
+    [(True, "the old file"), (False, "nothing"), nightly(False, "the old file"), nightly(True, "nothing")],
+)
 def test_change_to_damaged_file_is_healed_after_fsck(
     damaged: DamagedDisk, a: Path, b: Path, change: str, heals: bool, left: str
 ) -> None:

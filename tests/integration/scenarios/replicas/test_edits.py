@@ -29,7 +29,7 @@ from tests.support.scenarios.disk_mirrors import (
     unmounted,
     write_replicated,
 )
-from tests.support.scenarios.file_clock import advance_file_clock
+from tests.support.scenarios.file_clock import SHORT_QUIESCENT_NS, advance_file_clock
 from tests.support.scenarios.serving import ServerProcess, client
 from volgraph import HealReport
 from volgraph.admin import admin_of
@@ -40,17 +40,9 @@ from volgraph.translators.cluster.afr.default.heal import sources as inode
 from volgraph.translators.cluster.afr.default.read import lookup
 from volgraph.translators.cluster.afr.mirror.heal import compare
 from volgraph.translators.common.baseline import Baseline, Look
-from volgraph.translators.storage import changelog
 from volgraph.translators.storage.posix.disk.records import FILE_NAME
 
-QUIESCENT_NS = 300_000_000
-
-
-@pytest.fixture(autouse=True)
-def _short_quiescence(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the two seconds for which a file must be unmodified."""
-    for module in (inode, changelog):
-        monkeypatch.setattr(module, "QUIESCENT_NS", QUIESCENT_NS)
+pytestmark = pytest.mark.usefixtures("short_quiescence")
 
 
 def create_with_baseline(*disks: Path, **contents: bytes) -> None:
@@ -261,7 +253,7 @@ def corrupt(path: Path, data: bytes) -> None:
 
 def test_bit_rot_is_healed_from_replica_matching_baseline(a: Path, b: Path) -> None:
     create_with_baseline(a, b, x=b"old")
-    advance_file_clock(QUIESCENT_NS)
+    advance_file_clock(SHORT_QUIESCENT_NS)
     scrub(a, b)
     corrupt(b / "x", b"olt")
     assert reasons(scrub(a, b)) == {"/x": "the data is corrupt on b; check that disk"}
@@ -270,7 +262,7 @@ def test_bit_rot_is_healed_from_replica_matching_baseline(a: Path, b: Path) -> N
 
 def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
     create_with_baseline(a, b, x=b"old")
-    advance_file_clock(QUIESCENT_NS)
+    advance_file_clock(SHORT_QUIESCENT_NS)
     scrub(a, b)
     old = (b / "x").stat()
     in_place(b / "x", b"new")

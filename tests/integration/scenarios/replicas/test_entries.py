@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.scenarios.disk_mirrors import (
     SAVE_METHODS,
     Save,
@@ -603,7 +604,9 @@ def test_files_moved_into_new_brick_directory_become_independent(a: Path, b: Pat
     assert healed_files(a, b) == {"x": b"new", **dict.fromkeys(("y", "best/x", "best/y"), b"precious")}
 
 
-@pytest.mark.parametrize("missed", ["made", "renamed", "moved here", "replaced", "removed"])
+@pytest.mark.parametrize(
+    "missed", nightly_except(["made", "renamed", "moved here", "replaced", "removed"], ci=["replaced"])
+)
 def test_cost_per_missed_entry_is_independent_of_their_number(
     a: Path, b: Path, missed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

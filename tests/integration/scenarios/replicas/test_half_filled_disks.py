@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.commands import Run
+from tests.support.forked.process import start_python
 from tests.support.paths import ROOT
 from tests.support.scenarios.disk_mirrors import files, unmounted
 from tests.support.status import printed_commands
@@ -52,7 +52,7 @@ def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path
     shutil.rmtree(b)
     b.mkdir()
     program = [sys.executable, "-m", "tests.support.scenarios.killed_healer", str(a), str(b), request.param, "8"]
-    assert subprocess.run(program, cwd=ROOT).returncode == -signal.SIGKILL
+    assert start_python(program, cwd=ROOT).wait() == -signal.SIGKILL
     assert files(b).keys() == FILES.keys()
     assert sum(files(b)[name] == data for name, data in FILES.items()) == 2
 

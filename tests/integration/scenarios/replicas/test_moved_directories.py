@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cases import soak_except
+from tests.support.cases import nightly_except, soak_except
 from tests.support.scenarios.disk_mirrors import common_files, conflicts, files, unmounted
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
@@ -84,6 +84,7 @@ def test_listing_shows_directory_recreated_at_moved_path(a, b, mode):
         assert sorted(vol.listdir("/up/p")) == (["n"] if mode == "xattr" else ["f", "n", "s"])
 
 
+BEST_MODE = "xattr" if "xattr" in MODES else "sidecar"
 MOVES = {
     "mv up/p ../out": "../out",
     "mv up ../out": "../out/p",
@@ -95,8 +96,12 @@ MOVES = {
 """Each command, and where it leaves the old files."""
 
 
-@pytest.mark.parametrize("first", ["heal", "verify", "read"])
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    ("first", "mode"),
+    nightly_except(
+        product(["heal", "verify", "read"], MODES), ci=[("heal", BEST_MODE), ("verify", "sidecar"), ("read", BEST_MODE)]
+    ),
+)
 @pytest.mark.parametrize(
     ("command", "name"),
     soak_except(

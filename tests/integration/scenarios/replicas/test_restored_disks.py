@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.scenarios.disk_mirrors import (
     SAVE_METHODS,
     Save,
@@ -21,11 +22,10 @@ from tests.support.scenarios.disk_mirrors import (
     unmounted,
     write_replicated,
 )
-from tests.support.scenarios.file_clock import advance_file_clock
+from tests.support.scenarios.file_clock import SHORT_QUIESCENT_NS, advance_file_clock
 from tests.support.status import findings
 from volgraph.admin import admin_of
 from volgraph.translators.cluster.afr.mirror.membership import last_use
-from volgraph.translators.common.baseline import QUIESCENT_NS
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
 CLEARLY_LATER_NS = CLOCKS_DIFFER_NS + ALIKE_NS
@@ -121,7 +121,7 @@ def test_files_replaced_since_backup_get_no_conflict_copy(a: Path, b: Path, retu
     assert sorted(found.values()) == [b"by a person", b"old"]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", nightly_except(range(6), ci=[0, 1]))
 def test_random_renames_and_restores_cause_no_conflict(a: Path, b: Path, seed: int) -> None:
     rng = random.Random(seed)
     write_replicated(a, b, x=b"old")
@@ -319,12 +319,13 @@ def test_volume_write_to_restored_disk_alone_is_saved(a: Path, b: Path, by_renam
     assert common_files(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
 
 
+@pytest.mark.usefixtures("short_quiescence")
 @pytest.mark.parametrize("evidence", ["mtimes", "baselines", "nothing"])
 def test_mtimes_or_baselines_reduce_conflicts_for_backup_without_xattrs(a: Path, b: Path, evidence: str) -> None:
     """The disk has no identity, but the other replica has journaled what it missed, and baselines may exist."""
     write_replicated(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
     if evidence == "baselines":
-        advance_file_clock(QUIESCENT_NS)  # a freshly written file gets no baseline
+        advance_file_clock(SHORT_QUIESCENT_NS)  # a freshly written file gets no baseline
         with open_disk_mirror(a, b) as vol:
             assert vol.heal(verify=True).clean
     backup = back_up(b)

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import volgraph
+from tests.support.forked.process import start_python
 from tests.support.mirrors import disk_mirror
 from volgraph.translators import Posix
 
@@ -70,7 +71,7 @@ def test_rolled_back_journal_does_not_destroy_later_write(tmp_path: Path) -> Non
     with opened(tmp_path) as vol, vol.open("/f", "ab") as file:
         file.write(b"+v2")
     (tmp_path / "offline").rename(tmp_path / "a")
-    subprocess.run([sys.executable, "-c", SNAPSHOT_HEAL_WRITE_DIE], cwd=tmp_path, check=True)
+    assert start_python([sys.executable, "-c", SNAPSHOT_HEAL_WRITE_DIE], cwd=tmp_path).wait() == 0
     shutil.rmtree(tmp_path / "b")
     subprocess.run(["cp", "-a", "snapshot", "b"], cwd=tmp_path, check=True)
     assert b"version 3" in contents_after_heal(tmp_path)
