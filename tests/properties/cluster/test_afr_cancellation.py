@@ -13,7 +13,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, lock_count, mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, Loc, NewAttributes, ReplyFuture, Translator
@@ -271,7 +271,9 @@ CHANGES: dict[str, Work] = {
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize(
-    ("stack", "drawn"), [(plain, None), (nested, 10), soak(nested, None)], ids=["plain", "nested, drawn", "nested"]
+    ("stack", "drawn"),
+    [(plain, None), nightly(nested, 10), soak(nested, None)],
+    ids=["plain", "nested, drawn", "nested"],
 )
 async def test_cancelled_change_leaves_no_lock_or_unrecorded_difference(
     stack: Any, change: str, drawn: int | None, anyio_backend: str
@@ -281,7 +283,7 @@ async def test_cancelled_change_leaves_no_lock_or_unrecorded_difference(
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("drawn", [20, soak(None)])
-@pytest.mark.parametrize("stack", [plain, nested], ids=["plain", "nested"])
+@pytest.mark.parametrize("stack", [plain, nightly(nested)], ids=["plain", "nested"])
 async def test_cancelled_heal_leaks_no_lock_and_next_heal_converges(
     stack: Any, drawn: int | None, anyio_backend: str
 ) -> None:

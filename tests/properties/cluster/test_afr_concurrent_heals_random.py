@@ -12,6 +12,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
 from tests.support.cluster.distant import distant_mirror, simulate
 from volgraph import testing
 from volgraph.translators import Memory
@@ -96,7 +97,9 @@ async def play(seed):
         assert objects(mirror.bricks["a"]) == objects(brick)
 
 
-@pytest.mark.parametrize("seed", range(len(DISTURBANCES)), ids=DISTURBANCES)
+@pytest.mark.parametrize(
+    "seed", nightly_except(range(len(DISTURBANCES)), ci=[DISTURBANCES.index("client")]), ids=DISTURBANCES
+)
 def test_overlapping_heals_match_the_model(seed, monkeypatch):
     apply, running, overlaps = entry.DirectoryHeal.apply, [], []
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from tests.support.cases import soak_except
+from tests.support.cases import nightly_except, soak_except
 from tests.support.cluster.shared_mirror import STACKS, shared_mirror
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -40,7 +40,7 @@ class Workload:
 
 
 @pytest.mark.parametrize("seed", soak_except(range(40), ci=[0]))
-@pytest.mark.parametrize("stack", STACKS)
+@pytest.mark.parametrize("stack", nightly_except(STACKS, ci=["flat"]))
 async def test_shared_log_and_counter_stay_correct_under_link_failures(stack, seed):
     rng = random.Random(seed)
     work = Workload(rng)

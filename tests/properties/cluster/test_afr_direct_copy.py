@@ -13,8 +13,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, InterceptingDisk
-from tests.support.cases import soak
+from tests.proofs.power_loss.failing_disk import MAY_BE_SHORT, SHORT, FailingDisk, InterceptingDisk
+from tests.support.cases import nightly, nightly_except, soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
@@ -133,7 +133,7 @@ async def files_of_all_kinds(vol):
 
 
 @each_mode
-@pytest.mark.parametrize(("names", "offline"), [("ab", "b"), ("abc", "b"), ("abc", "bc")])
+@pytest.mark.parametrize(("names", "offline"), [("ab", "b"), nightly("abc", "b"), ("abc", "bc")])
 async def test_direct_copy_gives_same_result_as_heal_through_fops(
     tmp_path, monkeypatch, published, mode, names, offline
 ):
@@ -217,7 +217,7 @@ class FailingOneKind(Unsynced):
 
 
 @each_mode
-@pytest.mark.parametrize(("code", "done"), [soak(errno.ENOSPC, False), (errno.EIO, True), (SHORT, False)])
+@pytest.mark.parametrize(("code", "done"), [soak(errno.ENOSPC, False), nightly(errno.EIO, True), (SHORT, False)])
 async def test_direct_copy_recovers_from_failure_of_any_system_call(tmp_path, monkeypatch, mode, code, done):
     async def healed(kind, number):
         directory, disk, once = tmp_path / f"{kind}-{number}", FailingOneKind(kind), [number]
@@ -231,8 +231,8 @@ async def test_direct_copy_recovers_from_failure_of_any_system_call(tmp_path, mo
         assert not disk.open_fds
         return disk
 
-    failed = set()
-    for kind in sorted((await healed("none", 0)).kinds):
+    failed, kinds = set(), (await healed("none", 0)).kinds
+    for kind in sorted(kinds & MAY_BE_SHORT if code == SHORT else kinds):
         for number in count():
             if not (await healed(kind, number)).failed:
                 break
@@ -258,7 +258,7 @@ async def heal_with(directory, mode, monkeypatch, before):
             await vol.heal()
 
 
-@each_mode
+@pytest.mark.parametrize("mode", nightly_except(MODES, ci=["sidecar"]))
 async def test_direct_copy_recovers_from_kill_before_any_system_call(tmp_path, monkeypatch, mode):
     directory, states = tmp_path / "disks", []
     monkeypatch.setattr(Disk, "file_id", lambda *_: "")  # each copy stands for the killed process's own directory

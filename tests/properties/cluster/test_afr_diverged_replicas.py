@@ -20,6 +20,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import Graph, fail
@@ -494,7 +495,7 @@ def test_replicas_offline_together_do_not_vouch_for_each_other(history: str) -> 
     run(lambda: play(history, copies=3), 1)
 
 
-@pytest.mark.parametrize("seeds", [[*range(40), 591], pytest.param(range(40, 3000), marks=pytest.mark.soak)], ids=len)
+@pytest.mark.parametrize("seeds", [[*range(6), 591], nightly(range(6, 40)), soak(range(40, 3000))], ids=len)
 def test_random_diverged_histories_heal_without_data_loss(seeds, tmp_path: Path) -> None:
     for seed in seeds:
         played: list[str] = []

@@ -12,6 +12,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check, lock_count, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import PRE_IMAGE_KEY
@@ -66,8 +67,9 @@ async def opened_when_used(gate: ReplyGate) -> None:
     gate.open()
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("fop", CHANGES)
-@pytest.mark.parametrize("copies", [2, 3])
+@pytest.mark.parametrize("copies", [2, nightly(3)])
 async def test_entry_fast_path_matches_general_path_under_faults(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
     winds: list[str] = []
     wind = dir_write.wind_fast

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, afr_of, mirror
 from volgraph.graph import FOPS, FopKind, fail
 from volgraph.testing.runtime.network import simulated
@@ -120,7 +121,7 @@ LONG = [
 ]
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
+@pytest.mark.parametrize("code", [errno.EIO, nightly(errno.ENOTCONN)], ids=errno.errorcode.get)
 @pytest.mark.parametrize("scenario", [*SHORT, *(pytest.param(each, marks=pytest.mark.soak) for each in LONG)])
 async def test_failed_query_does_not_change_result_of_heal(scenario, code):
     expected, count = await outcome(scenario)

@@ -215,11 +215,13 @@ def test_mirror_matches_single_brick_in_scripted_rolling_outages(text: str, on: 
     run(lambda: play(parse_steps(text), 3, tmp_path if on == "disks" else None, rolling=True), 1)
 
 
+@pytest.mark.nightly
 def test_mirror_matches_single_brick_in_random_rolling_outages() -> None:
     for seed in range(20):
         run(lambda seed=seed: play(random_steps(seed, 100), 3, rolling=True), seed)  # type: ignore[misc]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("copies", "seeds", "count"), [(2, range(30), 60), soak(2, range(30, 1500), 120), soak(3, range(30, 1500), 120)]
 )

@@ -141,13 +141,15 @@ LOCKING = [("ab", "auto auto"), ("ab", "auto off"), ("ab", "off off"), ("abc", "
         ci=[
             ("a file is renamed", "ab", "auto auto"),
             ("a file replaces another", "abc", "off auto"),
+            ("a directory is moved", "ab", "auto auto"),
+            ("a file is removed", "ab", "auto auto"),
+        ],
+        nightly=[
             ("a directory is renamed", "ab", "off off"),
             ("a directory replaces another", "ab", "auto off"),
             ("a file is moved", "ab", "off off"),
             ("a file is moved onto another", "ab", "auto auto"),
-            ("a directory is moved", "ab", "auto auto"),
             ("a file is linked", "ab", "auto off"),
-            ("a file is removed", "ab", "auto auto"),
             ("a directory is removed", "abc", "off auto"),
             ("a directory is made", "ab", "off off"),
         ],
@@ -172,6 +174,8 @@ def test_interrupted_entry_change_appears_atomic_to_second_client(tmp_path, name
             ("a file is renamed", "ab", "a"),
             ("a file is moved onto another", "abc", "a"),
             ("a directory is moved", "ab", "b"),
+        ],
+        nightly=[
             ("a file is linked", "ab", "b"),
             ("a file is removed", "ab", "a"),
             ("a directory is made", "ab", "b"),

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of, create_open_file, heal_and_check
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.storage.memory_stores import copied
@@ -32,6 +33,9 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio
+whole_files_nightly = pytest.mark.parametrize(
+    "inline_contents", [False, nightly(True)], ids=["step by step", "whole"], indirect=True
+)
 
 INCOMPLETE_KEY = "trusted.afr.mirror.volgraph-incomplete"
 BLOCK = 64
@@ -111,6 +115,7 @@ async def forget_b0_if_down(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@whole_files_nightly
 @pytest.mark.usefixtures("inline_contents")
 async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
     before = await stale_stores()
@@ -135,6 +140,7 @@ async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@whole_files_nightly
 @pytest.mark.usefixtures("inline_contents")
 async def test_source_that_returns_after_replacement_loses_no_file() -> None:
     """The replacement was accepted during a heal, so no online brick had all files complete."""
@@ -195,6 +201,7 @@ async def test_either_source_resolves_partial_file_against_new_disk(source: str)
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("syncs", [True, False])
+@whole_files_nightly
 @pytest.mark.usefixtures("inline_contents")
 async def test_power_loss_during_heal_exposes_no_torn_file(syncs: bool) -> None:
     """Any unsynced change may be lost. A disk that ignores syncs is the control: it must produce a torn file."""
@@ -207,6 +214,8 @@ async def test_power_loss_during_heal_exposes_no_torn_file(syncs: bool) -> None:
         async with mirror_of_stores(stores, offline=[0]) as alone:
             await forget_b0_if_down(alone)
             torn.append(torn_files(await readable(alone)))
+        if any(torn):
+            break
     assert any(torn) is not syncs
 
 

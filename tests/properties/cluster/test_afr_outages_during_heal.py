@@ -11,6 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
@@ -81,7 +82,8 @@ async def heal_with_state_change(bench: Bench, child: int, goes_online: bool, fu
 
 @virtual_asyncio
 @pytest.mark.parametrize(
-    ("child", "goes_online", "full"), [(0, True, False), (1, False, True), (2, False, False), (2, True, True)]
+    ("child", "goes_online", "full"),
+    [(0, True, False), nightly(1, False, True), (2, False, False), nightly(2, True, True)],
 )
 async def test_child_state_change_during_heal_loses_no_data(child: int, goes_online: bool, full: bool) -> None:
     before, moment, reached = await stale_stores(), 0, True

@@ -6,6 +6,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster import bench as benches
 from tests.support.cluster.bench import ReplyGate, afr_of
 from tests.support.cluster.identity_bench import blank_stores, identity, mirror_of_stores
@@ -15,7 +16,7 @@ from volgraph.translators.cluster.afr.default.txn import eager_lock
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
 
-@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("count", [2, nightly(3)])
 async def test_first_admission_completes_in_any_reply_and_event_order(count: int) -> None:
     """A child that is a cluster reports each brick that connects, and is then queried again."""
     for seed in range(100):
@@ -43,7 +44,7 @@ async def test_waiting_client_gets_the_lock_without_contention_notices(
     contents: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(eager_lock, "RENEWALS_MAX", 2)
-    async with benches.clients(eager_entry_lock="on", post_op_delay=0.03) as (one, two):
+    async with benches.clients(eager_entry_lock="on", post_op_delay=0.003) as (one, two):
         for brick in one.bricks:
             brick.set_notices(False, 0)
         fd, served = await one.create("f"), anyio.Event()
@@ -59,10 +60,10 @@ async def test_waiting_client_gets_the_lock_without_contention_notices(
                     await one.mkdir(f"d{number}")
                 await anyio.lowlevel.checkpoint()
 
-        with anyio.fail_after(10):
+        with anyio.fail_after(1):
             async with anyio.create_task_group() as group:
                 group.start_soon(busy)
-                await anyio.sleep(0.01)
+                await anyio.sleep(0.001)
                 await (two.top.writev(two.call, other_fd, b"2", 1) if contents else two.mkdir("other"))
                 served.set()
 

@@ -24,7 +24,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.path_fops import PathFops
 from tests.support.mirrors import disk_mirror
@@ -180,7 +180,7 @@ async def check(history: str | None, replicas: int, writable: bool, seed: int = 
 
 @pytest.mark.parametrize("writable", [False, True], ids=["read-only", "writable"])
 @pytest.mark.parametrize("replicas", [2, 3])
-@pytest.mark.parametrize("seeds", [range(20), soak(range(20, 1000))], ids=len)
+@pytest.mark.parametrize("seeds", [range(4), nightly(range(4, 20)), soak(range(20, 1000))], ids=len)
 def test_reads_return_same_results_before_and_after_heal(seeds: Iterable[int], replicas: int, writable: bool) -> None:
     for seed in seeds:
         run(partial(check, None, replicas, writable, seed), 1)

@@ -10,6 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores, populated_stores, rejected
 from tests.support.storage.memory_stores import copied
@@ -87,7 +88,7 @@ def in_sync(stores: Sequence[MemoryStore]) -> bool:
 
 
 @pytest.mark.parametrize("disk", ["new", "restored", "active"])
-@pytest.mark.parametrize("again", [False, True])
+@pytest.mark.parametrize("again", [False, nightly(True)])
 async def test_partly_resynced_replica_never_serves_alone_after_kill(
     disk: str, again: bool, anyio_backend: str
 ) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.cluster.bench import Bench, FaultyLink, heal_and_check, mirror
 from volgraph.graph import ROOT_GFID, Fd, Loc, NewAttributes, fail
 
@@ -225,7 +226,7 @@ ACTIONS: dict[str, Callable[[Bench], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize("act", ACTIONS)
+@pytest.mark.parametrize("act", nightly_except(ACTIONS, ci=["read", "list", "write", "unlink"]))
 async def test_call_succeeds_when_stale_replica_disconnects_at_any_fop(act: str) -> None:
     """The call succeeds if the replica is offline or online throughout, so it must not fail in between."""
     number = fop_count = 0

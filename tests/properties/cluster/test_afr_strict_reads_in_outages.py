@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak, soak_except
 from tests.support.cluster.shared_mirror import mirror, shared_mirror
 from volgraph.testing import FaultInjector
 from volgraph.translators import Memory
@@ -45,7 +45,9 @@ async def missed_by_c(writer):
 
 
 @pytest.mark.parametrize("lost", soak_except("abc", ci="a"))
-@pytest.mark.parametrize("state", [being_written, writer_died, write_reached_only_a, soak(missed_by_c)])
+@pytest.mark.parametrize(
+    "state", [being_written, nightly(writer_died), nightly(write_reached_only_a), soak(missed_by_c)]
+)
 async def test_read_survives_loss_of_a_link_at_any_request(state, lost):
     failures = {}
     for request in itertools.count():
@@ -95,10 +97,10 @@ async def change(vol, model, rng):
         model[new] = model.pop(path)
 
 
-@pytest.mark.parametrize("batch", soak_except(range(20), ci=[0]))
-async def test_reads_are_correct_or_eio_during_unhealed_rolling_outages(batch):
+@pytest.mark.parametrize("seeds", [range(25), nightly(range(25, 100)), soak(range(100, 2000))], ids=len)
+async def test_reads_are_correct_or_eio_during_unhealed_rolling_outages(seeds):
     refused = []
-    for seed in range(100 * batch, 100 * batch + 100):
+    for seed in seeds:
         rng, model = random.Random(seed), {}
         links = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
         async with volgraph.open(mirror("top", links, strict_reads=True)) as vol:

@@ -6,6 +6,7 @@ from itertools import pairwise
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.served_tree import empty_tree, put, record_fops, served_tree
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mirror
@@ -118,7 +119,7 @@ def test_subtree_that_missed_unlink_keeps_no_extra_hard_link():
 # --- the joined heal index --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("action", ["start", "status", "heal"])
+@pytest.mark.parametrize("action", ["start", nightly("status"), nightly("heal")])
 def test_healthy_tree_cost_is_independent_of_file_count(monkeypatch, action):
     seen = record_fops(monkeypatch)
 

@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak
 from tests.support.cluster.failed_queries import (
     Bricks,
     Ejectable,
@@ -41,6 +41,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 MIRRORS = [mirror_of_two, mirror_of_three, strict_mirror, nested_mirror]
 OVER_POOLS = [mirror_over_pool, mirror_over_served_pool]
+LARGE = [mirror_of_three, nested_mirror, mirror_over_served_pool]
 NEWEST = b"newest"
 
 
@@ -54,11 +55,10 @@ def name_of(value):
     return getattr(value, "__name__", value)
 
 
-def cases(*groups, in_soak=()):
+def cases(*groups, in_nightly=(), in_soak=()):
     """Parametrize a test by groups of a state and the stacks to which it applies."""
-    pairs = [
-        soak(state, stack) if stack in in_soak else (state, stack) for state, *stacks in groups for stack in stacks
-    ]
+    tiers = dict.fromkeys(in_nightly, nightly) | dict.fromkeys(in_soak, soak)
+    pairs = [tiers.get(stack, pytest.param)(state, stack) for state, *stacks in groups for stack in stacks]
     return pytest.mark.parametrize(("state", "stack"), pairs, ids=name_of)
 
 
@@ -205,6 +205,7 @@ async def test_listing_is_complete_or_fails(state, stack):
     (lost_file, pool, mirror_over_pool),
     (blank_disk, pool),
     (unsent, follower),
+    in_nightly=LARGE,
 )
 async def test_volume_is_not_reported_healthy(state, stack):
     async def looks_good(vol):
@@ -218,7 +219,12 @@ async def test_volume_is_not_reported_healthy(state, stack):
 
 
 @pytest.mark.parametrize(
-    ("stack", "path"), [*((stack, "/") for stack in MIRRORS + OVER_POOLS), (mirror_of_two, "/g")], ids=name_of
+    ("stack", "path"),
+    [
+        *(nightly(stack, "/") if stack in LARGE else (stack, "/") for stack in MIRRORS + OVER_POOLS),
+        (mirror_of_two, "/g"),
+    ],
+    ids=name_of,
 )
 async def test_pending_heal_is_not_reported_clean(stack, path):
     async def is_clean(vol):
@@ -389,12 +395,19 @@ async def sweep_until_healthy(bricks, monkeypatch, only=None):
     assert_only("healthy", {fault: None if answer == "fails" else answer for fault, answer in answers.items()})
 
 
-@cases((stale, mirror_of_two, strict_mirror), (lost_file, pool), (unsent, follower), in_soak=[strict_mirror])
+@cases(
+    (stale, mirror_of_two, strict_mirror),
+    (lost_file, pool),
+    (unsent, follower),
+    in_nightly=[mirror_of_two, pool],
+    in_soak=[strict_mirror],
+)
 async def test_until_healthy_succeeds_only_on_healthy_volume(state, stack, monkeypatch):
     await sweep_until_healthy(await prepared(state, stack), monkeypatch)
 
 
-@pytest.mark.parametrize("brick", soak_except("abc", ci="a"))
+@pytest.mark.nightly
+@pytest.mark.parametrize("brick", ["a", soak("b"), soak("c")])
 async def test_until_healthy_succeeds_only_on_healthy_nested_mirror(brick, monkeypatch):
     await sweep_until_healthy(await prepared(stale, nested_mirror), monkeypatch, brick)
 

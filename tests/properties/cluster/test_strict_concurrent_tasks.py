@@ -8,6 +8,7 @@ from functools import partial
 import anyio
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.cluster.served_tree import empty_tree
 from tests.support.cluster.shared_mirror import Link
 from volgraph.testing import LATE, REQUEST_LOST, FaultInjector, failing, run, short
@@ -97,7 +98,7 @@ async def exercise(seed, replicas, faulty, clients):
                 Link(brick.name[-1], [tree.client(brick.name)], reset=partial(tree.network.cut, host, brick.name))
                 for brick in bricks
             ]
-            mirrors.append(Afr("top", links, strict_writes=True, strict_reads=bool(seed % 2)))
+            mirrors.append(Afr("top", links, strict_writes=True) if seed % 2 else Afr.recommended("top", links))
             await tree.open(mirrors[-1], host)
             await anyio.sleep(5)
             vol = tree.vol
@@ -137,6 +138,8 @@ async def exercise(seed, replicas, faulty, clients):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 8))])
-@pytest.mark.parametrize(("replicas", "faulty", "clients"), [("abc", "a", 2), ("abc", "abc", 1), ("abcd", "ab", 2)])
+@pytest.mark.parametrize(
+    ("replicas", "faulty", "clients"), [("abc", "a", 2), ("abc", "abc", 1), nightly("abcd", "ab", 2)]
+)
 def test_acknowledged_changes_survive_and_nothing_leaks(replicas, faulty, clients, seed):
     run(partial(exercise, seed, replicas, faulty, clients), seed)

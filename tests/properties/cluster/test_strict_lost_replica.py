@@ -1,11 +1,12 @@
 """With `strict-writes`, a call survives the loss of one replica: a is stale, and b fails at each request in turn."""
 
 import errno
-from itertools import count
+from itertools import count, product
 
 import anyio
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, failing, run, short
 from volgraph.translators.common.parking import RECEIPT_KEY
@@ -47,6 +48,12 @@ FAULTS = {
     "dead disk": lambda moment: OK if moment.fop == "inodelk" else failing(errno.EIO),
     "full disk": lambda moment: failing(errno.ENOSPC) if moment.fop in NEEDS_SPACE else OK,
 }
+IN_CI = [
+    *product(["writes", "chmod", "mkdir", "rmdir"], ["request lost"]),
+    *product(["append", "utime", "create", "unlink", "move"], ["reply lost"]),
+    *product(["truncate", "fsync", "setxattr", "link", "rename"], ["dead disk"]),
+    *product(CALLS, ["full disk"]),
+]
 
 
 async def leave_a_stale(s, has_objects=True):
@@ -93,8 +100,7 @@ def trial(call, fault, first, has_objects):
 @pytest.mark.parametrize(
     ("has_objects", "step"), [(True, 3), *(pytest.param(each, 1, marks=pytest.mark.soak) for each in (True, False))]
 )
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(("call", "fault"), nightly_except(product(CALLS, FAULTS), ci=IN_CI))
 def test_call_succeeds_and_is_applied_once(call, fault, has_objects, step):
     requests, expected = trial(CALLS[call], lambda _: OK, 0, has_objects)
     assert requests

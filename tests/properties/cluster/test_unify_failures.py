@@ -20,7 +20,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.cases import soak_except
+from tests.support.cluster.failed_queries import QUERIES
 from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, error_of, placement_violations, unified
+from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators.cluster.unify.intents import Intent, IntentPending, write_intent
 from volgraph.translators.cluster.unify.transaction import settle
@@ -109,10 +111,16 @@ PREPARED: dict[str, tuple[bytes, Tree]] = {}
 """The initial disks and tree of each change, cached because a change runs hundreds of times."""
 
 
-def changes(*, exclusive: Iterable[str], shared: Iterable[str], among: Iterable[str] = CHANGES) -> pytest.MarkDecorator:
-    """Parametrize by `change` and `shared`. CI runs the changes named for each kind of disk; soak runs all on both."""
+def changes(
+    *, exclusive: Iterable[str], shared: Iterable[str], in_nightly: Iterable[str] = (), among: Iterable[str] = CHANGES
+) -> pytest.MarkDecorator:
+    """Parametrize by `change` and `shared`. CI runs the changes named for each kind of disk; soak runs all on both.
+
+    `in_nightly` names further changes for exclusive disks.
+    """
     in_ci = [*product(exclusive, [False]), *product(shared, [True])]
-    return pytest.mark.parametrize(("change", "shared"), soak_except(product(among, [False, True]), ci=in_ci))
+    cases = soak_except(product(among, [False, True]), ci=in_ci, nightly=product(in_nightly, [False]))
+    return pytest.mark.parametrize(("change", "shared"), cases)
 
 
 async def recovered_tree(disks: Disks, shared: bool = False) -> Tree:
@@ -146,7 +154,12 @@ async def run(change: str, plan: FaultPlan) -> tuple[Disks, Tree, OSError | None
     return disks, before, None
 
 
-@changes(exclusive=CHANGES, shared=EACH_KIND)
+def kill_points(plan: FaultPlan) -> list[int]:
+    """Return the numbers of the fops before which a client may die. A query leaves the same disks as the fop before."""
+    return [at for at in range(len(plan.seen)) if at == 0 or plan.seen[at - 1][1] not in QUERIES]
+
+
+@changes(exclusive=EACH_KIND, shared=EACH_KIND, in_nightly=CHANGES)
 async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shared: bool) -> None:
     plan = FaultPlan(shared=shared)
     disks, before, error = await run(change, plan)
@@ -155,11 +168,11 @@ async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shar
     assert fops > (3 if shared else 1)
 
     for fate in FATES:
-        for at in range(fops):
-            plan = FaultPlan(at, fate, shared=shared)
-            disks, _, failed = await run(change, plan)
+        for at in kill_points(plan) if fate == "die" else range(fops):
+            faulty = FaultPlan(at, fate, shared=shared)
+            disks, _, failed = await run(change, faulty)
             found = await recovered_tree(disks, not shared)
-            failed_fop = plan.seen[at]
+            failed_fop = faulty.seen[at]
             assert found in (before, after), (fate, at, failed_fop, failed)
             if failed is None and error is None:
                 assert found == after, (fate, at, failed_fop, "an acknowledged change was lost")
@@ -176,8 +189,8 @@ async def test_change_without_faults_leaves_no_intent(change: str, shared: bool)
 async def test_interrupted_change_can_be_retried(change: str, shared: bool) -> None:
     plan = FaultPlan(shared=shared)
     disks, _, error = await run(change, plan)
-    after, fops = await recovered_tree(disks), len(plan.seen)
-    for at in range(fops):
+    after = await recovered_tree(disks)
+    for at in kill_points(plan):
         disks, _, _ = await run(change, FaultPlan(at, "die", shared=shared))
         async with unified(disks=disks) as bench:
             again = await error_of(CHANGES[change][1](bench))
@@ -191,18 +204,23 @@ async def test_change_stays_atomic_when_recovery_is_also_interrupted(change: str
     """The client dies at each fop of the change, and the next client at each fop of the recovery."""
     plan = FaultPlan(shared=shared)
     disks, before, _ = await run(change, plan)
-    after, fops = await recovered_tree(disks), len(plan.seen)
-    for at in range(fops):
-        for second in range(120):
-            disks, _, _ = await run(change, FaultPlan(at, "die", shared=shared))
-            cut = FaultPlan(second, "die", shared=shared)
-            async with unified(disks=disks, plan=cut) as bench:
-                assert await error_of(bench.tree()) in (None, errno.ENOTCONN)
-            assert await recovered_tree(disks) in (before, after), (at, second)
-            if not cut.dead:
-                break
-        else:
-            pytest.fail("recovery takes more fops than this test covers")
+    after = await recovered_tree(disks)
+
+    async def recover(disks: Disks, recovery: FaultPlan) -> Tree:
+        async with unified(disks=disks, plan=recovery) as bench:
+            assert await error_of(bench.tree()) in (None, errno.ENOTCONN)
+        return await recovered_tree(disks)
+
+    for at in kill_points(plan):
+        disks, _, _ = await run(change, FaultPlan(at, "die", shared=shared))
+        whole = FaultPlan(shared=shared)
+        assert await recover(copied(disks), whole) in (before, after), at
+        assert len(whole.seen) < 120
+        for second in kill_points(whole):
+            assert await recover(copied(disks), FaultPlan(second, "die", shared=shared)) in (before, after), (
+                at,
+                second,
+            )
 
 
 @changes(exclusive=["link", "rename-directory-over"], shared=EACH_KIND)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.cluster.unify_bench import Bench, Disks, clients, error_of, placement_violations, unified
 from tests.support.waiting import HANG_SECONDS
 
@@ -139,7 +140,7 @@ CHANGES: dict[str, Callable[[Bench], Awaitable[object]]] = {
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("what", CHANGES)
+@pytest.mark.parametrize("what", nightly_except(CHANGES, ci=["rename"]))
 async def test_change_completes_after_its_caller_is_cancelled(what: str) -> None:
     completed_in_background = 0
     for seed in range(50):

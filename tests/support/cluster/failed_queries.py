@@ -4,12 +4,12 @@ import errno
 from bisect import bisect_right
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from copy import deepcopy
 from typing import NamedTuple
 
 import anyio
 import attrs
 
+from tests.support.storage.memory_stores import copied
 from volgraph import Graph, Volume
 from volgraph.admin import without_self_heal
 from volgraph.graph import FOPS, Call, FopKind, Loc, fail
@@ -98,7 +98,7 @@ class Bricks:
     def copy(self):
         """Return the same disks in the same state. The graphs on all copies draw the same random numbers."""
         new = Bricks(self.stack)
-        new.stores, new.offline, new._sessions = deepcopy(self.stores), self.offline, self._sessions
+        new.stores, new.offline, new._sessions = copied(self.stores), self.offline, self._sessions
         return new
 
     def link(self, name):
@@ -167,7 +167,7 @@ def mirror_of_three(bricks):
 
 
 def strict_mirror(bricks):
-    return Afr("mirror", bricks.link_each("abc"), strict_writes=True, strict_reads=True)
+    return Afr.recommended("mirror", bricks.link_each("abc"))
 
 
 def nested_mirror(bricks):
