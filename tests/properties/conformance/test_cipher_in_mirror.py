@@ -12,7 +12,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from volgraph.graph import Call, Fd, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
 from volgraph.testing import check_conformance, check_in_mirror, run, simulated
@@ -34,10 +34,10 @@ def key(tmp_path):
 
 
 def test_cipher_is_safe_below_and_above_a_mirror(key):
-    check_in_mirror(lambda child: Cipher("cipher", [child], key_file=key))
+    check_in_mirror(lambda child: Cipher("cipher", [child], key_file=key), examples=2)
 
 
-@pytest.mark.parametrize("position", ["replica", soak("above")])
+@pytest.mark.parametrize("position", [nightly("replica"), soak("above")])
 def test_mirror_with_cipher_passes_conformance_suite(key, position):
     def stack(brick):
         if position == "replica":

@@ -1,6 +1,7 @@
 """Every order of the built-in translators behaves like a plain directory, or is reported as misplaced.
 
-CI runs the triples that have failed before, and each pair alone or within one of them. `make soak` runs all.
+Together, CI and `make nightly` run the triples that have failed before, and each pair alone or within one of them.
+`make soak` runs all.
 """
 
 import itertools
@@ -18,7 +19,7 @@ from volgraph.graph.status import Code
 pytestmark = pytest.mark.anyio
 
 PAIRS, TRIPLES = (["/".join(kinds) for kinds in itertools.product(KINDS, repeat=depth)] for depth in (2, 3))
-CI_TRIPLES = [
+REGRESSIONS = [
     "afr/unify/read-ahead",
     "trash/distribute/afr",
     "afr/server/unify",
@@ -26,7 +27,7 @@ CI_TRIPLES = [
     "afr/server/shard",
     "shard/distribute/afr",
 ]
-WITHIN_CI_TRIPLES = {
+WITHIN_REGRESSIONS = {
     "afr/unify",
     "afr/server",
     "afr/cipher",
@@ -35,7 +36,15 @@ WITHIN_CI_TRIPLES = {
     "shard/afr",
     "afr/read-ahead",
 }
-CI_PAIRS = [pair for pair in PAIRS if pair not in WITHIN_CI_TRIPLES]
+NIGHTLY = [pair for pair in PAIRS if pair not in WITHIN_REGRESSIONS] + REGRESSIONS
+LAYOUTS = ("unify", "distribute", "shard", "cipher")
+"""The translators that change where or how the data is stored."""
+IN_CI = [
+    *map("/".join, itertools.product((*LAYOUTS, "trash"), LAYOUTS)),
+    *("follow/cipher", "write-behind/server", "read-ahead/shard", "server/trash"),
+    *("afr/trash", "afr/follow", "afr/server/shard"),  # misplaced
+    "afr/cipher/unify",
+]
 
 MISPLACED_BELOW = {
     "afr": {"distribute", "shard", "trash", "follow"},
@@ -47,7 +56,7 @@ MISPLACED_BELOW = {
 """The expected reports, so that a declaration cannot exempt further stacks unnoticed."""
 
 
-@pytest.mark.parametrize("order", soak_except(PAIRS + TRIPLES, ci=CI_PAIRS + CI_TRIPLES))
+@pytest.mark.parametrize("order", soak_except(PAIRS + TRIPLES, ci=IN_CI, nightly=NIGHTLY))
 async def test_translator_stack_works_or_is_reported_as_misplaced(order, tmp_path):
     stack = Stack(order, tmp_path)
     pairs = itertools.combinations(stack.kinds, 2)

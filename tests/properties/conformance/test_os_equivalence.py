@@ -303,7 +303,7 @@ def call_id(call: tuple[Any, ...]) -> str:
     return f"{call[0]} {' '.join(map(repr, call[1:]))}"[:60]
 
 
-@pytest.mark.parametrize("vol", soak_except(STACKS, ci=["posix", "mirror"]), indirect=True)
+@pytest.mark.parametrize("vol", soak_except(STACKS, ci=["posix", "recommended"], nightly=["mirror"]), indirect=True)
 @pytest.mark.parametrize("call", CALLS, ids=call_id)
 async def test_volume_call_matches_os_in_result_and_effect(vol: Volume, tmp_path: Path, call: tuple[Any, ...]) -> None:
     await compare(vol, tmp_path, call)

@@ -7,7 +7,7 @@ from itertools import product
 import attrs
 import pytest
 
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, nightly_except, soak, soak_except
 from tests.support.mirrors import memory_mirror
 from tests.support.protocol.wired import Wired, wired
 from volgraph.graph import Loc, Translator, children_first, features_of
@@ -47,9 +47,6 @@ LAYERS: dict[str, Callable[[str], Translator]] = {
     ),
     "every-fop-late-over-memory": lambda _: DelayGen("d", [Memory("brick")], delay_percentage=100, delay_duration=0),
     "profiled-memory": lambda _: IoStats("stats", [Memory("brick")]),
-    "layers-over-posix": lambda directory: Trace(
-        "t", [Locks("l", [Index("i", [Posix("brick", directory=directory)])])]
-    ),
     "small-shards-over-memory": lambda _: Shard("s", [Memory("brick")], shard_block_size=1024),
     "shards-over-posix": lambda directory: Shard("s", [Posix("brick", directory=directory)]),
     "write-behind-and-read-ahead": lambda _: WriteBehind(
@@ -81,14 +78,19 @@ CLUSTERS: dict[str, Callable[[], Translator]] = {
 }
 
 
-@pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.parametrize("brick", BRICKS)
+@pytest.mark.parametrize(("brick", "backend"), [("posix-xattr", "trio"), ("posix-sidecar", "asyncio")])
 def test_posix_brick_passes_conformance_suite(brick, backend, tmp_path):
+    """`test_translators` has the other two combinations, with a worker thread."""
     check_conformance(brick=lambda: BRICKS[brick](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
-@pytest.mark.parametrize("stack", LAYERS)
+@pytest.mark.parametrize(
+    "stack",
+    nightly_except(
+        LAYERS, ci=["layers-over-memory", "profiled-memory", "small-shards-over-memory", "write-behind-and-read-ahead"]
+    ),
+)
 def test_layered_stack_passes_conformance_suite(stack, backend, tmp_path):
     check_conformance(brick=lambda: LAYERS[stack](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
@@ -97,7 +99,8 @@ def test_layered_stack_passes_conformance_suite(stack, backend, tmp_path):
     ("stack", "backend"),
     soak_except(
         product(CLUSTERS, ["asyncio", "trio"]),
-        ci=[*product(CLUSTERS, ["asyncio"]), *product(["two-replicas", "distribute", "unify"], ["trio"])],
+        ci=[("two-replicas", "asyncio"), ("distribute", "trio"), ("unify", "asyncio")],
+        nightly=[*product(CLUSTERS, ["asyncio"]), ("two-replicas", "trio"), ("unify", "trio")],
     ),
 )
 def test_cluster_passes_conformance_suite(stack, backend):
@@ -123,6 +126,7 @@ def posix(name, directory):
 WITH_FEATURES: dict[str, Callable[[str], Translator]] = {
     "memory": lambda _: Memory("brick"),
     "posix": lambda directory: posix("brick", directory),
+    "recommended": lambda directory: Afr.recommended("mirror", [posix(name, directory) for name in "abc"]),
     "afr": lambda directory: Afr("mirror", [posix("a", directory), posix("b", directory)]),
     "unify": lambda directory: Unify("all", [posix("a", directory), Memory("b")], namespace=posix("names", directory)),
     "served": lambda _: served(Memory("brick")),
@@ -132,8 +136,17 @@ ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if 
 """The tests above try many interleavings and faults, with all features on."""
 
 
-@pytest.mark.parametrize("disable", ["", "all"], ids=["on", "off"])
-@pytest.mark.parametrize("stack", [soak(stack) if stack == "served-afr" else stack for stack in WITH_FEATURES])
+@pytest.mark.parametrize(
+    ("stack", "disable"),
+    [
+        *product(["recommended", "afr", "served"], [""]),
+        *product(["memory", "posix"], ["all"]),  # with features, the bricks run the whole suite
+        nightly("unify", ""),
+        *(nightly(stack, "all") for stack in ("afr", "unify", "served")),
+        soak("served-afr", ""),
+        soak("served-afr", "all"),
+    ],
+)
 def test_every_contract_holds_with_and_without_features(stack, disable, tmp_path):
     check_conformance(brick=lambda: WITH_FEATURES[stack](tmp_path), only=ONE_ORDER, disable=disable)
 

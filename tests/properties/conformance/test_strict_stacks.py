@@ -8,7 +8,7 @@ from random import Random
 import anyio
 import pytest
 
-from tests.support.cases import soak, soak_except
+from tests.support.cases import nightly, soak, soak_except
 from tests.support.stack_matrix import KINDS, Model, assert_heals
 from tests.support.strict_stacks import StrictStack, all_online, strict_volume
 from tests.support.waiting import until
@@ -20,10 +20,8 @@ VOLUMES = soak_except(
     product(
         ["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], [False, True], ["asyncio", "trio"]
     ),
-    ci=[
-        ("memory", "healthy", False, "asyncio"),
-        ("memory", "rolling", True, "trio"),
-    ],
+    ci=[("memory", "rolling", True, "trio")],
+    nightly=[("memory", "healthy", False, "asyncio")],
 )
 NOT_WHILE_ROLLING = {
     "unlinked_open_file_supports_every_fd_fop": "a replica that has destroyed the file cannot open it again",
@@ -66,7 +64,7 @@ async def roll_outages(model):
 @pytest.mark.parametrize(("on_disk", "seed"), [(False, 0), soak(True, 1), *(soak(False, seed) for seed in range(2, 8))])
 @pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=["shard", "cipher"]))
 async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
-    stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 3 == 2)
+    stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 2 == 0)
     model = Model(stack, Random(f"{order} {seed}"))
     roll = partial(roll_outages, model)
     with anyio.fail_after(300):
@@ -80,7 +78,7 @@ async def test_stack_matches_directory_during_rolling_outages(order, on_disk, se
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 8))])
+@pytest.mark.parametrize("seed", [nightly(0), *map(soak, range(1, 8))])
 @pytest.mark.parametrize("order", ["afr", soak("afr/server")])
 async def test_outer_mirror_heals_strict_children_during_rolling_outages(order, seed, tmp_path):
     """Each outage of a whole child also shows that the previous heal was complete."""
