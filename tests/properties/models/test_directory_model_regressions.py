@@ -24,6 +24,7 @@ AS_ANY_USER: dict[str, list[Step]] = {
         ("symlink", b"n/n", b"a"),
         ("write_bytes", b"a/", b""),
     ],
+    "remove xattr of unknown namespace": [("mkdir", b"d", 0o755), ("removexattr", b"d", "plain", False)],
     "mkdir with trailing dot": [("mkdir", b"a/.", 0o755), ("listdir", b"")],
     "new non-directory with trailing slash": [
         ("write_bytes", b"f", b""),

@@ -37,6 +37,7 @@ from ..base import (
     check_xattr_name,
     check_xattrs,
     is_internal_xattr,
+    is_visible_xattr,
     refuse_user_xattrs,
     strict_request,
     unknown_path,
@@ -239,7 +240,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
         permissions.check_set_xattr(call, inode, (name,))
     refuse_user_xattrs(inode.st.st_mode, (name,))
     if inode.xattrs.pop(name, None) is None:
-        raise fail(errno.ENODATA, name)
+        raise fail(errno.ENODATA if is_visible_xattr(name) else errno.EOPNOTSUPP, name)
     _store(node, inode, {})
     if index_of(name) is not None:
         node.store.update_index(inode)
