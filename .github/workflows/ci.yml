@@ -75,7 +75,7 @@ jobs:
         with:
           python-version: "3.12"
       - run: python -m pip install -c pins.txt ".[bucket,cipher,cli,fast,fsspec,test,programs]"
-      - run: python -m pytest -q -rfE -n auto --dist loadfile tests/unit tests/portable
+      - run: python -m pytest -q -rfE -n auto --dist loadfile -m "not soak" tests/unit tests/portable
 
   # In a Debian container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
   as-root:

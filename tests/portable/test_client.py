@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph
+from tests.support.cases import nightly_except
 from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import REPLICAS, volume_block
 from tests.support.protocol.authority import Authority
@@ -71,7 +72,7 @@ def servers(tmp_path):
         yield servers
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", nightly_except(MODES, ci=["recommended"]))
 def test_client_works_through_a_killed_server_and_heals_it(other_python, servers, mode):
     options = "self-heal-daemon off", "read-subvolume a", *MODES[mode]
     mirror = volume_block("top", "cluster/afr", options, REPLICAS)

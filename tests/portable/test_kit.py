@@ -7,6 +7,7 @@ from functools import cache
 import pytest
 
 from tests.portable import simulations
+from tests.support.cases import nightly
 from tests.support.docs import code_blocks
 
 PYTEST = ["-q", "-p", "volgraph.testing.plugin", "--disable-plugin-autoload"]
@@ -64,7 +65,7 @@ def results_here(scenes):
 
 
 @pytest.mark.parametrize("scenes", [8, pytest.param(100, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("system", ["pyodide", "other_python"])
+@pytest.mark.parametrize("system", [nightly("pyodide"), "other_python"])
 def test_seed_gives_the_same_history(request, system, scenes):
     python = request.getfixturevalue(system)
 
