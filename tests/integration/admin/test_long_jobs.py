@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 FOPS_PER_TURN = 512
 """The limit for one task between two yields. It admits a batch, but not one fop for each entry of a shape."""
 FOPS_AFTER_CANCEL = 512
-"""Enough to finish the objects that are in flight."""
+"""Enough to finish the objects that are in flight. A mirror of three gets half as many more."""
 SHAPES = {"large": (1, 600), "small": (520, 0), "huge": (3, 3000), "many": (3000, 3)}
 """The number of directories, and of files in each."""
 JOBS = {}
@@ -297,13 +297,14 @@ async def test_job_yields_and_stops_when_cancelled(name, shape, monkeypatch, tmp
         pytest.skip("the meter counts the turns of an asyncio loop")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(batch, "BATCH_MAX", 64)  # stands for `BATCH_SECONDS`, which never pass on virtual time
+    after_cancel = FOPS_AFTER_CANCEL * 3 // 2 if name == "recommended_heal" else FOPS_AFTER_CANCEL
     meter, cancel_at, finished = Meter(monkeypatch), 1, False
     async with JOBS[name](partial(fill_tree, *SHAPES[shape])) as (_, work):
         await anyio.sleep(5)
         while not finished:
             finished = await meter.run(work, cancel_at)
             assert meter.longest < FOPS_PER_TURN, meter.where
-            assert meter.fops < cancel_at + FOPS_AFTER_CANCEL, meter.where
+            assert meter.fops < cancel_at + after_cancel, meter.where
             cancel_at *= 3
     assert meter.longest, "the job did nothing"
 

@@ -168,8 +168,12 @@ def writing(vol, pause):
 @with_processes("abc")
 @pytest.mark.parametrize(
     ("mirror_kind", "healer", "number", "pause"),
-    [nightly(DEFAULT, "off", signal.SIGTERM, 0), (RECOMMENDED, "on", signal.SIGKILL, 0.1)],
-    ids=["default", "recommended"],
+    [
+        nightly(DEFAULT, "off", signal.SIGTERM, 0),
+        (DEFAULT, "on", signal.SIGKILL, 0.1),
+        nightly(RECOMMENDED, "on", signal.SIGKILL, 0.1),
+    ],
+    ids=["default-stopped", "default-killed", "recommended-killed"],
 )
 def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number, pause):
     with volgraph.open_sync(cluster.mirror("abc", options={"self-heal-daemon": healer})) as vol:  # noqa: SIM117
