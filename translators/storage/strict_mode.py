@@ -55,6 +55,10 @@ class ModeUser:
 
     strict_writes: bool
 
+    def _use_default_rules(self) -> None:
+        """Ignore `strict-writes` in a node that has not started, to open bricks that are not converted yet."""
+        self.strict_writes = False
+
 
 # --- eligible replicas ------------------------------------------------------------------------------------------------
 

@@ -56,9 +56,9 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, lines, sh_quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, recommended_options
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
 from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
-from volgraph.translators.storage.strict_mode import MODE_KEY
+from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
@@ -646,11 +646,10 @@ def _refuse_other_volumes(args: argparse.Namespace, nodes: Sequence[Translator],
 async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root], empty: Sequence[str]) -> bool:
     """Run the first heal, then convert to strict-writes if the spec asks for it. Return whether both succeeded."""
     graph, is_strict = without_self_heal(await linked(args, args.spec)), False
-    if isinstance(graph.top, Afr) and graph.top.strict_writes:
-        # Only the default rules merge existing files, so the conversion comes last. Unlike the strict rules, they
-        # would fence a replica that is merely slow.
+    if isinstance(graph.top, ModeUser) and graph.top.strict_writes:
+        # Only the default rules merge existing files, so the conversion comes last.
         is_strict = True
-        graph.top.strict_writes, graph.top.laggard_timeout = False, 0.0
+        graph.top._use_default_rules()
     if not (is_strict and any(root.is_strict for root in roots.values())):
         async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
             try:

@@ -330,6 +330,10 @@ class AfrSettings(Translator, ModeUser):
             found += self._strict_problems()
         return found
 
+    def _use_default_rules(self) -> None:
+        super()._use_default_rules()
+        self.laggard_timeout = 0.0  # unlike the strict rules, these would fence a replica that is merely slow
+
     def _strict_problems(self) -> Iterator[tuple[str | None, str, str]]:
         """Yield what `strict-writes` cannot work with: children and other options."""
         count = len(self.children)
