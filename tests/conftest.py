@@ -23,7 +23,7 @@ from tests.support.clock import backend_options  # noqa: E402
 from tests.support.cluster.bench import inline_contents  # noqa: E402, F401
 from tests.support.commands import run  # noqa: E402, F401
 from tests.support.example_stages import example_stages  # noqa: E402, F401
-from tests.support.volumes import install, mirror_directory, scratch, vol  # noqa: E402, F401
+from tests.support.volumes import install, scratch, vol  # noqa: E402, F401
 
 # No deadlines, because the machine may be busy. `ci` is derandomized, so that its result depends on the tree alone.
 _no_deadline = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])

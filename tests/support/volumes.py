@@ -1,4 +1,4 @@
-"""Fixtures: an open volume over each kind of stack, a mirror spec on disk, and an installed plugin."""
+"""Fixtures: an open volume over each kind of stack, and an installed plugin."""
 
 import shutil
 import tomllib
@@ -68,32 +68,6 @@ async def scratch(anyio_backend: str) -> AsyncIterator[volgraph.Volume]:
     """An empty volume in memory, for tests that do not depend on the stack."""
     async with volgraph.open(Memory("m")) as volume:
         yield volume
-
-
-MIRROR = """
-volume a
-  type storage/posix
-  option directory ${dir}/a
-end-volume
-volume b
-  type storage/posix
-  option directory ${dir}/b
-end-volume
-volume mirror
-  type cluster/afr
-  subvolumes a b
-end-volume
-"""
-
-
-@pytest.fixture
-def mirror_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current directory, with two bricks and their mirror `m.vol`, which needs `--set dir=DIRECTORY`."""
-    for name in ("a", "b"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "m.vol").write_text(MIRROR)
-    monkeypatch.chdir(tmp_path)
-    return tmp_path
 
 
 @pytest.fixture

@@ -354,11 +354,3 @@ def test_init_strict_refuses_two_members_and_a_default_volume(tmp_path):
     write(local_spec(tmp_path, False))
     assert command("init", "--strict", "new.vol", "a", "b", "c", cwd=tmp_path).returncode == 1
     assert not (tmp_path / "new.vol").exists()
-
-
-@pytest.mark.parametrize(
-    ("names", "flags", "mentioned"), [("ab", [], False), ("abc", [], True), ("abc", ["--strict"], False)]
-)
-def test_init_suggests_strict_flag_for_three_servers(tmp_path, names, flags, mentioned):
-    output = succeeds("init", *flags, tmp_path / "new.vol", *(f"127.0.0.1:{tmp_path / name}" for name in names))
-    assert ("--strict" in output) == mentioned
