@@ -610,8 +610,14 @@ def above_mirror(directory, type_name, options, others=""):
     return replace(MIRROR, volumes=volumes).create(directory, "sidecar")
 
 
-@since_third
-@pytest.mark.parametrize(("place", "option"), [("above", "key-file"), ("replica", "passphrase-file")])
+@pytest.mark.parametrize(
+    ("version", "place", "option"),
+    [
+        *((version, "above", "key-file") for version in (THIRD, FOURTH, FIFTH)),
+        (THIRD, "replica", "passphrase-file"),
+        *(nightly(version, "replica", "passphrase-file") for version in (FOURTH, FIFTH)),
+    ],
+)
 def test_released_encrypted_volume_is_read_healed_and_written(release, place, option, tmp_path, run):
     key = secret(release, tmp_path, option)
     if place == "above":
@@ -676,7 +682,7 @@ def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
 
 
 @pytest.mark.parametrize("version", [THIRD, soak(FOURTH), nightly(FIFTH)])
-@pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
+@pytest.mark.parametrize("option", [None, nightly("key-file"), "passphrase-file"])
 def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
     def objects():
         files = (path for path in (tmp_path / "far").rglob("*") if ".glusterfs" not in path.parts and path.is_file())
@@ -730,7 +736,7 @@ def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_
 
 
 @pytest.mark.parametrize(
-    ("version", "option"), [(FOURTH, None), (FOURTH, "key-file"), nightly(FIFTH, None), (FIFTH, "key-file")]
+    ("version", "option"), [(FOURTH, None), nightly(FOURTH, "key-file"), nightly(FIFTH, None), (FIFTH, "key-file")]
 )
 def test_released_offsite_history_is_restored_and_continued(release, option, tmp_path, run):
     def state_at(time, checkout, to):
