@@ -15,7 +15,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import Runner, run_printed, runner
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_recommended
+from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
 from volgraph import HealItem, HealReport, Volume
@@ -514,15 +514,13 @@ def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.Capture
     assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
 
 
-NO_SPEED = pytest.mark.xfail(reason="a strict scrub of one large file ends without showing its speed", strict=False)
-
-
-@pytest.mark.parametrize("mirror_kind", [DEFAULT, pytest.param(RECOMMENDED, marks=NO_SPEED)], ids=str)
+@on_both_kinds
 def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_directory: Path) -> None:
     script = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
     heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_directory}", "m.vol"]
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
-        owner.write_bytes("/large", b"x" * (16 << 20))
+        for number in range(64):  # a strict scrub holds a file's lock, so it pauses only between files
+            owner.write_bytes(f"/{number}", b"x" * (256 << 10))
         with subprocess.Popen(heal, stderr=subprocess.PIPE, text=True) as process:
             try:
                 assert any("B/s" in line for line in process.stderr or ())
