@@ -88,7 +88,7 @@ interop: $(READY)
 portable: $(READY)
 	@HYPOTHESIS_PROFILE=ci tests/portable/run ci $(VENV) $(JOBS) $(ARGS)
 
-# What CI leaves out for time: the cases marked `nightly`, and the whole unit tier under Wine. Every part runs even if
+# What CI leaves out for time: the cases marked `nightly`, and all of `test-unit` under Wine. Every part runs even if
 # one fails. pytest exits with 5 if ARGS select nothing in a part.
 nightly: $(READY)
 	@export HYPOTHESIS_PROFILE=ci; status=0; \

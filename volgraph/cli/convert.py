@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 
 from volgraph.graph.status import Remedy
-from volgraph.translators.cluster.afr import mirrors_of_bricks
+from volgraph.translators.cluster.afr import mirrors_of_bricks, recommended_options
 from volgraph.volspec.errors import printable
 
 from ..conversion import convert_mirror
@@ -18,12 +18,13 @@ from .heal import progress_shown
 
 
 def register(commands: Any) -> None:
+    recommended = ", ".join(f"`{key} {value}`" for key, value in recommended_options(over_servers=True).items())
     parser = add_command(
         commands,
         "convert",
         "First stop all clients, and add or remove `option strict-writes on` in the spec. Every replica must be online."
         " The command scrubs each mirror whose bricks have the other mode, and then converts them in place. If it is"
-        " interrupted, run it again.",
+        f" interrupted, run it again. The options of the recommended mirror over servers are: {recommended}.",
     )
     parser.add_argument("spec", metavar="SPEC", help="the spec, with the mode that its mirrors should have")
     add_spec_options(parser)

@@ -117,12 +117,14 @@ ABOUT = (
     " rewrites the lost spec."
 )
 TREE_MEMBERS_MIN = 4
-CONSIDER_RECOMMENDED = Remedy("with init --recommended, every change is on a majority and no read is stale")
+CONSIDER_RECOMMENDED = Remedy(
+    "a mirror from init --recommended never reads stale data; to switch this one, see volgraph convert --help"
+)
 RESTORE_RECOMMENDED = Remedy(
     "if the mirror had strict-reads, discard the new spec and repeat the command with --recommended"
 )
 SUSPEND_STRICT_WRITES = Remedy(
-    "for the commands that resolve it, turn strict-writes off in the spec, and on again before init --resume"
+    "before you run the commands above, turn strict-writes off in the spec, and on again before init --resume"
 )
 
 
@@ -394,7 +396,7 @@ def _require_same_layout(args: argparse.Namespace, specs: Specs, imported: Impor
         raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
     if (flag := _strict_flag(args)) and not imported.is_strict:
         options = ", ".join(f"`option {key} {value}`" for key, value in specs.mirror_options.items())
-        later = Remedy(f"then add {options} to the mirror", ("volgraph", "convert", operand(args.spec)))
+        later = Remedy(f"after you add {options} to the mirror", ("volgraph", "convert", operand(args.spec)))
         rewrite = Remedy(f"to rewrite its lost spec, omit {flag}")
         can_convert = any(len(node.children) >= STRICT_REPLICAS_MIN for node in specs.main.of_type("cluster/afr"))
         remedies = [rewrite, later] if can_convert else [rewrite]
@@ -410,7 +412,8 @@ def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> N
             Remedy("if the namespace still exists, add its directory to the members"),
             Remedy("only if it is lost for good, add --pool to rebuild it"),
         )
-    unknown = f"the members do not record these options, so defaults apply: {', '.join(imported.unknown_options())}"
+    defaults = "the recommended values or defaults" if args.recommended else "defaults"
+    unknown = f"the members do not record these options, so {defaults} apply: {', '.join(imported.unknown_options())}"
     report(unknown, [RESTORE_RECOMMENDED] if imported.is_strict and not args.recommended else [])
     for name, is_left_out, option in (
         ("a trash", imported.has_trash and not args.trash, "--trash"),
