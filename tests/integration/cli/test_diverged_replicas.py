@@ -14,7 +14,6 @@ from contextlib import contextmanager
 import pytest
 
 import volgraph
-from tests.support.cases import nightly
 from tests.support.sharing.client_processes import write_mirror_spec
 from tests.support.status import printed_commands
 from volgraph.admin import admin_of
@@ -84,9 +83,8 @@ HISTORIES = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("winner", "other_names"), [("a", False), ("b", True), nightly("a", True), nightly("b", False)]
-)
+@pytest.mark.parametrize("winner", "ab")
+@pytest.mark.parametrize("other_names", [False, True], ids=["only this", "other names too"])
 @pytest.mark.parametrize(("name", "on_a", "on_b"), HISTORIES)
 def test_replace_versus_modify_conflict_resolves_to_one_complete_version(
     spec, alone, tmp_path, capsys, name, on_a, on_b, other_names, winner
@@ -351,7 +349,7 @@ class TestMirrorBelowUnify:
             vol.mkdir("/table")
         return spec
 
-    @pytest.mark.parametrize("flags", [[], ["--discard"], nightly(["--verify"])])
+    @pytest.mark.parametrize("flags", [[], ["--discard"], ["--verify"]])
     @pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
     def test_pool_reads_the_version_chosen_by_resolve(self, spec, alone, winner, loser, flags):
         for disk in "ab":

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.init import files_in, fill, succeeds
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
@@ -101,7 +100,7 @@ def test_newer_prefix_of_a_large_file_survives_a_lookup():
 
 @pytest.mark.parametrize("how", [merge, merge_tree, accept, join, scrub, read_then_scrub])
 @pytest.mark.parametrize(("old", "new"), ["ab", "ba"])
-@pytest.mark.parametrize("text", ["one two", nightly("other")])
+@pytest.mark.parametrize("text", ["one two", "other"])
 def test_merging_newer_file_leaves_other_hard_links_unchanged(how, old, new, text):
     fill(old, {"d/log": "one"})
     os.link(f"{old}/d/log", f"{old}/d/snapshot")

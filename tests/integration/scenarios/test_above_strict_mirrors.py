@@ -9,7 +9,6 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import nightly_except
 from tests.support.stack_matrix import assert_heals
 from tests.support.strict_stacks import set_offline, strict_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
@@ -172,9 +171,7 @@ async def test_removed_open_directory_is_empty():
 # --- pools ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("in_drain", "in_read"), nightly_except(product(range(3), [0, 1, None]), ci=[(0, 1), (1, None), (2, 0)])
-)
+@pytest.mark.parametrize(("in_drain", "in_read"), list(product(range(3), [0, 1, None])))
 async def test_file_migrated_back_is_not_confused_with_old_copy(in_drain, in_read):
     """It overflows and is drained back, with the same gfid. Replica 0 still has the old copy, in a high term."""
     left, right, names = new_mirror("l", size_limit=4 << 20), new_mirror("r"), new_mirror("n")

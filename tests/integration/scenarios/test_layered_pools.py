@@ -100,7 +100,7 @@ def stored_on(disk):
 each_stack = pytest.mark.parametrize(
     "layers",
     [
-        nightly("afr/server"),
+        "afr/server",
         nightly("afr/cipher"),
         "afr/cipher/server",
         soak("afr/server/cipher"),

@@ -140,7 +140,6 @@ async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@whole_files_nightly
 @pytest.mark.usefixtures("inline_contents")
 async def test_source_that_returns_after_replacement_loses_no_file() -> None:
     """The replacement was accepted during a heal, so no online brick had all files complete."""

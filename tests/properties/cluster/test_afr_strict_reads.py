@@ -12,7 +12,6 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, ReplyGate, clients, lock_count, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
 from volgraph.graph.errors import ReplicasDiffer
@@ -107,7 +106,7 @@ async def fstat_size(reader: Bench) -> object:
         (fstat_size, b"newer"),
     ],
 )
-@pytest.mark.parametrize("reached", [0, nightly(1), 2])
+@pytest.mark.parametrize("reached", range(3))
 async def test_failed_write_is_visible_to_all_readers_or_none(
     reached: int, observe: Callable[[Bench], Awaitable[object]], text: bytes
 ) -> None:

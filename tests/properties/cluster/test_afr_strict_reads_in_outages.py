@@ -97,7 +97,7 @@ async def change(vol, model, rng):
         model[new] = model.pop(path)
 
 
-@pytest.mark.parametrize("seeds", [range(25), nightly(range(25, 100)), soak(range(100, 2000))], ids=len)
+@pytest.mark.parametrize("seeds", [range(100), soak(range(100, 2000))], ids=len)
 async def test_reads_are_correct_or_eio_during_unhealed_rolling_outages(seeds):
     refused = []
     for seed in seeds:

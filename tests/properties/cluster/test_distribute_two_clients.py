@@ -10,7 +10,6 @@ import anyio.lowlevel
 import attrs
 import pytest
 
-from tests.support.cases import nightly_except
 from tests.support.cluster.distribute_bench import placement_violations, random_change
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import FaultyBrick, error_of
@@ -38,7 +37,7 @@ class Clients(Translator):
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("seed", nightly_except(range(20), ci=range(4)))
+@pytest.mark.parametrize("seed", range(20))
 async def test_concurrent_entry_changes_keep_bricks_consistent(seed: int) -> None:
     disks = [MemoryStore() for _ in range(3)]
     children = [FaultyBrick(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]

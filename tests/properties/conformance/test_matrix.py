@@ -43,6 +43,7 @@ IN_CI = [
     *map("/".join, itertools.product((*LAYOUTS, "trash"), LAYOUTS)),
     *("follow/cipher", "write-behind/server", "read-ahead/shard", "server/trash"),
     *("afr/trash", "afr/follow", "afr/server/shard"),  # misplaced
+    "trash/trash",  # a restore once left out the files of a removed directory
     "afr/cipher/unify",
 ]
 

@@ -56,8 +56,8 @@ def test_scenario(scenario, kind):
     ("kind", "seed"),
     soak_except(
         product(KINDS, range(50)),
-        ci=[("bucket", 0), ("disk", 15), ("disk", 25), ("bucket", 30)],
-        nightly=[*product(["disk", "bucket"], [0, 15, 25, 30]), ("server", 4)],
+        ci=product(["disk", "bucket"], [0, 15, 25, 30]),
+        nightly=[("server", 4)],
     ),
 )
 def test_history_tolerates_random_clocks(kind, seed, monkeypatch):

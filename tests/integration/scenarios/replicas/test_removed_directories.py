@@ -11,7 +11,7 @@ from itertools import product
 import attrs
 import pytest
 
-from tests.support.cases import nightly, soak_except
+from tests.support.cases import soak_except
 from tests.support.scenarios.disk_mirrors import common_files, conflicts, files, unmounted
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
@@ -56,9 +56,8 @@ ON_BOTH_REPLICAS = [*product(["ab"], [outside, inside], [True], MODES)]
 ON_BOTH_REPLICAS_IN_CI = [("ab", outside, True, "xattr"), ("ab", inside, True, "sidecar")]
 
 
-@pytest.mark.parametrize(
-    ("heals_first", "is_running"), [(False, True), (False, False), (True, False), nightly(True, True)]
-)
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("heals_first", [False, True])
 @pytest.mark.parametrize(
     ("names", "to", "leaves_a_copy", "mode"),
     with_ci_cases(ON_ONE_REPLICA + ON_BOTH_REPLICAS, ci=ON_ONE_REPLICA_IN_CI + ON_BOTH_REPLICAS_IN_CI),
