@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.support.docs import FENCE
 from tests.support.forked.process import start_python
+from tests.support.mirror_kinds import DEFAULT, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
@@ -105,11 +106,12 @@ def service(*argv, cwd, before=(), **options):
     assert "Traceback" not in log.read_text()
 
 
-def write_photos_spec(workdir: Path) -> Path:
+def write_photos_spec(workdir: Path, kind: MirrorKind = DEFAULT) -> Path:
     brick = "volume {0}\n  type storage/posix\n  option directory /mnt/{0}/photos\nend-volume\n"
-    mirror = "volume mirror\n  type cluster/afr\n  subvolumes a b\nend-volume\n"
-    text = "# photos.vol\n" + brick.format("a") + brick.format("b") + mirror
-    for directory in ("a/photos", "b/photos", "c"):
+    options = "".join(f"  option {key} {value}\n" for key, value in kind.options().items())
+    mirror = f"volume mirror\n  type cluster/afr\n{options}  subvolumes {' '.join(kind.replicas)}\nend-volume\n"
+    text = "# photos.vol\n" + "".join(map(brick.format, kind.replicas)) + mirror
+    for directory in ("c", *(f"{name}/photos" for name in kind.replicas)):
         (workdir / directory).mkdir(parents=True)
     (workdir / "photos.vol").write_text(text.replace("/mnt", str(workdir)))
     return workdir / "photos.vol"

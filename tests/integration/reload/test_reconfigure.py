@@ -130,11 +130,15 @@ async def test_reload_keeps_lock_and_its_waiter(recommended):
     assert order == ["released", "granted"]
 
 
-async def test_reload_does_not_reacquire_released_lock(spec):
-    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/db", "w") as one, vol.open("/db", "w") as two:
+async def test_reload_does_not_reacquire_released_lock(recommended):
+    async with (
+        volgraph.open(recommended, reloadable=True) as vol,
+        vol.open("/db", "w") as one,
+        vol.open("/db", "w") as two,
+    ):
         async with one.lock():
             pass
-        await vol.reconfigure(OPTION)
+        await vol.reconfigure(RECOMMENDED_OPTION)
         await take(two, wait=False)
 
 
@@ -400,11 +404,11 @@ async def test_reload_refuses_wrong_cipher_key(spec):
         assert await vol.read_bytes("/file") == b"secret"
 
 
-async def test_trash_added_by_reload_keeps_later_deletions(spec):
-    async with volgraph.open(spec, reloadable=True) as vol:
+async def test_trash_added_by_reload_keeps_later_deletions(recommended):
+    async with volgraph.open(recommended, reloadable=True) as vol:
         await vol.makedirs("/d")
         await vol.write_bytes("/d/file", b"data")
-        await vol.reconfigure(STACKS["trash"])
+        await vol.reconfigure(on_top("features/trash", RECOMMENDED_SPEC))
         await vol.unlink("/d/file")
         await vol.restore_trash("/d/file")
         assert await vol.read_bytes("/d/file") == b"data"
@@ -421,15 +425,15 @@ class Hook(Translator):
         return await self.child.writev(call, fd, bytes(data).upper(), offset, flags)
 
 
-async def test_held_call_does_not_bypass_new_translator(spec, monkeypatch):
+async def test_held_call_does_not_bypass_new_translator(recommended, monkeypatch):
     async def on_start():
         tasks.start_soon(vol.write_bytes, "/small", b"text")
         await anyio.wait_all_tasks_blocked()
 
     monkeypatch.setattr(Hook, "on_start", on_start, raising=False)
-    async with volgraph.open(spec, types={"test/hook": Hook}, reloadable=True) as vol:
+    async with volgraph.open(recommended, types={"test/hook": Hook}, reloadable=True) as vol:
         async with anyio.create_task_group() as tasks:
-            await vol.reconfigure(on_top("test/hook"))
+            await vol.reconfigure(on_top("test/hook", below=RECOMMENDED_SPEC))
         assert await vol.read_bytes("/small") == b"TEXT"
 
 
@@ -463,16 +467,16 @@ async def test_failed_plugin_start_rolls_back_with_bricks_still_locked(spec, tmp
     assert not is_locked()
 
 
-async def test_running_command_or_stuck_call_refuses_reload(spec, monkeypatch):
+async def test_running_command_or_stuck_call_refuses_reload(recommended, monkeypatch):
     monkeypatch.setattr(reloading, "COMMANDS_SECONDS", 0.01)
     monkeypatch.setattr(exchange, "DRAIN_SECONDS", 0.01)
-    async with volgraph.open(spec, reloadable=True) as vol:
+    async with volgraph.open(recommended, reloadable=True) as vol:
         async with vol.graph.stable():
-            assert await errno_of(vol.reconfigure(OPTION)) == errno.EBUSY
+            assert await errno_of(vol.reconfigure(RECOMMENDED_OPTION)) == errno.EBUSY
         stuck = vol.graph.front.statfs(Call(), ROOT_LOC)
-        assert await errno_of(vol.reconfigure(OPTION)) == errno.EBUSY
+        assert await errno_of(vol.reconfigure(RECOMMENDED_OPTION)) == errno.EBUSY
         await stuck
-        await vol.reconfigure(OPTION)
+        await vol.reconfigure(RECOMMENDED_OPTION)
 
 
 async def test_reload_completes_despite_cancellation_and_close(recommended):

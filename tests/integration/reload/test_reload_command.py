@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.docs import code_blocks
+from tests.support.mirror_kinds import on_recommended
 from tests.support.reloading import (
     BYPASS,
     RECIPES,
@@ -33,9 +34,9 @@ OPTION = ("  subvolumes a b", "  option read-subvolume b\n  subvolumes a b")
 
 
 @pytest.fixture
-def spec(tmp_path, monkeypatch):
+def spec(tmp_path, monkeypatch, mirror_kind):
     monkeypatch.chdir(tmp_path)
-    return write_photos_spec(tmp_path)
+    return write_photos_spec(tmp_path, mirror_kind)
 
 
 def findings(capfd, name):
@@ -62,6 +63,7 @@ def test_reload_guide_python_example_keeps_file_open(spec, tmp_path):
     assert (tmp_path / "b/photos/log").read_bytes() == b"before\nafter\n"
 
 
+@on_recommended
 def test_refused_spec_leaves_old_one_running(spec, tmp_path, capfd):
     good = spec.read_text()
     assert main(["reload", "photos.vol"]) == 1  # nothing runs it
@@ -93,6 +95,7 @@ def test_bypassing_the_mirror_needs_anyway_and_prints_warnings(command, spec, tm
         assert "warning: volume mirror" in capfd.readouterr().out
 
 
+@on_recommended
 def test_attached_process_gets_the_owners_refusal_and_warnings(spec, tmp_path, caplog):
     with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(OSError) as caught:
@@ -103,6 +106,7 @@ def test_attached_process_gets_the_owners_refusal_and_warnings(spec, tmp_path, c
         assert vol.probe().name == "top"
 
 
+@on_recommended
 def test_reload_finds_parameterized_spec_behind_relative_symlink(spec, tmp_path, capfd):
     (tmp_path / "etc").mkdir()
     first = spec.read_text().replace(f"{tmp_path}/", "${disks}/")
@@ -121,6 +125,7 @@ def test_reload_finds_parameterized_spec_behind_relative_symlink(spec, tmp_path,
         assert main(["reload", "one.vol"]) == 1
 
 
+@on_recommended
 def test_successor_inherits_spec_reloaded_by_attached_process(spec, tmp_path):
     with service("keep", "photos.vol", cwd=tmp_path) as keeper, client_process(str(spec)) as bystander:
         with volgraph.open_sync(spec, reloadable=True) as vol:
@@ -138,6 +143,7 @@ def test_successor_inherits_spec_reloaded_by_attached_process(spec, tmp_path):
         assert vol.read_bytes("/hello") == b"hello"
 
 
+@on_recommended
 @pytest.mark.parametrize("top", [nightly("mirror"), "trash"])
 def test_waiting_keeper_takes_over_with_reloaded_spec(top, spec, tmp_path, capfd):
     with ExitStack() as later, ExitStack() as owner:
@@ -154,6 +160,7 @@ def test_waiting_keeper_takes_over_with_reloaded_spec(top, spec, tmp_path, capfd
         assert findings(capfd, spec) == []
 
 
+@on_recommended
 def test_keeper_that_takes_over_warns_of_edit(spec, tmp_path):
     with ExitStack() as owner:
         owner.enter_context(volgraph.open_sync(spec))
@@ -164,6 +171,7 @@ def test_keeper_that_takes_over_warns_of_edit(spec, tmp_path):
             assert "volgraph reload" in keeper.log.read_text()
 
 
+@on_recommended
 def test_non_reloadable_owner_refuses_reload(spec):
     with client_process(str(spec)), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(OSError, match="reloadable") as caught:
@@ -171,6 +179,7 @@ def test_non_reloadable_owner_refuses_reload(spec):
         assert caught.value.errno == errno.EOPNOTSUPP
 
 
+@on_recommended
 def test_owner_refuses_spec_from_another_user(spec):
     reloadable = "import functools\nvolgraph.open_sync = functools.partial(volgraph.open_sync, reloadable=True)"
     with client_process(str(spec), AS_OTHER_USER + reloadable), volgraph.open_sync(spec, reloadable=True) as vol:
@@ -203,6 +212,7 @@ def test_sighup_stops_a_process_that_has_a_terminal(spec, tmp_path):
     assert "SIGHUP" in process.log.read_text()
 
 
+@on_recommended
 def test_nohup_ignores_sighup(spec, tmp_path, capfd):
     with service("keep", "photos.vol", cwd=tmp_path, before=["nohup"]) as process:
         edit(spec, *OPTION)
@@ -213,6 +223,7 @@ def test_nohup_ignores_sighup(spec, tmp_path, capfd):
     assert process.returncode == 0
 
 
+@on_recommended
 def test_malformed_request_does_not_stop_process(spec, tmp_path):
     with service("keep", "photos.vol", cwd=tmp_path):
         (runner,) = runners_of("photos.vol")

@@ -20,12 +20,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.forked.process import forked_command, start_python
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.scenarios.storm_writer import COUNT, LOG, Acknowledged
-from tests.support.sharing.client_processes import client_process, write_mirror_spec
+from tests.support.sharing.client_processes import client_process
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 WRITERS = 4
@@ -61,9 +63,11 @@ def wait_while_writing(condition: Callable[[], int], writers: Iterable[subproces
     return wait_until(checked, what)
 
 
-def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Acknowledged], str]:
+def kill_owners(directory: Path, kind: MirrorKind, kills: int, seed: int) -> tuple[list[Acknowledged], str]:
     """Kill or terminate successive owners. Return each writer's acknowledged changes, and the spec."""
-    rng, spec = random.Random(seed), write_mirror_spec(directory)
+    rng, spec = random.Random(seed), str(directory / "mirror.vol")
+    kind.make_directories(directory)
+    Path(spec).write_text(kind.disk_volfile())
     with ExitStack() as stack:
         first = stack.enter_context(client_process(spec))
         first.evaluate(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")
@@ -96,12 +100,13 @@ def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Acknowledg
     return acknowledged, spec
 
 
-def assert_nothing_lost(directory: Path, spec: str, acknowledged: list[Acknowledged]) -> None:
+def assert_nothing_lost(directory: Path, kind: MirrorKind, spec: str, acknowledged: list[Acknowledged]) -> None:
     healed = command("heal", spec)
     assert healed.returncode == 0, healed
-    a, b = directory / "a", directory / "b"
-    assert differences(contents(a), contents(b)) == []
-    assert pending_heals(a) + pending_heals(b) == []
+    a = directory / "a"
+    for name in kind.replicas:
+        assert differences(contents(a), contents(directory / name)) == []
+        assert pending_heals(directory / name) == []
 
     found = Counter((a / LOG[1:]).read_text().splitlines())
     appended = {line for each in acknowledged for line in each.appended}
@@ -119,16 +124,17 @@ def assert_nothing_lost(directory: Path, spec: str, acknowledged: list[Acknowled
         assert (a / path[1:]).read_text() == text, path
 
 
-def test_killing_owners_loses_no_acknowledged_write(tmp_path: Path) -> None:
-    acknowledged, spec = kill_owners(tmp_path, kills=4, seed=1)
-    assert_nothing_lost(tmp_path, spec, acknowledged)
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(DEFAULT)], ids=str)
+def test_killing_owners_loses_no_acknowledged_write(tmp_path: Path, mirror_kind: MirrorKind) -> None:
+    acknowledged, spec = kill_owners(tmp_path, mirror_kind, kills=4, seed=1)
+    assert_nothing_lost(tmp_path, mirror_kind, spec, acknowledged)
 
 
 @pytest.mark.soak
 def test_killing_200_owners_loses_no_acknowledged_write(
-    tmp_path: Path, record_property: Callable[[str, object], None]
+    tmp_path: Path, mirror_kind: MirrorKind, record_property: Callable[[str, object], None]
 ) -> None:
-    acknowledged, spec = kill_owners(tmp_path, kills=200, seed=2)
-    assert_nothing_lost(tmp_path, spec, acknowledged)
+    acknowledged, spec = kill_owners(tmp_path, mirror_kind, kills=200, seed=2)
+    assert_nothing_lost(tmp_path, mirror_kind, spec, acknowledged)
     kept = sum(len(each.appended) + len(each.counted) for each in acknowledged)
     record_property("killed owners", f"200 owners killed, {kept} lines and counts acknowledged, none lost")

@@ -8,12 +8,15 @@ import select
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.forked.process import start_python
+from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, without_links
 from tests.support.scenarios.killed_writer import BLOCK, block, mirror_at_ports
@@ -85,19 +88,20 @@ async def read_files(volume: volgraph.Volume) -> Files:
     return files
 
 
-async def kill_writers(directory: Path, rounds: int, seed: int) -> int:
+async def kill_writers(directory: Path, kind: MirrorKind, rounds: int, seed: int) -> int:
     rng, acked = random.Random(seed), 0
-    bricks = [directory / name for name in ("a", "b")]
+    bricks = [directory / name for name in kind.replicas]
     for brick in bricks:
         brick.mkdir()
     files: Files = {}
-    with ServerProcess.brick(bricks[0]) as one, ServerProcess.brick(bricks[1]) as two:
-        ports = [one.port, two.port]
+    with ExitStack() as servers:
+        ports = [servers.enter_context(ServerProcess.brick(brick)).port for brick in bricks]
         for number in range(rounds):
             output = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, directory / "writer.log")
             acked += sum(not line.startswith("about") for line in output)
             in_flight = replay(output, files)
-            unequal = differences(without_links(contents(bricks[0])), without_links(contents(bricks[1])))
+            first, *others = (without_links(contents(brick)) for brick in bricks)
+            unequal = [each for other in others for each in differences(first, other)]
             async with volgraph.open(mirror_at_ports(ports)) as volume:
                 report = await volume.heal()
                 assert report.clean, report
@@ -107,13 +111,17 @@ async def kill_writers(directory: Path, rounds: int, seed: int) -> int:
                 apply(in_flight, with_in_flight)
             assert seen in (files, with_in_flight), (number, in_flight)
             assert not unequal or report.healed, (number, unequal)
-            assert differences(contents(bricks[0]), contents(bricks[1])) == []
+            for brick in bricks[1:]:
+                assert differences(contents(bricks[0]), contents(brick)) == []
             files = seen
     return acked
 
 
-async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(tmp_path: Path) -> None:
-    assert await kill_writers(tmp_path, rounds=6, seed=1) > 0
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(DEFAULT)], ids=str)
+async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(
+    tmp_path: Path, mirror_kind: MirrorKind
+) -> None:
+    assert await kill_writers(tmp_path, mirror_kind, rounds=6, seed=1) > 0
 
 
 @pytest.mark.soak
@@ -121,5 +129,5 @@ async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(t
 async def test_many_killed_writers_lose_no_acknowledged_write(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
 ) -> None:
-    acked = await kill_writers(tmp_path, rounds=100, seed=seed)
+    acked = await kill_writers(tmp_path, DEFAULT, rounds=100, seed=seed)
     record_property("killed writers", f"seed {seed}: 100 writers killed, {acked} changes acked, none lost")

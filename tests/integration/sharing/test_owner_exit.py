@@ -108,6 +108,7 @@ Afr.statfs = statfs
 """
 
 
+@on_recommended
 def test_call_refused_by_exiting_owner_waits_for_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
     with next_owner(spec) as second, client_process(spec, EXITS_IN_STATFS) as first, volgraph.open_sync(spec) as vol:
@@ -151,6 +152,7 @@ def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path)
         assert str(os.getpid()) in record.read_text()
 
 
+@on_recommended
 def test_closing_client_starts_no_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     started = list[successor.Successor]()
     monkeypatch.setattr(successor.Successor, "start", started.append)
@@ -276,6 +278,7 @@ def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Pa
         assert vol.read_bytes("/f") == (b"old" if remedy == "it is forgotten" else b"new")
 
 
+@on_recommended
 def test_client_warns_when_successor_lacks_replica(spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with next_owner(spec) as second, client_process(spec) as first, volgraph.open_sync(spec) as vol:
         first.finish()

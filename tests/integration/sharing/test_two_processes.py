@@ -77,6 +77,7 @@ async def test_client_attaches_from_any_event_loop(spec: str, owner: ClientProce
     await vol.aclose()
 
 
+@on_recommended
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
 def test_owner_accepts_clients_on_any_event_loop(spec: str, library: str) -> None:
     """The owner starts its loop directly, without anyio."""
@@ -118,6 +119,7 @@ def test_control_socket_is_removed_cleanly_despite_fd_reuse(
     assert not list(tmp_path.glob("*/.glusterfs/volgraph.sock"))
 
 
+@on_recommended
 def test_file_lock_of_owner_excludes_client(spec: str, owner: ClientProcess) -> None:
     owner.evaluate('exec(\'held = vol.open("/hello", "r+b").lock(); held.__enter__()\', globals())')
     with volgraph.open_sync(spec) as vol, vol.open("/hello", "r+b") as file:
@@ -283,6 +285,7 @@ def test_single_replica_opens_read_only_while_mirror_is_owned(spec: str, owner: 
         assert caught.value.errno == errno.EROFS
 
 
+@on_recommended
 def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     """The spec may contain only that replica, so the user may not know about the mirror."""
     part = tmp_path / "a.vol"

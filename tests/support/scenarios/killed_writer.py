@@ -1,8 +1,10 @@
 """A client process that changes a served mirror, and prints each acknowledged change.
 
-    python -m tests.support.scenarios.killed_writer PORT PORT SEED
+    python -m tests.support.scenarios.killed_writer PORT PORT [PORT] SEED
 
-It creates, writes, renames and removes files at random until it is killed. It prints one of these lines
+Two ports make a default pair, and three the recommended mirror.
+
+The client creates, writes, renames and removes files at random until it is killed. It prints one of these lines
 after each change: `write NAME BLOCK VALUE`, `make NAME`, `move OLD NEW`, `remove NAME`. A line that
 begins with `about` announces a change before it starts.
 """
@@ -26,7 +28,8 @@ def mirror_at_ports(ports: list[int]) -> Afr:
         Client(f"b{n}", remote_host="127.0.0.1", remote_port=port, remote_subvolume="brick")
         for n, port in enumerate(ports)
     ]
-    return Afr("mirror", bricks, self_heal_daemon=False)
+    build = Afr if len(ports) == 2 else Afr.recommended
+    return build("mirror", bricks, self_heal_daemon=False)
 
 
 def block(value: int) -> bytes:
@@ -68,4 +71,4 @@ async def work(ports: list[int], seed: int) -> None:
 
 
 if __name__ == "__main__":
-    anyio.run(work, [int(port) for port in sys.argv[1:3]], int(sys.argv[3]))
+    anyio.run(work, [int(port) for port in sys.argv[1:-1]], int(sys.argv[-1]))
