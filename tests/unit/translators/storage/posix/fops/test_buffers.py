@@ -11,7 +11,7 @@ SIZES = [REUSED_MIN, 1 << 20, REUSED_MAX, REUSED_MAX + 1]
 def test_read_buffer_is_allocated_with_leading_padding(size: int) -> None:
     buffer = Buffers().of(size)
     assert len(buffer) == size
-    assert buffer.__alloc__() == size + AHEAD + 1, "the padding must remain, or the buffer was copied"
+    assert buffer.__alloc__() == bytearray(size + AHEAD).__alloc__(), "the padding must remain, or it was copied"
 
 
 @pytest.mark.parametrize("size", SIZES)
