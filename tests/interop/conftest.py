@@ -1,7 +1,10 @@
 """Fixtures that start real servers, and a summary of the tests that could not run."""
 
+import os
 import signal
+import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +12,7 @@ import pytest
 
 from tests.support.gluster.glusterd import Cluster, running_cluster
 from tests.support.gluster.real_gluster import Gluster
+from tests.support.releases.checkouts import releases  # noqa: F401
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -17,6 +21,36 @@ def _tear_down_on_sigterm() -> Iterator[None]:
     before = signal.signal(signal.SIGTERM, lambda *_: pytest.exit("received SIGTERM", 128 + signal.SIGTERM))
     yield
     signal.signal(signal.SIGTERM, before)
+
+
+@pytest.fixture(scope="module")
+def on_tmpfs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the module's temporary directories in memory if possible, which saves the syncs of its server processes.
+
+    After a failure they are copied to the disk, at the same paths.
+    """
+    base, failed_before = tmp_path_factory.getbasetemp(), request.session.testsfailed
+    with ExitStack() as stack:
+        disk = os.open(base, os.O_PATH)
+        stack.callback(os.close, disk)
+        is_mounted = _mount_tmpfs(base)
+        yield
+        if is_mounted:
+            if request.session.testsfailed > failed_before:
+                subprocess.run(["cp", "-ax", f"{base}/.", f"/proc/self/fd/{disk}/"], pass_fds=[disk])
+            subprocess.run(["umount", "--lazy", base], check=True)
+
+
+def _mount_tmpfs(directory: Path) -> bool:
+    """Mount a tmpfs that supports `user.` xattrs, which needs root and Linux 6.6. Return whether that succeeded."""
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700", "tmpfs", directory], capture_output=True).returncode:
+        return False
+    try:
+        os.setxattr(directory, "user.probe", b"")
+    except OSError:
+        subprocess.run(["umount", directory], check=True)
+        return False
+    return True
 
 
 @pytest.fixture

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.docs import code_blocks
-from tests.support.gluster.mounts import TIMEOUT_SECONDS, mounted
+from tests.support.gluster.mounts import RECOMMENDED, TIMEOUT_SECONDS, mounted
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 RECIPES = dict(code_blocks("docs/reference/commands/mount.md"))
 TREE = {f"wide/file-{number}": b"x" * (number % 3) for number in range(400)} | {"d/e/large": bytes(range(256)) * 999}
@@ -30,7 +32,7 @@ findmnt -rno TARGET -t fuse.volgraph,fuse.glusterfs,ext4,xfs,btrfs | grep "^$2/.
 
 @pytest.fixture(scope="module")
 def mount(tmp_path_factory):
-    with mounted(tmp_path_factory.mktemp("file-servers"), "--allow-other") as running:
+    with mounted(tmp_path_factory.mktemp("file-servers"), "--allow-other", spec=RECOMMENDED) as running:
         for name, data in TREE.items():
             path = running.path / "tree" / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -76,7 +78,7 @@ def url(path):
     return f"nfs://127.0.0.1/photos/{path}?version=4"
 
 
-def test_nfs_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
+def test_nfs_client_reads_tree_and_writes_all_replicas(mount, tmp_path):
     require("ganesha.nfsd", "nfs-ls")
     (tmp_path / "conf").write_text(RECIPES["text"] + "NFSV4 { Graceless = true; }\n")
     (tmp_path / "new").write_text("over NFS")
@@ -86,10 +88,10 @@ def test_nfs_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
         assert sorted(files) == sorted(SIZES.items())
         assert client("nfs-cat", url("tree/d/e/large")) == TREE["d/e/large"]
         client("nfs-cp", tmp_path / "new", url("nfs"))
-    assert [(mount.workdir / brick / "nfs").read_text() for brick in "ab"] == ["over NFS"] * 2
+    assert [(mount.workdir / brick / "nfs").read_text() for brick in "abc"] == ["over NFS"] * 3
 
 
-def test_smb_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
+def test_smb_client_reads_tree_and_writes_all_replicas(mount, tmp_path):
     require("smbd", "smbpasswd", "smbclient")
     (tmp_path / "conf").write_text(RECIPES["ini"])
     (tmp_path / "new").write_text("over SMB")
@@ -102,4 +104,4 @@ def test_smb_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
         client("smbclient", "//127.0.0.1/photos", "-s", tmp_path / "conf", "-U", "nobody%secret", "-c", commands)
     tree = tmp_path / "tree"
     assert {str(path.relative_to(tree)): path.read_bytes() for path in tree.rglob("*") if path.is_file()} == TREE
-    assert [(mount.workdir / brick / "smb").read_text() for brick in "ab"] == ["over SMB"] * 2
+    assert [(mount.workdir / brick / "smb").read_text() for brick in "abc"] == ["over SMB"] * 3

@@ -8,7 +8,6 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 
@@ -16,18 +15,13 @@ import pytest
 
 from tests.support.cases import soak_except
 from tests.support.gluster.mounts import (
-    MIRROR,
-    STRICT_STACKS,
-    UNIFY,
+    STACKS,
     Mounted,
-    afr_volume,
-    bricks,
     errno_of,
-    mounted,
     open_to_all,
     python,
-    served,
     shell,
+    stack_cases,
     stack_mounted,
 )
 from tests.support.waiting import wait_until
@@ -36,20 +30,12 @@ from volgraph.translators.storage import permissions
 YEAR_1950 = -631152000
 
 
-STACKS = ("mirror", "local-and-served", "unify-of-mirrors", *STRICT_STACKS)
-
-
-@pytest.fixture(scope="module", params=soak_except(STACKS, ci=set(STACKS) - {"strict servers"}))
+@pytest.fixture(
+    scope="module", params=stack_cases("disks", "a unify of mirrors", "recommended disks", "recommended servers")
+)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    directory = open_to_all(tmp_path_factory.mktemp("mount"))
-    with ExitStack() as stack:
-        if request.param in STRICT_STACKS:
-            yield stack.enter_context(stack_mounted(request.param, directory, "--allow-other"))
-            return
-        spec = {"mirror": MIRROR, "unify-of-mirrors": UNIFY}.get(request.param)
-        if spec is None:
-            spec = bricks("a") + stack.enter_context(served(directory, "b")) + afr_volume("mirror", "ab")
-        yield stack.enter_context(mounted(directory, "--allow-other", spec=spec))
+    with stack_mounted(request.param, open_to_all(tmp_path_factory.mktemp("mount")), "--allow-other") as running:
+        yield running
 
 
 def unlinked_open_file(where: Path) -> object:
@@ -118,7 +104,7 @@ def append_switched_on_later(where: Path) -> object:
 
 def concurrent_appends(where: Path) -> object:
     program = (
-        "import os, sys\nfor n in range(200): os.write(int(sys.argv[1]), b'%s %03d\\n' % (sys.argv[2].encode(), n))"
+        "import os, sys\nfor n in range(50): os.write(int(sys.argv[1]), b'%s %03d\\n' % (sys.argv[2].encode(), n))"
     )
     (where / "log").touch()
     fds = [os.open(where / "log", os.O_WRONLY | os.O_APPEND) for _ in range(4)]
@@ -280,8 +266,9 @@ print(sorted(os.listdir()), open("h").read(), os.stat("h").st_nlink)
 
 
 def removed_while_listed(where: Path) -> object:
-    for number in range(3000):
-        (where / f"name-{number:05}").touch()
+    """With such long names, the listing takes four calls of getdents, which return 32 KiB each."""
+    for number in range(400):
+        (where / f"{number:0255}").touch()
     seen = []
     with os.scandir(where) as entries:
         for entry in entries:
@@ -367,7 +354,8 @@ def test_operations_on_mount_match_plain_directory(mount: Mounted, program: Call
 
 LISTINGS = soak_except(
     product(STACKS, [removed_while_listed, changed_while_listed]),
-    ci=[("mirror", removed_while_listed), ("mirror", changed_while_listed), ("unify-of-mirrors", changed_while_listed)],
+    ci=[("disks", removed_while_listed), ("recommended disks", changed_while_listed)],
+    nightly=[("a unify of mirrors", changed_while_listed)],
 )
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.cases import soak
-from tests.support.gluster import mounts
-from tests.support.gluster.mounts import afr_volume, mounted, served, shell, volgraph
+from tests.support.commands import command
+from tests.support.gluster.mounts import VOLGRAPH, afr_volume, mounted, recommended_volume, served, shell
 from tests.support.gluster.volfiles import volume
 from volgraph.translators.storage import permissions as acl
 
@@ -18,14 +18,19 @@ USER, OWNER, TEAM, GUESTS, STRANGERS = 4001, 4002, 5298, 5299, 6000
 GROUPS = range(5000, 5300)
 MIRROR = afr_volume("mirror", "ab")
 STRICT = volume("mirror", "cluster/afr", {"strict-writes": "on", "self-heal-daemon": "off"}, *"abc")
+RECOMMENDED = recommended_volume({"self-heal-daemon": "off"}, over_servers=True)
 SHARDED = MIRROR + volume("shard", "features/shard", {"shard-block-size": "4MB"}, "mirror")
-STACKS = {"default": ("ab", MIRROR), "strict": ("abc", STRICT), "sharded": ("ab", SHARDED)}
+STACKS = {"default": ("ab", MIRROR), "recommended": ("abc", RECOMMENDED), "sharded": ("ab", SHARDED)}
 UNSHARE = ("unshare", "--pid", "--fork", "--kill-child")
 
 
 @pytest.fixture(
     scope="module",
-    params=["default", "strict namespace", *map(soak, ("strict", "default namespace", "sharded", "sharded namespace"))],
+    params=[
+        "default",
+        "recommended namespace",
+        *map(soak, ("recommended", "default namespace", "sharded", "sharded namespace")),
+    ],
 )
 def mount(request):
     """A mount of servers. With `namespace`, it cannot see the processes of the tests."""
@@ -33,15 +38,10 @@ def mount(request):
     if namespace and subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         pytest.skip("NOT RUN: a mount in a PID namespace")
     names, top = STACKS[stack]
-    with (
-        tempfile.TemporaryDirectory() as base,
-        served(Path(base), names) as clients,
-        pytest.MonkeyPatch.context() as patch,
-    ):
+    program = (*UNSHARE, *VOLGRAPH) if namespace else VOLGRAPH
+    with tempfile.TemporaryDirectory() as base, served(Path(base), names) as clients:
         os.chmod(base, 0o755)
-        patch.setattr(mounts, "VOLGRAPH", (*(UNSHARE if namespace else ()), *mounts.VOLGRAPH))
-        with mounted(Path(base), "--allow-other", "--cache", "600", spec=clients + top) as running:
-            patch.undo()
+        with mounted(Path(base), "--allow-other", "--cache", "600", spec=clients + top, program=program) as running:
             yield running
             subprocess.run(["umount", running.path], check=True)  # unshare does not pass signals on
 
@@ -121,9 +121,9 @@ def test_first_access_succeeds_although_it_invalidates_the_root(public_path):
     with served(public_path, "abc") as clients:
         spec = public_path / "setup.vol"
         spec.write_text(clients + STRICT)
-        volgraph("mkdir", f"{spec}:/first").check_returncode()
+        command("mkdir", f"{spec}:/first").check_returncode()
         spec.write_text(clients.replace("remote-subvolume c", "remote-subvolume absent") + STRICT)
-        volgraph("mkdir", f"{spec}:/second").check_returncode()
+        command("mkdir", f"{spec}:/second").check_returncode()
         without_a = clients.replace("remote-subvolume a", "remote-subvolume absent")
         with mounted(public_path, "--allow-other", spec=without_a + STRICT) as mount:
             assert errors("true", mount.path / "second") == ""

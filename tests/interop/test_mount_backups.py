@@ -17,12 +17,12 @@ import pytest
 import volgraph
 from tests.support.gluster import mounts
 from tests.support.gluster.mounts import (
-    STACK_CASES,
     TIMEOUT_SECONDS,
     Mounted,
     errno_of,
     mounted,
     open_to_all,
+    stack_cases,
     stack_mounted,
 )
 from tests.support.gluster.volfiles import volume
@@ -34,7 +34,7 @@ USER = 65534
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-@pytest.fixture(scope="module", params=STACK_CASES)
+@pytest.fixture(scope="module", params=stack_cases("a disk and a server", "recommended disks"))
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     with stack_mounted(request.param, open_to_all(tmp_path_factory.mktemp("backups")), "--allow-other") as running:
         yield running

@@ -4,7 +4,7 @@ import errno
 import os
 import random
 
-from tests.support.gluster.mounts import MIRROR, errno_of, mounted
+from tests.support.gluster.mounts import RECOMMENDED, errno_of, mounted
 from tests.support.gluster.volfiles import volume
 
 
@@ -15,7 +15,7 @@ def buffered(spec, top):
 
 def test_large_file_round_trips_through_buffered_mount(tmp_path):
     data = random.Random(0).randbytes(5_000_000)
-    with mounted(tmp_path, spec=buffered(MIRROR, "mirror")) as mount:
+    with mounted(tmp_path, spec=buffered(RECOMMENDED, "mirror")) as mount:
         with open(mount.path / "f", "wb", buffering=0) as file:
             for at in range(0, len(data), 50_000):
                 file.write(data[at : at + 50_000])

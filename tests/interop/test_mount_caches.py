@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import STACK_CASES, TIMEOUT_SECONDS, Mounted, errno_of, open_to_all, stack_mounted
+from tests.support.gluster.mounts import TIMEOUT_SECONDS, Mounted, errno_of, open_to_all, stack_cases, stack_mounted
 
 MIB = 1 << 20
 USER, OTHER = 65534, 65533
 
 
-@pytest.fixture(scope="module", params=STACK_CASES)
+@pytest.fixture(scope="module", params=stack_cases("disks", "recommended servers"))
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     base, options = open_to_all(tmp_path_factory.mktemp("caches")), ("--allow-other", "--cache", "600")
     with stack_mounted(request.param, base, *options) as running:
@@ -52,7 +52,7 @@ def dirty(path: Path) -> Iterator[None]:
     path.touch()
     os.truncate(path, len(SPARSE))
     path.stat()  # the kernel caches the attributes from before the mapping
-    command = [sys.executable, "-I", "-c", MAPS, path]
+    command = [sys.executable, "-IS", "-c", MAPS, path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         assert writer.stdout.readline()

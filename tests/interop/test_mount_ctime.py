@@ -13,16 +13,19 @@ from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.waiting import wait_until
+from volgraph.translators.cluster.afr import recommended_options
 
-STACKS = ["default servers", "strict servers"]
-STACKS += map(soak, ["default disks", "strict disks", "unify", "shard", "cipher"])
+STACKS = ["default servers", "recommended servers"]
+STACKS += map(soak, ["default disks", "recommended disks", "unify", "shard", "cipher"])
 
 
 @pytest.fixture(scope="module", params=STACKS)
 def mounts(request, tmp_path_factory):
     """Two mounts of one volume. Neither the kernel's cache nor an eager lock expires during a test."""
     stack, first, second = request.param, tmp_path_factory.mktemp("first"), tmp_path_factory.mktemp("second")
-    options = {"post-op-delay-secs": 600, "strict-writes": "on" if "strict" in stack else "off"}
+    options = {"post-op-delay-secs": 600}
+    if "recommended" in stack:
+        options |= recommended_options(over_servers="servers" in stack)
     with ExitStack() as exits:
         spec = exits.enter_context(served(first, "abc")) if "servers" in stack else bricks("abc")
         spec = UNIFY if stack == "unify" else spec + volume("mirror", "cluster/afr", options, *"abc")

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import MIRROR, UNIFY, Mounted, errno_of, mounted, open_to_all, shell
+from tests.support.gluster.mounts import MIRROR, RECOMMENDED, UNIFY, Mounted, errno_of, mounted, open_to_all, shell
 from tests.support.gluster.volfiles import volume
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
 def test_repeated_mount_options_accumulate(tmp_path: Path) -> None:
@@ -20,7 +22,7 @@ def test_repeated_mount_options_accumulate(tmp_path: Path) -> None:
 
 
 def test_noexec_and_nosymfollow_are_enforced(tmp_path: Path) -> None:
-    with mounted(tmp_path, "-o", "noexec,nosymfollow") as mount:
+    with mounted(tmp_path, "-o", "noexec,nosymfollow", spec=RECOMMENDED) as mount:
         shutil.copy("/bin/true", mount.path / "program")
         (mount.path / "link").symlink_to("program")
         assert errno_of(subprocess.run, [mount.path / "program"]) == errno.EACCES
@@ -43,10 +45,16 @@ ENTRY_CHANGES = (": > f", "mkdir -m 300 d", "ln f d/g", "mv d/g h", "mv -n h i",
 FILE_CHANGES = ("echo x >> f", "truncate -s 9 f", "chmod 600 f", "cp f copy")
 
 
-@pytest.mark.parametrize("spec", [traced(MIRROR, "mirror"), traced(UNIFY, "all")], ids=["mirror", "unify"])
-@pytest.mark.parametrize("option", ["async", "dirsync", "sync"])
-def test_sync_and_dirsync_options_sync_changes_before_returning(tmp_path: Path, spec: str, option: str) -> None:
-    with mounted(open_to_all(tmp_path), "-o", f"allow_other,{option}", spec=spec) as mount:
+TRACED = {
+    "default": traced(MIRROR, "mirror"),
+    "recommended": traced(RECOMMENDED, "mirror"),
+    "unify": traced(UNIFY, "all"),
+}
+
+
+@pytest.mark.parametrize(("stack", "option"), [("default", "async"), ("recommended", "dirsync"), ("unify", "sync")])
+def test_sync_and_dirsync_options_sync_changes_before_returning(tmp_path: Path, stack: str, option: str) -> None:
+    with mounted(open_to_all(tmp_path), "-o", f"allow_other,{option}", spec=TRACED[stack]) as mount:
         mount.path.chmod(0o777)
         for script in (*ENTRY_CHANGES, "rmdir d"):
             assert ("fsyncdir" in syncs(mount, script)) == (option != "async"), script
@@ -61,7 +69,7 @@ def test_sync_and_dirsync_options_sync_changes_before_returning(tmp_path: Path, 
 
 def test_fsync_reaches_the_volume_but_syncfs_does_not(tmp_path: Path) -> None:
     """This is a documented limit of Linux, which sends FUSE_SYNCFS only to virtiofs and fuseblk."""
-    with mounted(open_to_all(tmp_path), "--allow-other", spec=traced(MIRROR, "mirror")) as mount:
+    with mounted(open_to_all(tmp_path), "--allow-other", spec=TRACED["recommended"]) as mount:
         mount.path.chmod(0o777)
         assert syncs(mount, "echo x > f && sync -f f") == set()
         assert syncs(mount, "sync f .") == {"fsync", "fsyncdir"}

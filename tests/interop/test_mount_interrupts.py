@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,9 +9,12 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import command_process
+from tests.support.cases import nightly
+from tests.support.forked.process import forked_command, start_python
 from tests.support.gluster.mounts import require_fuse
 from tests.support.waiting import HANG_SECONDS, wait_until
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 FILES, DATA = 400, b"x" * 20_000
 MIRROR = "type cluster/afr\n option self-heal-daemon off"
@@ -31,7 +33,7 @@ def write_spec(top, microseconds=0):
 
 @contextmanager
 def until_sigint(*words):
-    with subprocess.Popen([sys.executable, "-m", "volgraph", *words]) as process:
+    with start_python([sys.executable, "-m", "volgraph", *words]) as process:
         try:
             yield process
         finally:
@@ -43,7 +45,7 @@ def copied():
     return sum(path.stat().st_size > 0 for path in Path("b/d").iterdir())
 
 
-@pytest.mark.parametrize("line", ["heal v.vol", "scrub v.vol", "balance v.vol", "drain v.vol a"])
+@pytest.mark.parametrize("line", ["heal v.vol", *map(nightly, ["scrub v.vol", "balance v.vol", "drain v.vol a"])])
 def test_sigint_stops_job_running_in_mount_process(line, tmp_path, monkeypatch):
     require_fuse()
     monkeypatch.chdir(tmp_path)
@@ -73,5 +75,5 @@ def test_sigint_stops_job_running_in_mount_process(line, tmp_path, monkeypatch):
         wait_until(is_idle)
         assert copied() < FILES
         assert Path("mnt/d/0").read_bytes() == DATA
-        assert not command_process("status", "mnt").stdout.startswith("healing")
+        assert not forked_command("status", "mnt").stdout.startswith("healing")
     assert mount.returncode == 0

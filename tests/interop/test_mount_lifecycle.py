@@ -19,9 +19,11 @@ import anyio
 import pytest
 
 import volgraph as volgraph_library
+from tests.support.cases import nightly
 from tests.support.docs import code_blocks
 from tests.support.gluster.mounts import (
     NEW_MIRROR_MESSAGE,
+    RECOMMENDED,
     TIMEOUT_SECONDS,
     VOLGRAPH,
     abort,
@@ -39,6 +41,9 @@ from tests.support.gluster.mounts import (
 from tests.support.gluster.our_server import our_server
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
+from tests.support.storage.file_systems import file_system
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
 @pytest.fixture
@@ -62,7 +67,7 @@ def test_background_mount_runs_until_unmounted(base: Path) -> None:
 
 
 def test_unmount_reports_that_mount_process_is_suspended(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         mount.process.send_signal(signal.SIGSTOP)
         with subprocess.Popen([*VOLGRAPH, "unmount", mount.path], stderr=subprocess.PIPE, text=True) as command:
             try:
@@ -102,7 +107,7 @@ def test_background_mount_reports_immediate_crash(base: Path) -> None:
     assert not os.path.ismount(base / "mnt")
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("how", [signal.SIGTERM, nightly(signal.SIGINT)])
 def test_signal_stops_mount_cleanly_despite_open_file(base: Path, how: signal.Signals) -> None:
     with mounted(base) as mount:
         file = os.open(mount.path / "f", os.O_WRONLY | os.O_CREAT)
@@ -117,7 +122,7 @@ def test_signal_stops_mount_cleanly_despite_open_file(base: Path, how: signal.Si
 
 
 def test_unmount_clears_killed_mount(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         (mount.path / "f").write_text("kept")
         mount.process.kill()
         mount.process.wait()
@@ -127,12 +132,12 @@ def test_unmount_clears_killed_mount(base: Path) -> None:
         assert f"volgraph unmount {mount.path}" in again.stderr
         assert volgraph("unmount", mount.path).returncode == 0
         assert os.listdir(mount.path) == []
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         assert (mount.path / "f").read_text() == "kept"
 
 
 def test_busy_mount_is_unmounted_only_with_force(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         sleeping = subprocess.Popen(["sleep", "60"], cwd=mount.path)
         try:
             refused = volgraph("unmount", mount.path)
@@ -148,14 +153,14 @@ def test_busy_mount_is_unmounted_only_with_force(base: Path) -> None:
 
 def test_unmount_works_from_inside_mount_point(base: Path) -> None:
     """As after `cd mnt; exec volgraph unmount .`"""
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         done = subprocess.run([*VOLGRAPH, "unmount", "."], cwd=mount.path, capture_output=True, text=True)
         assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: needs root, to mount a disk")
 def test_unmount_error_names_nested_mount(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         inside = mount.path / "inside"
         inside.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", inside], check=True)
@@ -166,19 +171,20 @@ def test_unmount_error_names_nested_mount(base: Path) -> None:
 
 
 def test_read_only_mount_refuses_changes(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=RECOMMENDED) as mount:
         (mount.path / "f").write_text("text")
-    with mounted(base, "--read-only") as mount:
+    with mounted(base, "--read-only", spec=RECOMMENDED) as mount:
         assert (mount.path / "f").read_text() == "text"
         assert errno_of(os.unlink, mount.path / "f") == errno.EROFS
 
 
 def test_fstab_style_options_are_parsed_and_validated(base: Path) -> None:
-    with mounted(base, "-o", "ro,noauto,_netdev,cache=0") as mount:
+    with mounted(base, "-o", "ro,noauto,_netdev,cache=0", spec=RECOMMENDED) as mount:
         assert errno_of(os.mkdir, mount.path / "d") == errno.EROFS
     assert "not a number of seconds" in volgraph("mount", "-o", "cache=x", base / "mirror.vol", base / "mnt").stderr
 
 
+@pytest.mark.nightly
 def test_mount_waits_for_server_that_starts_later(base: Path, free_tcp_port: int) -> None:
     with served(base, "ab") as clients:
         port_match = re.search(r"remote-port (\d+)", clients)
@@ -222,7 +228,8 @@ def test_unusable_mount_point_is_refused_with_hint(base: Path, directory: str, m
 
 def test_unmount_refuses_anything_but_volgraph_mounts(base: Path) -> None:
     assert "nothing is mounted" in volgraph("unmount", base / "mnt").stderr
-    assert "type is proc" in volgraph("unmount", "/proc").stderr
+    with file_system(str(base / "plain"), "tmpfs"):
+        assert "type is tmpfs" in volgraph("unmount", base / "plain").stderr
 
 
 # --- from Python -----------------------------------------------------------------------------------------------------
@@ -270,6 +277,7 @@ sys.exit(main(["status", sys.argv[1]]))
 """
 
 
+@pytest.mark.nightly
 def test_status_distinguishes_hung_server_from_suspended_mount(base: Path) -> None:
     with our_server(base, "far") as server:
         far = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
@@ -464,5 +472,5 @@ def test_mount_notifies_systemd_when_ready(base: Path, monkeypatch: pytest.Monke
         systemd.bind(str(base / "notify"))
         systemd.settimeout(TIMEOUT_SECONDS)
         monkeypatch.setenv("NOTIFY_SOCKET", str(base / "notify"))
-        with mounted(base):
+        with mounted(base, spec=RECOMMENDED):
             assert systemd.recv(100) == b"READY=1"

@@ -8,21 +8,24 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph
-from tests.support.gluster.mounts import abort, errno_of, mounted, require_fuse, served
-from tests.support.gluster.volfiles import volume
+from tests.support.gluster.mounts import abort, afr_volume, errno_of, mounted, recommended_volume, require_fuse, served
 from tests.support.reloading import edit, write_photos_spec
 from tests.support.waiting import wait_until
 from volgraph.fuse import nocto
 from volgraph.fuse.mount import Invalidator
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
-@pytest.fixture(scope="module", params=["default", "strict"])
+MIRRORS = {"default": ("ab", afr_volume("mirror", "ab")), "recommended": ("abc", recommended_volume(over_servers=True))}
+
+
+@pytest.fixture(scope="module", params=["default", "recommended"])
 def spec(request, tmp_path_factory):
     require_fuse()
     workdir = tmp_path_factory.mktemp("nocto")
-    names, options = ("abc", {"strict-writes": "on"}) if request.param == "strict" else ("ab", {})
+    names, mirror = MIRRORS[request.param]
     with served(workdir, names) as clients:
-        (workdir / "client.vol").write_text(clients + volume("mirror", "cluster/afr", options, *names))
+        (workdir / "client.vol").write_text(clients + mirror)
         yield workdir / "client.vol"
 
 

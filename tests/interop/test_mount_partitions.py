@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.gluster.mounts import VOLGRAPH, abort, mounted, python, require_fuse
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
@@ -23,6 +23,8 @@ from tests.support.partitions.notifications import drop_notifications
 from tests.support.partitions.runner import Plan, Violation, run_plan
 from tests.support.partitions.workloads import MOUNT_WORKLOADS
 from tests.support.waiting import HANG_SECONDS, wait_until
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 # --- the partition test -----------------------------------------------------------------------------------------------
 
@@ -34,6 +36,7 @@ STRICT = {"strict_writes": True, "wait_for_heal": False, "faults": STRICT_FAULTS
 PROTOCOLS = {"default": {"faults": SINGLE_OUTAGES}, "strict": STRICT, "strict reads": {**STRICT, "strict_reads": True}}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("caching", "strict"), [soak("cto", True), ("nocto", False)])
 def test_history_of_mounts_with_a_cut_link_meets_the_guarantees(caching, strict, tmp_path):
     require_fuse()
@@ -202,7 +205,7 @@ with volgraph.open_sync(sys.argv[1], wait=60) as vol, vol.mounted(sys.argv[2]):
 """
 
 
-@pytest.fixture(params=["root", "nobody"])
+@pytest.fixture(params=["root", nightly("nobody")])
 def scene(request, cluster):
     """Yield another client, the mount's link to `c`, and a function that starts `COMMAND SPEC DIRECTORY`."""
     require_fuse()

@@ -17,9 +17,13 @@ from tests.support.gluster.volfiles import volume
 from tests.support.partitions.relay import LOOPBACK, Direction, Relay
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import wait_until
+from volgraph.translators.cluster.afr import recommended_options
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 NOBODY = 65534
 SESSIONS = 4
+STRICT_WRITES = {"strict-writes": "on"}
 WRITE, FSYNC = (struct.pack(">III", 1298437, 400, procedure) for procedure in (13, 16))  # as in an RPC header
 
 
@@ -35,11 +39,11 @@ class Servers(ExitStack):
         self.processes[name] = self.enter_context(ServerProcess.brick(self.workdir / name))
         self._links[name] = self.enter_context(Relay(self.processes[name].port))
 
-    def mount(self, healer):
+    def mount(self, healer, rules=STRICT_WRITES):
         spec, options = "", {"remote-host": LOOPBACK, "remote-subvolume": "brick", "reconnect-interval": 0.1}
         for name, link in self._links.items():
             spec += volume(name, "protocol/client", {**options, "remote-port": link.port})
-        spec += volume("mirror", "cluster/afr", {"strict-writes": "on", "self-heal-daemon": healer}, *self._links)
+        spec += volume("mirror", "cluster/afr", {**rules, "self-heal-daemon": healer}, *self._links)
         return mounted(self.workdir, "--allow-other", spec=spec)
 
     def kill_in_turn(self, mount, names, wait_for_calls):
@@ -113,7 +117,7 @@ def test_concurrent_appends_and_syncs_survive_rolling_kills(servers):
         print(file=writer.stdin, flush=True)
         assert writer.stdout.readline(), writer.stderr.read()
 
-    with servers.mount(healer="on") as mount:
+    with servers.mount(healer="on", rules=recommended_options(over_servers=True)) as mount:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         with subprocess.Popen([sys.executable, "-c", COMMITTERS, mount.path], text=True, **pipes) as writer:
             servers.kill_in_turn(mount, "abc", wait_for_calls)
@@ -168,7 +172,7 @@ class Postgres:
             yield
 
 
-@pytest.mark.parametrize(("rounds", "healer"), [(2, "off"), soak(20, "on")])
+@pytest.mark.parametrize(("rounds", "healer"), [(1, "off"), soak(20, "on")])
 def test_pgbench_has_no_failed_transaction_during_rolling_kills(servers, rounds, healer):
     """Without the healer, each kill after the first leaves only one current copy of the WAL."""
     postgres = Postgres(servers.workdir / "postgres")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import commands
 from tests.support.cases import soak_except
 from tests.support.gluster.mounts import (
     STACKS,
@@ -19,8 +20,9 @@ from tests.support.gluster.mounts import (
     flapping_replica,
     python,
     stack_mounted,
-    volgraph,
 )
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 SQLITE = """
 import os, sqlite3, sys
@@ -125,7 +127,7 @@ def mount(stack: str, tmp_path: Path) -> Iterator[Mounted]:
     with stack_mounted(stack, tmp_path) as running:
         yield running
         assert running.interrupt() == 0
-        healed = volgraph("scrub", running.spec)
+        healed = commands.command("scrub", str(running.spec))
         assert healed.returncode == 0, healed.stdout + healed.stderr
         assert differences(filecmp.dircmp(running.workdir / "a", running.workdir / "b", ignore=[".glusterfs"])) == []
 
@@ -133,14 +135,16 @@ def mount(stack: str, tmp_path: Path) -> Iterator[Mounted]:
 PROGRAMS = soak_except(
     product(STACKS, [git, archives, databases, editor, build]),
     ci=[
-        ("disks", git),
         ("disks", build),
-        ("disks", databases),
         ("a disk and a server", databases),
-        ("a disk and a server", editor),
+        ("recommended servers", archives),
+    ],
+    nightly=[
+        ("recommended disks", git),
         ("a unify of mirrors", archives),
         ("a unify of mirrors", editor),
-        ("strict disks", git),
+        ("recommended disks", databases),
+        ("recommended servers", editor),
     ],
 )
 
@@ -155,11 +159,8 @@ def test_application_works_while_replica_flaps(mount: Mounted, program: Callable
 
 PYTHON_TESTS = soak_except(
     product(STACKS, ["test_shutil", "test_tempfile", "test_mmap", "test_zipfile", "test_fcntl"]),
-    ci=[
-        ("disks", "test_tempfile"),
-        ("disks", "test_mmap"),
-        ("a disk and a server", "test_fcntl"),
-    ],
+    ci=[("recommended servers", "test_fcntl")],
+    nightly=[("disks", "test_tempfile"), ("disks", "test_mmap")],
 )
 
 

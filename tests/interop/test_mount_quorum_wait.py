@@ -13,8 +13,11 @@ from tests.support.cases import soak
 from tests.support.gluster.mounts import mounted, require_fuse, volgraph, volume
 from tests.support.gluster.our_server import our_server
 from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.translators.cluster.afr import recommended_options
 
-RULES = {"default": {}, "strict": {"strict-writes": "on", "strict-reads": "on", "laggard-timeout": 5}}
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
+RULES = {"default": {}, "recommended": recommended_options(over_servers=True)}
 
 
 class Servers:
@@ -38,7 +41,7 @@ def deployed(workdir, rules):
     with ExitStack() as stack:
         servers = Servers(workdir, stack)
         servers.start()
-        address = {"remote-host": "127.0.0.1", "remote-subvolume": "brick"}
+        address = {"remote-host": "127.0.0.1", "remote-subvolume": "brick", "reconnect-interval": 0.1}
         spec = "".join(
             volume(name, "protocol/client", {**address, "remote-port": port}) for name, port in servers.ports.items()
         )
@@ -68,7 +71,7 @@ for number in itertools.count():
 
 
 @pytest.mark.parametrize("how", [soak(signal.SIGTERM), signal.SIGKILL])
-@pytest.mark.parametrize("rules", [soak("default"), "strict"])
+@pytest.mark.parametrize("rules", [soak("default"), "recommended"])
 def test_busy_writer_loses_only_the_call_in_flight(tmp_path, rules, how):
     def results():
         return [int(each) for each in (tmp_path / "results").read_text().split()]
@@ -112,7 +115,7 @@ def test_signals_status_and_shutdown_do_not_wait(tmp_path, end):
 @pytest.mark.soak
 def test_write_of_a_killed_process_is_never_sent(tmp_path):
     script = 'exec 3>>"$0"; echo old >&3; sync "$0"; echo; read go; echo new >&3'
-    with deployed(tmp_path, "strict") as (servers, mount):
+    with deployed(tmp_path, "recommended") as (servers, mount):
         with subprocess.Popen(
             ["sh", "-c", script, mount.path / "f"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         ) as shell:
@@ -126,7 +129,7 @@ def test_write_of_a_killed_process_is_never_sent(tmp_path):
         assert (mount.path / "f").read_text() == "old\n"
 
 
-@pytest.mark.parametrize("rules", [soak("default"), "strict"])
+@pytest.mark.parametrize("rules", [soak("default"), "recommended"])
 def test_process_with_written_file_can_exit_during_outage(tmp_path, rules):
     script = 'exec 3>>"$0" 4>&3; echo old >&3; sync "$0"; echo; read go; exit 0'
     with deployed(tmp_path, rules) as (servers, mount):

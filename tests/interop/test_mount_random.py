@@ -13,17 +13,20 @@ import attrs
 import pytest
 
 from tests.support.cases import soak, soak_except
-from tests.support.gluster.mounts import STACKS, Mounted, mounted, served, stack_mounted, volgraph
+from tests.support.commands import command
+from tests.support.gluster.mounts import STACKS, Mounted, mounted, served, stack_mounted
 from tests.support.gluster.volfiles import volume
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 NAMES = ("a", "b", "c", "d/a", "d/b", "d/e/a", "d", "d/e", "f")
 SIZE_MAX = 300_000
 
 MOUNTS = soak_except(
     [f"{stack}, cache {cache}" for stack in STACKS for cache in ("0", "1", "1,nocto", "600,nocto")],
-    ci=["disks, cache 0", "disks, cache 1", "a disk and a server, cache 1", "a unify of mirrors, cache 0"],
+    ci=["a disk and a server, cache 1", "recommended disks, cache 1"],
+    nightly=["disks, cache 0", "a unify of mirrors, cache 0"],
 )
-each_length = pytest.mark.parametrize("steps", [1200, soak(4000)])
 
 
 @pytest.fixture(scope="module", params=MOUNTS)
@@ -189,18 +192,18 @@ def comparable(st: os.stat_result) -> object:
     return st.st_mode, None if stat.S_ISDIR(st.st_mode) else (st.st_nlink, st.st_size)
 
 
-@each_length
-def test_random_steps_on_mount_match_plain_directory(mount: Mounted, steps: int) -> None:
-    compare(mount, 1, steps, {})
+@pytest.mark.soak
+def test_random_steps_on_mount_match_plain_directory(mount: Mounted) -> None:
+    compare(mount, 1, 4000, {})
 
 
-@each_length
+@pytest.mark.parametrize("steps", [1200, soak(4000)])
 def test_mount_matches_directory_through_outages_and_heals(mount: Mounted, steps: int) -> None:
     """Files stay open meanwhile."""
 
     def heal() -> None:
         mount.restore_b()
-        healed = volgraph("heal", mount.spec)
+        healed = command("heal", str(mount.spec))
         assert healed.returncode == 0, healed.stdout + healed.stderr
 
     compare(

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.gluster.mounts import require_fuse
 from tests.support.reloading import (
     BYPASS,
@@ -21,6 +22,8 @@ from tests.support.reloading import (
 from tests.support.waiting import wait_until
 from volgraph.command import main
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 
 @pytest.fixture
 def spec(tmp_path, monkeypatch):
@@ -30,7 +33,7 @@ def spec(tmp_path, monkeypatch):
     return write_photos_spec(tmp_path)
 
 
-@pytest.mark.parametrize("title", RECIPES)
+@pytest.mark.parametrize("title", nightly_except(RECIPES, ci=["Replace a replica", "Change an option"]))
 def test_reload_recipes_keep_open_file_and_lock_on_mount(title, spec, tmp_path, capfd):
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
         with open("mount/log", "ab", buffering=0) as log, Writer(partial(os.write, log.fileno())) as writer:

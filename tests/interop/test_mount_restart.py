@@ -12,7 +12,9 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph as library
+from tests.support.forked.process import start_python
 from tests.support.gluster.mounts import (
+    RECOMMENDED,
     TIMEOUT_SECONDS,
     VOLGRAPH,
     abort,
@@ -34,7 +36,7 @@ READS_PYTHON = ("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"
 @pytest.fixture
 def place(public_path):
     require_fuse()
-    directory = prepare_workdir(public_path) / "mnt"
+    directory = prepare_workdir(public_path, RECOMMENDED) / "mnt"
     yield directory
     for _ in stacked(directory):
         abort(directory)
@@ -46,7 +48,7 @@ def start(place):
 
     def started(*options, program=VOLGRAPH):
         command = [*program, "mount", *options, place.parent / "mirror.vol", place]
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
+        process = start_python(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
         stack.enter_context(process)
         stack.callback(process.kill)
         assert "is mounted" in process.stdout.readline()

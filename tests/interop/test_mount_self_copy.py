@@ -11,6 +11,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
+from tests.support import commands
 from tests.support.cases import soak_except
 from tests.support.gluster.mounts import (
     MIRROR,
@@ -21,9 +22,9 @@ from tests.support.gluster.mounts import (
     mounted,
     served,
     stack_mounted,
-    volgraph,
 )
 from tests.support.gluster.volfiles import volume
+from tests.support.waiting import wait_until
 
 ITSELF = "Cannot be copied onto or into itself"
 
@@ -32,6 +33,10 @@ ITSELF = "Cannot be copied onto or into itself"
 def mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     with mounted(tmp_path_factory.mktemp("onto")) as running:
         yield running
+
+
+def cp(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    return commands.command("cp", *map(str, words))
 
 
 @pytest.mark.parametrize("size", [20, 3 << 20])
@@ -44,7 +49,7 @@ def test_cp_refuses_same_file_through_mount_and_spec(mount: Mounted, direction: 
         "out": [f"{mount.spec}:/photo", mount.path],
         "one replica": ["--copy", "b", f"{mount.spec}:/photo", mount.path],
     }
-    done = volgraph("cp", *words[direction])
+    done = cp(*words[direction])
     assert (done.returncode, ITSELF in done.stderr) == (1, True), done.stderr
     assert [(mount.workdir / copy / "photo").read_bytes() for copy in "ab"] == [data, data]
 
@@ -52,13 +57,13 @@ def test_cp_refuses_same_file_through_mount_and_spec(mount: Mounted, direction: 
 def test_cp_from_mount_overwrites_different_file(mount: Mounted) -> None:
     (mount.path / "one").write_bytes(b"one")
     (mount.path / "two").write_bytes(b"two")
-    assert volgraph("cp", mount.path / "one", f"{mount.spec}:/two").returncode == 0
+    assert cp(mount.path / "one", f"{mount.spec}:/two").returncode == 0
     assert (mount.workdir / "a/two").read_bytes() == b"one"
 
 
 def test_cp_refuses_directory_into_itself_through_mount(mount: Mounted) -> None:
     (mount.path / "tree").mkdir()
-    done = volgraph("cp", "-r", mount.path / "tree", f"{mount.spec}:/tree/inside")
+    done = cp("-r", mount.path / "tree", f"{mount.spec}:/tree/inside")
     assert (done.returncode, ITSELF in done.stderr) == (1, True), done.stderr
     assert os.listdir(mount.path / "tree/inside") == []
 
@@ -157,11 +162,13 @@ UNSEEN = ["cat $B/$D/x >mnt/$D/x", "ln -s /bin/mv $D && ./$D $B/$D/x mnt/$D/", "
 """The commands that the mount cannot recognize."""
 
 
-def has_survived(stack: Mounted, name: str) -> bool:
-    """Return whether the file that contains its directory's name is in that directory, or set aside."""
+def assert_survives(stack: Mounted, name: str) -> None:
+    """Assert that the file that contains its directory's name is in that directory, or gets set aside.
+
+    A strict mirror parks a removed directory, and only its next sweep sets the file aside.
+    """
     places = f"[a-d]/{name} a/.glusterfs/volgraph.rescued.1 a/.glusterfs/volgraph.set-aside"
-    search = f"grep -rqsx {name} {places}"
-    return shell(stack, f"{search} || {search}") == 0  # a heal may move the file during the first search
+    wait_until(lambda: shell(stack, f"grep -rqsx {name} {places}") == 0, "a copy of the file")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -178,7 +185,7 @@ def test_file_added_to_brick_survives_copy_or_move_onto_itself(stack: Mounted, c
     name = f"{directory}{(COMMANDS + UNSEEN).index(command)}"
     assert shell(stack, f"mkdir -p a/{name} && printf {name} >a/{name}/x") == 0
     shell(stack, f"B=a D={name}; {command}")
-    assert has_survived(stack, name)
+    assert_survives(stack, name)
 
 
 def test_mv_from_elsewhere_replaces_file(stack: Mounted) -> None:
@@ -190,4 +197,4 @@ def test_file_added_to_busy_directory_survives_redirection(stack: Mounted) -> No
     """After some creates in a directory, the mount sends the next one without a lookup."""
     assert shell(stack, "printf busy >a/busy/x") == 0
     shell(stack, ": >mnt/busy/1; : >mnt/busy/2; : >mnt/busy/3; cat a/busy/x >mnt/busy/x")
-    assert has_survived(stack, "busy")
+    assert_survives(stack, "busy")

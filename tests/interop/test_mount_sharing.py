@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gluster.mounts import (
-    MIRROR,
+    RECOMMENDED,
     TIMEOUT_SECONDS,
     UNIFY,
     Mounted,
@@ -26,6 +26,7 @@ from tests.support.gluster.mounts import (
     mounted,
     open_to_all,
     python,
+    recommended_volume,
     require_fuse,
     served,
     shell,
@@ -35,6 +36,8 @@ from tests.support.gluster.mounts import (
 from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import replicate_volfile
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 USER, OTHER = 65534, 65533
 
@@ -51,7 +54,7 @@ sys.stdin.read()
 
 @pytest.fixture(scope="module")
 def mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    with mounted(open_to_all(tmp_path_factory.mktemp("sharing")), "--allow-other") as running:
+    with mounted(open_to_all(tmp_path_factory.mktemp("sharing")), "--allow-other", spec=RECOMMENDED) as running:
         running.path.chmod(0o777)
         yield running
 
@@ -75,7 +78,7 @@ CAPABILITY = "security.capability"
 MAY_SEND_RAW_PACKETS = bytes.fromhex("0100000200200000000000000000000000000000")
 
 
-@pytest.mark.parametrize("spec", [MIRROR, UNIFY], ids=["mirror", "unify"])
+@pytest.mark.parametrize("spec", [RECOMMENDED, UNIFY], ids=["recommended", "unify"])
 def test_write_clears_set_id_bits_and_capabilities(spec: str, tmp_path: Path) -> None:
     with mounted(open_to_all(tmp_path), "--allow-other", "--cache", "0", spec=spec) as mount:
         for root in (mount.plain, mount.path):
@@ -142,7 +145,7 @@ def test_process_waiting_for_lock_can_be_killed(mount: Mounted, kind: str) -> No
 
 
 def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None:
-    with mounted(tmp_path, "--cache", "600") as first:
+    with mounted(tmp_path, "--cache", "600", spec=RECOMMENDED) as first:
         (first.path / "f").write_text("text")
         assert volgraph("cat", f"{first.spec}:/f").stdout == "text"
         (tmp_path / "plain/f").write_text("TEXT")
@@ -158,19 +161,25 @@ def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None
             assert volgraph("unmount", second).returncode == 0
         finally:
             abort(second)
-    assert [(tmp_path / copy / "g").read_text() for copy in "ab"] == ["the first one has ended"] * 2
+    assert [(tmp_path / copy / "g").read_text() for copy in "abc"] == ["the first one has ended"] * 3
 
 
 # --- machines --------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def two_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
-    """The mounts of two machines that share two served directories."""
+MIRRORS = {"default": ("ab", afr_volume("mirror", "ab")), "recommended": ("abc", recommended_volume(over_servers=True))}
+
+
+@pytest.fixture(scope="module", params=MIRRORS)
+def two_machines(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[Path, Path]]:
+    """The mounts of two machines that share a mirror of served directories."""
     require_fuse()
     directory = tmp_path_factory.mktemp("machines")
-    with served(directory, "ab") as clients:
-        spec = clients + afr_volume("mirror", "ab")
+    names, mirror = MIRRORS[request.param]
+    with served(directory, names) as clients:
+        spec = clients + mirror
         (directory / "one").mkdir()
         (directory / "two").mkdir()
         with (
@@ -246,6 +255,7 @@ def _text(path: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
+@pytest.mark.nightly
 def test_mount_heals_change_made_with_outdated_spec(tmp_path: Path) -> None:
     """The writer's spec lacks the third replica, and the writer has exited."""
     require_fuse()

@@ -12,6 +12,8 @@ from volgraph.translators.cluster.afr.mirror import absence, lazy_close
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.extensions import CHAIN, RELEASES
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 FILES = 32
 
 

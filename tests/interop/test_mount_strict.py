@@ -10,9 +10,12 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.gluster.mounts import errno_of, mounted
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
 class Client:
@@ -41,12 +44,16 @@ class Client:
         wait_until(lambda: self._mount.log.count(message) > before, message)
 
 
-@pytest.fixture(params=["off", soak("on")])
+RULES = {"strict-writes": ["strict-writes on"], "recommended": recommended_lines(over_servers=True)}
+
+
+@pytest.fixture
 def clients(request, cluster):
-    options = "strict-writes on", f"strict-reads {request.param}", "self-heal-daemon off"
+    options = *RULES[request.param], "self-heal-daemon off"
     return [Client(cluster, name, options) for name in ("one", "two")]
 
 
+@pytest.mark.parametrize("clients", ["strict-writes", soak("recommended")], indirect=True)
 def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
     with ExitStack() as stack:
         clients[0].lose("c")
@@ -62,6 +69,7 @@ def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
             assert database.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
+@pytest.mark.parametrize("clients", [soak("strict-writes"), "recommended"], indirect=True)
 def test_lock_excludes_other_mount_through_rolling_outages(clients):
     one, two = clients
     with open(one.path / "f", "w+b", buffering=0) as held, open(two.path / "f", "r+b", buffering=0) as other:

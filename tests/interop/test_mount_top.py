@@ -30,6 +30,7 @@ def test_background_mount_serves_metrics_and_top(base):
     assert command("unmount", str(directory)).returncode == 0
 
 
+@pytest.mark.nightly
 def test_mount_beside_a_keeper_needs_its_own_port_and_reports_the_owners_health(base):
     spec, directory = base / "mirror.vol", base / "mnt"
     with service("keep", spec, "--http", "0", cwd=base) as keeper:

@@ -8,8 +8,10 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 import volgraph
-from tests.support.commands import command, command_process
-from tests.support.gluster.mounts import MIRROR, bricks, mounted, python, require_fuse, served, shell
+from tests.support.cases import nightly, soak
+from tests.support.commands import command
+from tests.support.forked.process import forked_command
+from tests.support.gluster.mounts import MIRROR, RECOMMENDED, bricks, mounted, python, require_fuse, served, shell
 from tests.support.gluster.volfiles import volume
 from tests.support.trash import ACCESS, DEFAULT, acl
 
@@ -26,9 +28,9 @@ def test_files_destroyed_by_shell_are_restored_while_mounted(tmp_path):
         truncate -s 1 truncated
         echo new | dd of=patched conv=notrunc
     """
-    with mounted(tmp_path, "--cache", "0", spec=MIRROR + volume("trash", "features/trash", {}, "mirror")) as mount:
+    with mounted(tmp_path, "--cache", "0", spec=RECOMMENDED + volume("trash", "features/trash", {}, "mirror")) as mount:
         subprocess.run(["sh", "-ec", script], cwd=mount.path, check=True, capture_output=True)
-        done = command_process("trash", "restore", str(tmp_path / "mirror.vol"), "--as-of", "1h")
+        done = forked_command("trash", "restore", str(tmp_path / "mirror.vol"), "--as-of", "1h")
 
         assert done.returncode == 0, done.stderr
         files = {
@@ -59,6 +61,8 @@ def trash_spec(stack, directory):
 
     if stack == "mirror":
         yield MIRROR + trash("mirror")
+    elif stack == "recommended":
+        yield RECOMMENDED + trash("mirror")
     elif stack == "pool":
         yield bricks("abc") + volume("pool", "cluster/unify", {"namespace": "c"}, "a", "b") + trash("pool")
     elif stack == "cipher":
@@ -84,7 +88,7 @@ def tree_state(top):
 
 
 @pytest.mark.parametrize(
-    "stack", ["mirror", "pool", "cipher", pytest.param("above a server", marks=pytest.mark.soak), "in a server"]
+    "stack", ["mirror", *map(nightly, ["recommended", "pool", "cipher", "in a server"]), soak("above a server")]
 )
 def test_root_restores_a_project_that_a_user_removed(public_path, stack):
     with trash_spec(stack, public_path) as spec, ExitStack() as mounts:

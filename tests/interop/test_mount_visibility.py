@@ -8,22 +8,30 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.gluster.mounts import errno_of, mounted
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import REPLICAS, Cluster, mirror_spec
 from tests.support.partitions.notifications import drop_notifications
 
-MIRRORS = {"default": ("ab", "strict-writes off"), "strict": (REPLICAS, "strict-writes on")}
-pytestmark = pytest.mark.parametrize("rounds", [3, soak(40)])
+MIRRORS = {
+    "default": ("ab", []),
+    "strict": (REPLICAS, ["strict-writes on"]),
+    "recommended": (REPLICAS, recommended_lines(over_servers=True)),
+}
+pytestmark = [pytest.mark.parametrize("rounds", [3, soak(40)]), pytest.mark.usefixtures("on_tmpfs")]
 
 
-@pytest.fixture(scope="module", params=["default", soak("strict"), soak("default, notified"), soak("strict, notified")])
+@pytest.fixture(
+    scope="module",
+    params=["default", "recommended", soak("strict"), soak("default, notified"), soak("strict, notified")],
+)
 def volume(request, tmp_path_factory):
     """Two mount points, followed by the bricks."""
     mirror, _, notified = request.param.partition(", ")
-    replicas, option = MIRRORS[mirror]
+    replicas, options = MIRRORS[mirror]
     with pytest.MonkeyPatch.context() as patch, Cluster(tmp_path_factory.mktemp("bricks")) as cluster:
         if not notified:
             drop_notifications(patch)
-        spec = mirror_spec({name: cluster.ports[name] for name in replicas}, option)
+        spec = mirror_spec({name: cluster.ports[name] for name in replicas}, *options)
         with (
             mounted(tmp_path_factory.mktemp("one"), "--cache", "600", spec=spec) as one,
             mounted(tmp_path_factory.mktemp("two"), "--cache", "600", spec=spec) as two,

@@ -1,12 +1,11 @@
 """Mount and compare the volumes of a GlusterFS cluster."""
 
-import subprocess
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.commands import command
 from tests.support.gluster.glusterd import Volume
 from tests.support.gluster.real_gluster import Gluster, KernelCache, Mount
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals, without_links
@@ -31,9 +30,7 @@ def brick_differences(bricks: Sequence[Path]) -> list[str]:
 
 def mirrored_with_a_directory(volume: Volume, directory: Path) -> str:
     (directory / "local").mkdir()
-    shown = subprocess.run(
-        [sys.executable, "-m", "volgraph", "show", "--format", "vol", volume.url], capture_output=True, text=True
-    )
+    shown = command("show", "--format", "vol", volume.url)
     local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
     mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
     (directory / "both.vol").write_text(shown.stdout + local + mirror)

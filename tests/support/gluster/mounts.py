@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -20,8 +20,10 @@ import attrs
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.gluster.volfiles import volume
+from tests.support.gluster.our_server import start_process
+from tests.support.gluster.volfiles import Option, volume
 from tests.support.waiting import wait_until
+from volgraph.translators.cluster.afr import recommended_options
 
 TIMEOUT_SECONDS = 90.0
 NEW_MIRROR_MESSAGE = (
@@ -39,12 +41,28 @@ def afr_volume(name: str, children: str) -> str:
     return volume(name, "cluster/afr", {}, *children)
 
 
+def recommended_volume(more: Mapping[str, Option] | None = None, *, over_servers: bool) -> str:
+    """Return the recommended mirror of a, b and c, which is named `mirror`. `more` are further options."""
+    return volume("mirror", "cluster/afr", {**recommended_options(over_servers=over_servers), **(more or {})}, *"abc")
+
+
 MIRROR = bricks("ab") + afr_volume("mirror", "ab")
 UNIFY = bricks("abcdef") + afr_volume("first", "ab") + afr_volume("second", "cd") + afr_volume("names", "ef")
 UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
-STRICT_STACKS = ("strict disks", "strict servers")
-STACKS = ("disks", "a disk and a server", "a unify of mirrors", *STRICT_STACKS)
-STACK_CASES = soak_except(STACKS, ci=[stack for stack in STACKS if stack not in STRICT_STACKS])
+RECOMMENDED = bricks("abc") + recommended_volume(over_servers=False)
+STACKS = (
+    "disks",
+    "a disk and a server",
+    "a unify of mirrors",
+    "strict disks",  # without strict-reads
+    "recommended disks",
+    "recommended servers",
+)
+
+
+def stack_cases(*ci: str) -> list[object]:
+    """Return `STACKS` as parameters. CI runs those given, and `make nightly` the others with the default rules."""
+    return soak_except(STACKS, ci=ci, nightly=["disks", "a disk and a server", "a unify of mirrors"])
 
 
 def require_fuse() -> None:
@@ -55,7 +73,14 @@ def require_fuse() -> None:
 
 
 def volgraph(*args: str | Path, seconds: float = 60) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*VOLGRAPH, *map(str, args)], capture_output=True, text=True, timeout=seconds)
+    """Run a command in another process."""
+    command = [*VOLGRAPH, *map(str, args)]
+    with start_process(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            output = process.communicate(timeout=seconds)
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(command, process.returncode, *output)
 
 
 @attrs.define(eq=False)
@@ -126,7 +151,7 @@ def served(workdir: Path, names: str, changed: Callable[[str], str] = str) -> It
     allowed = {f"auth.addr.{name}.allow": "127.0.0.1" for name in names}
     spec = changed(bricks(names)) + volume("server", "protocol/server", {"listen-port": 0, **allowed}, *names)
     (prepare_workdir(workdir) / "served.vol").write_text(spec.format(workdir=workdir))
-    server = subprocess.Popen([*VOLGRAPH, "serve", str(workdir / "served.vol")], stdout=subprocess.PIPE, text=True)
+    server = start_process([*VOLGRAPH, "serve", str(workdir / "served.vol")], stdout=subprocess.PIPE, text=True)
     try:
         assert server.stdout is not None
         address = {"remote-host": "127.0.0.1", "remote-port": re.findall(r":(\d+)", server.stdout.readline())[0]}
@@ -142,7 +167,7 @@ def mounted(workdir: Path, *options: str, spec: str = MIRROR, program: Sequence[
     prepare_workdir(workdir, spec)
     command = [*program, "mount", *options, str(workdir / "mirror.vol"), str(workdir / "mnt")]
     with open(workdir / "log", "w") as log:
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+        process = start_process(command, stdout=subprocess.PIPE, stderr=log, text=True)
     mount, finished = Mounted(workdir, process), threading.Event()
     watchdog = threading.Thread(target=abort_on_timeout, args=[mount, finished])
     try:
@@ -178,9 +203,11 @@ def stack_mounted(stack: str, workdir: Path, *options: str) -> Iterator[Mounted]
             spec = _with_fast_health_check(bricks("abc")) + volume(
                 "mirror", "cluster/afr", {"strict-writes": "on"}, *"abc"
             )
-        elif stack == "strict servers":
+        elif stack == "recommended disks":
+            spec = _with_fast_health_check(RECOMMENDED)
+        elif stack == "recommended servers":
             spec = exits.enter_context(served(workdir, "abc", _with_fast_health_check))
-            spec += volume("mirror", "cluster/afr", {"strict-writes": "on", "strict-reads": "on"}, *"abc")
+            spec += recommended_volume(over_servers=True)
         yield exits.enter_context(mounted(workdir, *options, spec=spec))
 
 

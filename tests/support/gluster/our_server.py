@@ -1,5 +1,6 @@
 """Run `volgraph serve` in a subprocess, for GlusterFS clients and other releases."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import attrs
 
+from tests.support.forked.process import start_python
 from tests.support.gluster.real_gluster import Mount
 from tests.support.gluster.volfiles import volume
 from tests.support.waiting import HANG_SECONDS, wait_until
@@ -26,6 +28,12 @@ class OurServer:
     def remote(self) -> tuple[int, str]:
         """Port and remote-subvolume, as a client needs them."""
         return self.port, "brick"
+
+
+def start_process(command: list[str | Path], **options: object) -> "subprocess.Popen[str]":
+    """Use `start_python` in a test. A benchmark gets a new interpreter, as a user does."""
+    start = start_python if "PYTEST_CURRENT_TEST" in os.environ else subprocess.Popen
+    return start(command, **options)
 
 
 def brick_spec(directory: Path, port: int = 0, spec_for_clients: Path | None = None) -> str:
@@ -52,12 +60,13 @@ def our_server(
     spec = workdir / f"{name}.vol"
     spec.write_text(text or brick_spec(directory, port, spec_for_clients))
     with (workdir / f"{name}.log").open("ab") as log:
-        process = subprocess.Popen(
+        start = subprocess.Popen if checkout else start_process
+        process = start(
             [sys.executable, "-m", "volgraph", "serve", spec],
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
-            cwd=checkout,
+            cwd=checkout or ".",
         )
     try:
         assert process.stdout is not None

@@ -25,6 +25,7 @@ from typing import Literal
 
 import attrs
 
+from tests.support.forked.process import start_python
 from tests.support.gluster.gfapi import ROOT
 from tests.support.waiting import HANG_SECONDS
 
@@ -55,7 +56,7 @@ class Session:
             *map(str, bricks),
         ]
         with log.with_suffix(".out").open("ab") as stderr:
-            process = subprocess.Popen(
+            process = start_python(
                 command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True
             )
         session = cls(kind, process)
