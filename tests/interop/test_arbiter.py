@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.gluster.cluster_volumes import brick_differences, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.scenarios.brick_contents import contents, pending_heals, without_links
 from tests.support.waiting import wait_until
 from volgraph.command import main
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 BRICK, ARBITER = 1, 2
 
@@ -39,6 +41,7 @@ def bytes_on(brick: Path) -> int:
     return sum(path.stat().st_size for path in brick.rglob("*") if path.is_file() and ".glusterfs" not in path.parts)
 
 
+@pytest.mark.nightly
 def test_volgraph_and_glusterfs_share_files_on_arbiter_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = with_arbiter(cluster, "photos")
     (plain := tmp_path / "plain").mkdir()
@@ -63,7 +66,7 @@ def test_volgraph_and_glusterfs_share_files_on_arbiter_volume(cluster: Cluster, 
 
 @pytest.mark.parametrize(
     ("healer", "killed"),
-    [("volgraph", BRICK), ("volgraph", ARBITER), ("glustershd", BRICK), soak("glustershd", ARBITER)],
+    [("volgraph", BRICK), nightly("volgraph", ARBITER), nightly("glustershd", BRICK), soak("glustershd", ARBITER)],
 )
 def test_killed_data_or_arbiter_brick_is_healed(cluster: Cluster, healer: str, killed: int) -> None:
     volume = with_arbiter(cluster, f"by-{healer}-{killed}", healer)

@@ -8,7 +8,10 @@ from benchmarks import mount_messages, mounts
 from tests.support.benchmarks import quick_run
 from tests.support.gluster.real_gluster import require_fuse
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
+
+@pytest.mark.nightly
 def test_wire_and_path_benchmarks_report_ratio_to_glusterfs(tmp_path: Path) -> None:
     others = ["names", "afr beside GlusterFS", "paths", "served paths"]
     _, tables = quick_run(tmp_path, "wire", *others)
@@ -19,6 +22,7 @@ def test_wire_and_path_benchmarks_report_ratio_to_glusterfs(tmp_path: Path) -> N
         assert row["ratio"] > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("table", "count"), [("cluster paths", 11), ("cluster listings", 2)])
 def test_cluster_benchmarks_report_ratio_to_glusterfs(tmp_path: Path, table: str, count: int) -> None:
     _, tables = quick_run(tmp_path, table)
@@ -30,6 +34,7 @@ def test_cluster_benchmarks_report_ratio_to_glusterfs(tmp_path: Path, table: str
     assert len(rows) == count
 
 
+@pytest.mark.nightly
 def test_heal_benchmark_reports_ratio_to_self_heal_daemon(tmp_path):
     _, tables = quick_run(tmp_path, "served heal")
     row = tables["served heal"]["against GlusterFS"]
@@ -39,6 +44,7 @@ def test_heal_benchmark_reports_ratio_to_self_heal_daemon(tmp_path):
     assert row["ratio"] > 0
 
 
+@pytest.mark.nightly
 def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
     require_fuse()
     with mounts.gluster_mounted(tmp_path / "peer"):

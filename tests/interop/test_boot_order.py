@@ -12,6 +12,8 @@ from tests.support.gluster.mounts import mounted, prepare_workdir
 from tests.support.scenarios.serving import ServerProcess, mirror_of
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 APPLICATION = """
 import os, sqlite3, sys
 db = sqlite3.connect(sys.argv[1], isolation_level=None)

@@ -165,6 +165,7 @@ def check_gfid2path(directory: Path) -> None:
 # --- the tests -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_glusterfsd_serves_brick_written_by_volgraph(tmp_path: Path, plain: Path) -> None:
     directory = tmp_path / "brick"
     with served_by_volgraph(tmp_path, directory) as (_, mount):
@@ -182,6 +183,7 @@ def test_glusterfsd_serves_brick_written_by_volgraph(tmp_path: Path, plain: Path
     assert read_locally(directory) == changed
 
 
+@pytest.mark.nightly
 def test_volgraph_serves_brick_written_by_glusterfsd(tmp_path: Path, plain: Path) -> None:
     directory = tmp_path / "brick"
     directory.mkdir()

@@ -5,7 +5,6 @@ import os
 import shutil
 import struct
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -13,12 +12,13 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.forked.process import forked_command
 from tests.support.storage.bricks import running
 from tests.support.storage.file_systems import file_system, mounted
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
 from volgraph.translators import Cipher, Posix
 
-pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"), pytest.mark.usefixtures("on_tmpfs")]
 
 MIRROR = "type cluster/afr\n option self-heal-daemon off\n subvolumes a b"
 POOL = "type cluster/unify\n option namespace names\n subvolumes a b"
@@ -40,7 +40,7 @@ def write_spec(top: str = MIRROR, directory: str = ".", metadata: str = "xattr")
 
 
 def command(*words: str) -> tuple[int, str]:
-    done = subprocess.run([sys.executable, "-m", "volgraph", *words], capture_output=True, text=True, timeout=60)
+    done = forked_command(*words)
     return done.returncode, done.stdout + done.stderr
 
 

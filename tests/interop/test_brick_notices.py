@@ -41,6 +41,7 @@ def owners_in_status():
     )
 
 
+@pytest.mark.nightly
 def test_server_that_cannot_keep_owners_is_named_and_the_remedy_works(public_path, free_tcp_port, monkeypatch):
     monkeypatch.chdir(public_path)
     os.mkdir("b")

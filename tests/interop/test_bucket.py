@@ -3,14 +3,15 @@
 import json
 import os
 import signal
-import subprocess
 
 import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.commands import VOLGRAPH, command
 from tests.support.follow import NEVER, populate, tree_of
+from tests.support.forked.process import start_python
 from tests.support.mirrors import mirror_volfile
 from tests.support.s3_servers import minio, missing_programs, seaweedfs, small_s3
 from tests.support.small_s3 import BUCKET, KEY_ID, SECRET
@@ -21,12 +22,12 @@ from volgraph.translators import Follow, Memory
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow.bucket import CHECKSUMS, PART_BYTES, Stores
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("on_tmpfs")]
 
 PROGRAMS = {seaweedfs: ["weed"], minio: ["minio"], small_s3: []}
 
 
-@pytest.fixture(scope="module", params=PROGRAMS)
+@pytest.fixture(scope="module", params=[seaweedfs, minio, nightly(small_s3)])
 def server(request, tmp_path_factory):
     pytest.importorskip("obstore", reason="NOT RUN: obstore (the extra bucket)")
     if missing := missing_programs("rclone", *PROGRAMS[request.param]):
@@ -54,7 +55,6 @@ def listing(server, prefix):
     return {each["Path"]: each for each in listed}
 
 
-@pytest.mark.both_loops
 async def test_bucket_is_readable_by_rclone_and_restores_exactly(server, prefix, tmp_path):
     large = os.urandom(2 * PART_BYTES + 1)
     async with opened(server, prefix) as volume:
@@ -87,6 +87,7 @@ async def test_bucket_is_readable_by_rclone_and_restores_exactly(server, prefix,
         await heal(new)
 
 
+@pytest.mark.nightly
 async def test_encrypted_bucket_hides_names_and_restores_exactly(server, prefix, tmp_path):
     (tmp_path / "key").write_bytes(new_key_file())
     async with opened(server, prefix, key_file=tmp_path / "key") as volume:
@@ -108,6 +109,7 @@ async def test_encrypted_bucket_hides_names_and_restores_exactly(server, prefix,
         assert await tree_of(new) == expected
 
 
+@pytest.mark.both_loops
 async def test_file_changed_during_upload_keeps_previous_offsite_version(server, prefix):
     async with opened(server, prefix) as volume:
         await volume.write_bytes("/f", b"old")
@@ -162,6 +164,7 @@ async def test_wrong_credentials_are_reported_and_not_shown(server, prefix, tmp_
     assert "test-" not in failure.reason + json.dumps(health.as_json()) + caplog.text
 
 
+@pytest.mark.nightly
 def test_heal_completes_upload_after_keeper_is_killed(server, prefix, tmp_path):
     for name in ("a", "b", "files", "out"):
         (tmp_path / name).mkdir()
@@ -174,7 +177,7 @@ def test_heal_completes_upload_after_keeper_is_killed(server, prefix, tmp_path):
     remote = f"s3:{options['url'].removeprefix('s3://')}"
     assert command("cp", "-r", "files", "v.vol:/", cwd=tmp_path).returncode == 0
 
-    with subprocess.Popen([*VOLGRAPH, "keep", "v.vol"], cwd=tmp_path) as keeper:
+    with start_python([*VOLGRAPH, "keep", "v.vol"], cwd=tmp_path) as keeper:
         try:
             wait_until(lambda: server.rclone("ls", f"{remote}/files", check=False).stdout, "the first upload", 300)
         finally:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.gluster.cluster_volumes import brick_differences, mirrored_with_a_directory, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
@@ -25,6 +26,8 @@ from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 from volgraph.volspec import parse
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +88,7 @@ def test_rename_onto_itself_keeps_gfid_handle(photos: Volume) -> None:
         assert [(brick / "same").stat().st_nlink for brick in photos.bricks] == [2, 2, 2]
 
 
-@pytest.mark.parametrize("healer", ["volgraph", "glustershd"])
+@pytest.mark.parametrize("healer", ["volgraph", nightly("glustershd")])
 def test_brick_killed_during_writes_is_healed_by_either_healer(cluster: Cluster, healer: str) -> None:
     volume = cluster.volume(
         f"by-{healer}", "replica", "3", bricks=3, cluster_self_heal_daemon="on" if healer == "glustershd" else "off"
@@ -143,6 +146,7 @@ def test_heal_picks_up_files_blamed_after_it_started(cluster: Cluster, monkeypat
     assert (volume.bricks[1] / "f").read_bytes() == b"new"
 
 
+@pytest.mark.nightly
 def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> None:
     volume = cluster.volume("replaced", "replica", "3", bricks=3)
     with volgraph.open_sync(volume.url) as vol:
@@ -162,6 +166,7 @@ def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> 
         wait_until(lambda: not brick_differences(volume.bricks), "the new brick is filled")
 
 
+@pytest.mark.nightly
 def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:
     volume = cluster.volume("growing", "replica", "2", bricks=2)
     new = volume.bricks[0].with_name("third")
@@ -184,6 +189,7 @@ PAGE = ROOT / "docs/guide/glusterfs.md"
 SECTION = PAGE.read_text().partition("## Open an existing volume\n")[2].partition("\n## ")[0]
 
 
+@pytest.mark.nightly
 def test_glusterfs_guide_examples_print_documented_output(cluster: Cluster, tmp_path: Path) -> None:
     volume = cluster.volume("album", "replica", "3", bricks=3)
     (tmp_path / "beach.jpg").write_text("sand")
@@ -208,6 +214,7 @@ def test_glusterfs_guide_examples_print_documented_output(cluster: Cluster, tmp_
 OWN_SPEC = PAGE.read_text().partition("## Use a volume in your own spec\n")[2].partition("\n## ")[0]
 
 
+@pytest.mark.nightly
 def test_guide_example_wraps_cluster_volume_in_own_spec(
     cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -228,6 +235,7 @@ def test_guide_example_wraps_cluster_volume_in_own_spec(
     assert "Read-only file system" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 def test_documented_tls_setup_works_on_cluster_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = cluster.volume("secret", bricks=1)
     [make] = re.findall(
@@ -286,6 +294,7 @@ COMMON_OPTIONS = {
 }
 
 
+@pytest.mark.nightly
 def test_volume_with_common_tuning_options_opens(cluster: Cluster) -> None:
     volume = cluster.volume("tuned", "replica", "2", bricks=2, **COMMON_OPTIONS)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
@@ -330,6 +339,7 @@ def options_of_groups() -> dict[str, dict[str, str]]:
     return {**groups, **switched}
 
 
+@pytest.mark.nightly
 def test_volume_opens_with_every_glusterd_option_group(photos: Volume) -> None:
     """The groups are applied in turn, while one client stays open throughout."""
     gluster = photos.cluster.gluster
@@ -349,6 +359,7 @@ def test_volume_opens_with_every_glusterd_option_group(photos: Volume) -> None:
         gluster("volume", "quota", photos.name, "disable")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "options", "why"),
     [

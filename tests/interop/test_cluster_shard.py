@@ -13,6 +13,8 @@ from tests.support.gluster.cluster_volumes import mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 MIB = 1 << 20
 BLOCK = 4 * MIB
 
@@ -87,6 +89,7 @@ def test_both_clients_see_truncation_and_overwrite_of_shards(images: Volume) -> 
         assert vol.read_bytes("/changed") == expected[:5]
 
 
+@pytest.mark.nightly
 def test_sparse_files_allocate_only_written_shards(images: Volume) -> None:
     before = blocks(images)
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:

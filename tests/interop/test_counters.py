@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import attrs
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.gluster.changelogs import NOTHING, Changelog, ObjectState, read_changelogs
 from tests.support.gluster.differences import (
     ALL,
@@ -26,6 +26,8 @@ from tests.support.gluster.real_gluster import require_gluster
 from tests.support.gluster.sessions import Kind
 from tests.support.gluster.volfiles import Option
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 PLAYED = [(history, optimistic) for history in HISTORIES for optimistic in history.optimistic]
 SOAK_ONLY = {
     ("first_replica_offline", False),
@@ -34,10 +36,17 @@ SOAK_ONLY = {
     ("two_of_three_refuse", True),
 }
 """Variants that show no difference beyond those of the other cases."""
-CASES = [
-    soak((history, optimistic)) if (history.name, optimistic) in SOAK_ONLY else (history, optimistic)
-    for history, optimistic in PLAYED
-]
+IN_CI = {("alternating_outages", False), ("client_killed_after_writes", False), ("one_refuses", True)}
+
+
+def in_its_tier(history: History, optimistic: bool) -> object:
+    if (history.name, optimistic) in IN_CI:
+        return history, optimistic
+    tier = soak if (history.name, optimistic) in SOAK_ONLY else nightly
+    return tier((history, optimistic))
+
+
+CASES = [in_its_tier(*case) for case in PLAYED]
 
 MirrorOf = Callable[[History], Mirror]
 

@@ -3,11 +3,14 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.gluster.glusterd import LOGS
 from tests.support.gluster.mounts import volgraph
 from tests.support.gluster.real_gluster import require_gluster
 
 
+@pytest.mark.nightly
 def test_gluster_demo_passes_and_cleans_up(tmp_path: Path) -> None:
     require_gluster(tmp_path)
     done = volgraph("demo", "--gluster", seconds=240)

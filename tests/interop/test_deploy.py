@@ -237,6 +237,7 @@ def test_bricks_keep_owners_set_id_bits_devices_and_file_capabilities(servers, a
         assert os.getxattr(stored(server, "owners/given"), "security.capability") == capability
 
 
+@pytest.mark.nightly
 def test_mount_and_bricks_deny_access_to_other_users(app):
     app.run(f"install -d -o {ANNA} {POINT}/anna")
     app.run(f"cd {POINT}/anna; echo public >public; umask 077; echo private >private", user=ANNA)
@@ -253,6 +254,7 @@ def test_mount_and_bricks_deny_access_to_other_users(app):
     assert "Permission denied" in done.stderr
 
 
+@pytest.mark.nightly
 def test_unit_serves_xattr_brick_that_unrestricted_server_has_written(servers, app):
     server = servers[2]
     server.run(f"systemctl stop {serve_unit(server)}")
@@ -316,6 +318,7 @@ def writing(app, name):
         assert stored(server, f"{name}/last").read_text() == output.read_text().split()[-1]
 
 
+@pytest.mark.nightly
 def test_writer_sees_no_error_while_one_server_is_killed_and_then_all_restart(servers, app):
     with writing(app, "restarted") as wait_for_progress:
         kill(servers[0], serve_unit(servers[0]))
@@ -334,6 +337,7 @@ def test_writer_sees_no_error_while_one_server_is_killed_and_then_all_restart(se
         servers[2].run(f"systemctl start {serve_unit(servers[2])}")
 
 
+@pytest.mark.nightly
 def test_keeper_heals_crashed_server_without_any_client(servers, app):
     app.run(f"cd {POINT}; echo old >changed; touch removed")
     wait_until(stored(servers[0], "removed").exists)
@@ -349,6 +353,7 @@ def test_keeper_heals_crashed_server_without_any_client(servers, app):
     wait_until_active(app, MOUNT)
 
 
+@pytest.mark.nightly
 def test_killed_mount_is_replaced_without_exposing_bare_directory(app):
     watcher = f"""
 import os, time
@@ -377,6 +382,7 @@ while not os.path.exists("/run/watched"):
     app.run(f"systemctl start {MOUNT}")
 
 
+@pytest.mark.nightly
 def test_unit_leaves_working_mount_of_another_process_alone(app):
     app.run(f"systemctl stop {MOUNT}; volgraph mount --background --wait {HANG_SECONDS} {SPEC} {POINT}")
     mounts = app.output(f"grep {POINT} /proc/self/mountinfo")
@@ -386,6 +392,7 @@ def test_unit_leaves_working_mount_of_another_process_alone(app):
     app.run(f"volgraph unmount {POINT}; systemctl start {MOUNT}")
 
 
+@pytest.mark.nightly
 def test_reboot_of_all_hosts_with_client_and_stale_server_first(servers, app):
     stale, crashed, last = servers
     app.run(f"echo old >{POINT}/rebooted")
@@ -476,6 +483,7 @@ with context.wrap_socket(socket.create_connection(("{server.name}", 24007)), ser
     return bytes.fromhex(app.output(python(program)))
 
 
+@pytest.mark.nightly
 def test_renewed_certificates_are_presented_without_restart(network, servers, app):
     units = [(app, MOUNT), *((server, unit) for server in servers for unit in (serve_unit(server), KEEPER))]
     pids = [main_pid(host, unit) for host, unit in units]

@@ -10,6 +10,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.gluster.cluster_volumes import mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.mounts import errno_of
@@ -21,6 +22,8 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
 from volgraph.translators.cluster.distribute.entry_ops import child_for_new
 from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +38,7 @@ def pairs(cluster: Cluster) -> Volume:
     return cluster.volume("pairs", "replica", "2", bricks=4)
 
 
-@pytest.mark.parametrize("name", ["three", "pairs"])
+@pytest.mark.parametrize("name", [nightly("three"), "pairs"])
 def test_volgraph_and_glusterfs_share_files_on_distributed_volume(
     name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -164,6 +167,7 @@ def test_dead_brick_makes_only_its_own_files_unavailable(three: Volume) -> None:
             assert sorted(os.listdir(mount.path / name)) == sorted(vol.listdir(f"/{name}")) == ["ours", "theirs"]
 
 
+@pytest.mark.nightly
 def test_files_stay_usable_during_glusterfs_rebalance(cluster: Cluster) -> None:
     """Files move to the new brick while they are read, written, listed and held open."""
     volume = cluster.volume("grows", bricks=2)
@@ -213,6 +217,7 @@ def rebalance_finished(volume: Volume) -> bool:
         return False
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [(), ("replica", "3")])
 def test_status_suggests_command_that_restarts_dead_brick(
     cluster: Cluster, kind: tuple[str, ...], capsys: pytest.CaptureFixture[str]
@@ -294,6 +299,7 @@ def test_write_with_append_flag_ignores_offset(name: str, request: pytest.Fixtur
     anyio.run(check)
 
 
+@pytest.mark.nightly
 def test_directory_quota_is_copied_to_new_brick(cluster: Cluster) -> None:
     volume = cluster.volume("limited", bricks=1)
     with volgraph.open_sync(volume.url) as vol:

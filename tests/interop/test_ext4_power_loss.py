@@ -18,6 +18,8 @@ from volgraph.testing.crash.images import contents_of_directory, contents_of_ima
 from volgraph.testing.crash.interception import Watch, patched_globally
 from volgraph.testing.crash.model import ROOT, Ext4Log, Image, InitialState, losses
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 
 class SnapshottingWatch(Watch):
     """Really syncs, and copies the image of the disk after each call."""
@@ -52,7 +54,7 @@ def test_real_ext4_crash_states_are_allowed_by_model(recipe, tmp_path):
     with mounted(watch.image, disk):
         directory = disk / "folder"
         directory.mkdir()
-        os.sync()
+        subprocess.run(["sync", "-f", disk], check=True)
         st = os.stat(directory)
         log = Ext4Log(Image({ROOT: InitialState(st.st_mode)}))
         with patched_globally(watch.replacements()), watch.following(str(directory), log, {st.st_ino: ROOT}):

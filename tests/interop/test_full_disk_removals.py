@@ -13,7 +13,11 @@ import volgraph
 from tests.support.simulation.removal_scenarios import FILE_FOPS, gfid_of, unexpected_results
 from volgraph.translators import Afr, Posix
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
+    pytest.mark.usefixtures("on_tmpfs"),
+]
 
 
 @pytest.fixture(autouse=True)

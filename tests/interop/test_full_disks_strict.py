@@ -13,7 +13,11 @@ from tests.support.cluster.strict_healing import StrictVolume
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
+    pytest.mark.usefixtures("on_tmpfs"),
+]
 
 BIG = 2 << 20
 

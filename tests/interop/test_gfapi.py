@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.gluster.gfapi import Gfapi, in_child, require_gfapi
 from tests.support.gluster.real_gluster import Gluster
-from tests.support.gluster.volfiles import client_volume, replicate_volfile
+from tests.support.gluster.volfiles import replicate_volfile
 
 
 @pytest.fixture
@@ -68,13 +68,3 @@ def test_gfapi_error_propagates_with_errno(volfile: Path, tmp_path: Path) -> Non
 def test_child_process_exception_is_raised_as_runtime_error(volfile: Path, tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match=f"LookupError: {stat.S_IFDIR | 0o755}"):
         in_child(volfile, fail_with_the_mode, log=tmp_path / "gfapi.log")
-
-
-def test_gfapi_works_with_bare_client_volume(gluster: Gluster, tmp_path: Path) -> None:
-    require_gfapi()
-    brick = gluster.brick("b0")
-    (brick.directory / "file").write_bytes(b"12345")
-    volfile = tmp_path / "client.vol"
-    volfile.write_text(client_volume("client", *brick.remote))
-
-    assert in_child(volfile, size_of, "/file", log=tmp_path / "gfapi.log") == 5

@@ -7,13 +7,16 @@ import subprocess
 import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.gluster.volfiles import volume
 from tests.support.mirrors import disk_mirror
+from tests.support.scenarios import serving
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.storage.descriptors import low_limit, until_refused
 from tests.support.storage.disk_faults import wait_for_state
@@ -29,6 +32,7 @@ pytestmark = pytest.mark.anyio
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 both_protocols = pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])
+strict_in_ci = pytest.mark.parametrize("strict", [nightly(False), True], ids=["default", "strict"])
 
 
 @pytest.fixture
@@ -92,9 +96,9 @@ async def use_and_close(vol, files):
         await file.close()
 
 
-@both_protocols
+@strict_in_ci
 async def test_servers_at_descriptor_limit_refuse_only_new_opens(stack, strict):
-    with low_limit():
+    with low_limit(), mock.patch.object(serving, "start_python", subprocess.Popen):  # so that they inherit the limit
         servers = [serve(stack, name) for name in "abc"]
     for server, limit in zip(servers, (96, 100, 104), strict=True):
         soft, hard = resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE, (limit, limit))
@@ -188,7 +192,7 @@ def frozen(point):
 
 
 @needs_root
-@both_protocols
+@strict_in_ci
 async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(stack, strict):
     stack.enter_context(file_system("disk", "ext4"))
     servers = [serve(stack, name) for name in ("bc" if strict else "b")]
@@ -206,6 +210,7 @@ async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(sta
     assert contents("disk/a") == contents("b") == {"f": b"new", "g": b"more"}
 
 
+@pytest.mark.nightly
 @needs_root
 async def test_disk_that_freezes_during_startup_recovery_gets_its_control_socket_later(stack, monkeypatch):
     stack.enter_context(file_system("disk", "ext4"))
@@ -223,6 +228,7 @@ async def test_disk_that_freezes_during_startup_recovery_gets_its_control_socket
     assert contents("disk/a") == contents("b") == {"f": b"data"}
 
 
+@pytest.mark.nightly
 @needs_root
 async def test_reload_leaves_frozen_disk_offline_until_it_thaws(stack):
     stack.enter_context(file_system("disk", "ext4"))

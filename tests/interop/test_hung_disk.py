@@ -23,7 +23,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.translators import Afr, Posix
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("on_tmpfs")]
 
 IO_TIMEOUT = 2.0
 NEVER = 3600.0
@@ -118,6 +118,7 @@ async def test_hung_call_does_not_block_other_bricks(remote: Remote, tmp_path: P
     assert (remote.directory / "f").read_bytes() == b"text"
 
 
+@pytest.mark.nightly
 async def test_mirror_starts_and_stops_while_one_file_system_hangs(remote: Remote, tmp_path: Path) -> None:
     (tmp_path / "near").mkdir()
     async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:

@@ -10,9 +10,12 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.gluster.cluster_volumes import mirrored_with_a_directory
 from tests.support.gluster.glusterd import Cluster, Volume
 from volgraph.command import main
+
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 NAMES = [f"{directory}/f{number}" for directory in ("", "/d") for number in range(12)]
 
@@ -106,7 +109,7 @@ def test_older_cluster_file_of_same_size_is_not_served(hybrid: Hybrid) -> None:
         vol.read_bytes("/f1")
 
 
-@pytest.mark.parametrize("brick", [0, 1])
+@pytest.mark.parametrize("brick", [0, nightly(1)])
 def test_all_files_stay_readable_while_cluster_brick_is_dead(
     hybrid: Hybrid, brick: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

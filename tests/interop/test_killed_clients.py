@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.gluster.gfapi import require_gfapi
 from tests.support.gluster.histories import FILE, brick_and_client_killed_mid_change, client_killed_after_writes
 from tests.support.gluster.mirrors import Driver, Mirror, running_mirror
@@ -17,6 +18,8 @@ from tests.support.gluster.volfiles import Option, heal_daemon_volfile, replicat
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 ALWAYS_PRE_OP: dict[str, Option] = {"optimistic-change-log": "off", "self-heal-daemon": "off"}
 UNHEALED_BY_GLUSTERSHD = ("rename-over", "rename-directory", "rename-directory-over")
 """Interrupted renames that glustershd never heals, even its own: two objects at one name, or a directory at two."""
@@ -24,7 +27,7 @@ UNHEALED_BY_GLUSTERSHD = ("rename-over", "rename-directory", "rename-directory-o
 History = Callable[[Driver], None]
 
 
-@pytest.fixture(params=[client_killed_after_writes, brick_and_client_killed_mid_change])
+@pytest.fixture(params=[client_killed_after_writes, nightly(brick_and_client_killed_mid_change)])
 def history(request: pytest.FixtureRequest, tmp_path: Path) -> History:
     require_gluster(tmp_path)
     require_gfapi()

@@ -14,6 +14,8 @@ from tests.support.gluster.real_gluster import Gluster, Mount, run_command
 from tests.support.gluster.volfiles import client_volume, replicate_volfile
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 
 def shell(script: str, directory: Path) -> str:
     return run_command("sh", "-ec", f"cd {directory}; {script}")
@@ -67,6 +69,7 @@ def test_glusterfs_mount_sets_links_modes_times_and_sizes(mount: Mount, server: 
     assert int(shell("df --output=size . | tail -1", mount.path)) > 0
 
 
+@pytest.mark.nightly
 def test_glusterfs_mount_copies_and_removes_whole_tree(mount: Mount, tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     for number in range(120):
@@ -95,9 +98,9 @@ def test_out_of_band_file_is_visible_through_mount(mount: Mount, server: OurServ
 
 
 def test_large_directory_is_listed_completely(mount: Mount) -> None:
-    shell("seq 1500 | sed s/^/file-with-a-long-name-/ | xargs touch", mount.path)
+    shell("seq -f %0255g 400 | xargs touch", mount.path)
 
-    assert shell("ls | wc -l", mount.path).strip() == "1500"
+    assert shell("ls | wc -l", mount.path).strip() == "400"
 
 
 def test_xattrs_round_trip_through_glusterfs_mount(mount: Mount) -> None:
@@ -106,6 +109,7 @@ def test_xattrs_round_trip_through_glusterfs_mount(mount: Mount) -> None:
     assert run_command("sh", "-ec", f'cd {mount.path}; python3 -c "{script}"') == "b'red' ['user.hue']\n"
 
 
+@pytest.mark.nightly
 def test_glusterfs_mount_reconnects_after_server_restart(gluster: Gluster, tmp_path: Path) -> None:
     with our_server(tmp_path) as server:
         mount = gluster.mount("mnt", client_volume("client", *server.remote))

@@ -29,9 +29,9 @@ from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.mirror.changelog import Field, Kind, packed
 from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, pack, replica_tag
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("on_tmpfs")]
 
-FILES = 120
+FILES = 68  # enough for every kind of change, and for two large files
 TREE = b"/tree/"
 REAL, OURS = "real bricks", "our bricks"
 
@@ -180,14 +180,14 @@ def mount_of(gluster: Gluster, pair: Pair) -> Mount:
     return gluster.mount("mnt", replicate_volfile(pair.remotes))
 
 
-def each_loss(*, ci: list[tuple[str, int]]) -> pytest.MarkDecorator:
+def each_loss(*, ci: list[tuple[str, int]], nightly: list[tuple[str, int]]) -> pytest.MarkDecorator:
     """Parametrize by the kind of bricks and the brick that is lost."""
     return pytest.mark.parametrize(
-        ("pair", "lost"), soak_except(product([REAL, OURS], [0, 1]), ci=ci), indirect=["pair"]
+        ("pair", "lost"), soak_except(product([REAL, OURS], [0, 1]), ci=ci, nightly=nightly), indirect=["pair"]
     )
 
 
-@each_loss(ci=[(REAL, 0), (OURS, 1)])
+@each_loss(ci=[], nightly=[(REAL, 0), (OURS, 1)])
 async def test_volgraph_heals_writes_of_volgraph_client(pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
@@ -202,7 +202,7 @@ async def test_volgraph_heals_writes_of_volgraph_client(pair: Pair, lost: int) -
     assert pair.indexed_entries() == []
 
 
-@each_loss(ci=[(REAL, 1), (OURS, 0)])
+@each_loss(ci=[(OURS, 0)], nightly=[(REAL, 1)])
 async def test_glustershd_heals_writes_of_volgraph_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
@@ -218,7 +218,7 @@ async def test_glustershd_heals_writes_of_volgraph_client(gluster: Gluster, pair
     assert pair.problems(links=False) == []
 
 
-@each_loss(ci=[(REAL, 0), (OURS, 1)])
+@each_loss(ci=[(REAL, 0)], nightly=[(OURS, 1)])
 async def test_volgraph_heals_writes_of_glusterfs_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)
@@ -233,7 +233,7 @@ async def test_volgraph_heals_writes_of_glusterfs_client(gluster: Gluster, pair:
     assert pair.problems() == []
 
 
-@each_loss(ci=[(OURS, 0)])
+@each_loss(ci=[], nightly=[(OURS, 0)])
 async def test_glustershd_heals_writes_of_glusterfs_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)
@@ -246,7 +246,7 @@ async def test_glustershd_heals_writes_of_glusterfs_client(gluster: Gluster, pai
     assert pair.problems(links=False) == []
 
 
-@pytest.mark.parametrize("healer", ["ours", "glustershd"])
+@pytest.mark.parametrize("healer", ["ours", pytest.param("glustershd", marks=pytest.mark.nightly)])
 async def test_heal_merges_entries_after_alternating_outages(gluster: Gluster, pair: Pair, healer: str) -> None:
     """The healers differ on a removal that one replica missed while it also has entries of its own.
 
@@ -278,6 +278,7 @@ async def test_heal_merges_entries_after_alternating_outages(gluster: Gluster, p
     assert {path.decode().partition("-")[0] for path in left} == names
 
 
+@pytest.mark.nightly
 async def test_glustershd_preserves_record_of_conflict_copies(gluster: Gluster, pair: Pair) -> None:
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         await volume.write_bytes("/x", b"old")

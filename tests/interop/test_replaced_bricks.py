@@ -12,6 +12,8 @@ from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.translators import Afr
 
+pytestmark = pytest.mark.usefixtures("on_tmpfs")
+
 
 def without_healer(cluster, name, *kind, bricks):
     return cluster.volume(name, *kind, bricks=bricks, cluster_self_heal_daemon="off")
@@ -73,6 +75,7 @@ def test_replica_blamed_by_arbiter_needs_explicit_resolution(cluster):
         assert vol.read_bytes("/f") == b"old"
 
 
+@pytest.mark.nightly
 def test_hung_or_lost_brick_gets_gluster_command_hint(cluster, capsys):
     volume = without_healer(cluster, "advised", "replica", "3", bricks=3)
     pid = volume.pids()[volume.bricks[0]]

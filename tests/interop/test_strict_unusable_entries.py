@@ -19,7 +19,11 @@ from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.strict import copying
 from volgraph.translators.storage.posix.disk.recovery import sweep
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
+    pytest.mark.usefixtures("on_tmpfs"),
+]
 
 
 @pytest.fixture(autouse=True)
