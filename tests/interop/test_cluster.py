@@ -166,7 +166,6 @@ def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> 
         wait_until(lambda: not brick_differences(volume.bricks), "the new brick is filled")
 
 
-@pytest.mark.nightly
 def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:
     volume = cluster.volume("growing", "replica", "2", bricks=2)
     new = volume.bricks[0].with_name("third")

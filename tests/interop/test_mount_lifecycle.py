@@ -67,15 +67,20 @@ def test_background_mount_runs_until_unmounted(base: Path) -> None:
 
 
 def test_unmount_reports_that_mount_process_is_suspended(base: Path) -> None:
+    """Any process that queries all mounts of the machine blocks in the suspended one, which is then in use."""
     with mounted(base, spec=RECOMMENDED) as mount:
-        mount.process.send_signal(signal.SIGSTOP)
-        with subprocess.Popen([*VOLGRAPH, "unmount", mount.path], stderr=subprocess.PIPE, text=True) as command:
-            try:
-                stderr = command.stderr.readline() + command.stderr.readline()  # the fact and its hint
-            finally:
-                mount.process.send_signal(signal.SIGCONT)
-            assert stderr.endswith(f"kill -CONT {mount.process.pid}\n")
-            assert command.wait(TIMEOUT_SECONDS) == 0
+        for _ in range(3):
+            mount.process.send_signal(signal.SIGSTOP)
+            with subprocess.Popen([*VOLGRAPH, "unmount", mount.path], stderr=subprocess.PIPE, text=True) as command:
+                try:
+                    stderr = command.stderr.readline() + command.stderr.readline()  # the fact and its hint
+                finally:
+                    mount.process.send_signal(signal.SIGCONT)
+                status = command.wait(TIMEOUT_SECONDS)
+            if "in use" not in stderr:
+                break
+        assert stderr.endswith(f"kill -CONT {mount.process.pid}\n")
+        assert status == 0
 
 
 CRASHES_AT_STARTUP = """

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly, soak
 from tests.support.gluster.mounts import TIMEOUT_SECONDS, mounted, open_to_all, require_fuse, volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.partitions.relay import LOOPBACK, Direction, Relay
@@ -172,7 +172,7 @@ class Postgres:
             yield
 
 
-@pytest.mark.parametrize(("rounds", "healer"), [(1, "off"), soak(20, "on")])
+@pytest.mark.parametrize(("rounds", "healer"), [(1, "off"), nightly(2, "off"), soak(20, "on")])
 def test_pgbench_has_no_failed_transaction_during_rolling_kills(servers, rounds, healer):
     """Without the healer, each kill after the first leaves only one current copy of the WAL."""
     postgres = Postgres(servers.workdir / "postgres")

@@ -25,7 +25,7 @@ SIZE_MAX = 300_000
 MOUNTS = soak_except(
     [f"{stack}, cache {cache}" for stack in STACKS for cache in ("0", "1", "1,nocto", "600,nocto")],
     ci=["a disk and a server, cache 1", "recommended disks, cache 1"],
-    nightly=["disks, cache 0", "a unify of mirrors, cache 0"],
+    nightly=["disks, cache 0", "disks, cache 1", "a unify of mirrors, cache 0"],
 )
 
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.support.cases import soak
+from tests.support.cases import nightly
 from tests.support.gluster.mounts import errno_of, mounted
 from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
@@ -53,7 +53,7 @@ def clients(request, cluster):
     return [Client(cluster, name, options) for name in ("one", "two")]
 
 
-@pytest.mark.parametrize("clients", ["strict-writes", soak("recommended")], indirect=True)
+@pytest.mark.parametrize("clients", ["strict-writes", nightly("recommended")], indirect=True)
 def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
     with ExitStack() as stack:
         clients[0].lose("c")
@@ -69,7 +69,7 @@ def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
             assert database.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
-@pytest.mark.parametrize("clients", [soak("strict-writes"), "recommended"], indirect=True)
+@pytest.mark.parametrize("clients", [nightly("strict-writes"), "recommended"], indirect=True)
 def test_lock_excludes_other_mount_through_rolling_outages(clients):
     one, two = clients
     with open(one.path / "f", "w+b", buffering=0) as held, open(two.path / "f", "r+b", buffering=0) as other:

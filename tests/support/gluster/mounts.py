@@ -61,8 +61,8 @@ STACKS = (
 
 
 def stack_cases(*ci: str) -> list[object]:
-    """Return `STACKS` as parameters. CI runs those given, and `make nightly` the others with the default rules."""
-    return soak_except(STACKS, ci=ci, nightly=["disks", "a disk and a server", "a unify of mirrors"])
+    """Return `STACKS` as parameters. CI runs those given, and `make nightly` the others that are not recommended."""
+    return soak_except(STACKS, ci=ci, nightly=["disks", "a disk and a server", "a unify of mirrors", "strict disks"])
 
 
 def require_fuse() -> None:

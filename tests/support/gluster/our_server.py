@@ -51,22 +51,19 @@ def our_server(
     name: str = "ours",
     port: int = 0,
     spec_for_clients: Path | None = None,
-    checkout: Path | None = None,
     text: str = "",
 ) -> Iterator[OurServer]:
-    """Serve a directory of that name, or the spec `text`. `checkout` is the source tree of another release to run."""
+    """Serve a directory of that name, or the spec `text`."""
     directory = workdir / name
     directory.mkdir(exist_ok=True)
     spec = workdir / f"{name}.vol"
     spec.write_text(text or brick_spec(directory, port, spec_for_clients))
     with (workdir / f"{name}.log").open("ab") as log:
-        start = subprocess.Popen if checkout else start_process
-        process = start(
+        process = start_process(
             [sys.executable, "-m", "volgraph", "serve", spec],
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
-            cwd=checkout or ".",
         )
     try:
         assert process.stdout is not None
