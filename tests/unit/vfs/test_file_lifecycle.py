@@ -158,8 +158,8 @@ async def until_released(vol: Volume, nodes: list[Memory]) -> None:
     with anyio.fail_after(10):
         for afr in reversed(vol.graph.find(Afr)):  # an upper afr keeps locks on the lower ones, for later changes
             await afr.rest()
-        while any(_resources_held(node) for node in nodes):
-            await anyio.lowlevel.checkpoint()
+        while any(_resources_held(node) for node in nodes):  # noqa: ASYNC110
+            await anyio.sleep(0.01)
 
 
 def _resources_held(node: Memory) -> int:
