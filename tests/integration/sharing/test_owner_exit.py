@@ -30,8 +30,11 @@ def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(client, "OWNER_SECONDS", HANG_SECONDS)
 
 
+WRITES_NOTHING = "volgraph.VolumeSync.write_bytes = lambda *ignored: None\n"
+
+
 class NextOwner:
-    """Starts the next owner in the background."""
+    """Starts the next owner in the background. It does not rewrite /hello, which the test may be reading."""
 
     def __init__(self, spec: str, before: str = "") -> None:
         self._spec, self._before = spec, before
@@ -39,7 +42,7 @@ class NextOwner:
 
     def _start(self, first: ClientProcess) -> None:
         first.process.wait(HANG_SECONDS)
-        self._program = ClientProcess(self._spec, self._before)
+        self._program = ClientProcess(self._spec, WRITES_NOTHING + self._before)
 
     def after(self, first: ClientProcess) -> None:
         """Start it when the first owner has exited. Return immediately."""
@@ -235,7 +238,7 @@ INTERRUPTED_CALLS: dict[
 def test_call_with_lost_reply_takes_effect_once(spec: str, fop: str) -> None:
     """The owner applies the call and dies before replying. Only an append reports an unknown outcome."""
     change, took_effect = INTERRUPTED_CALLS[fop]
-    with next_owner(spec, "volgraph.VolumeSync.write_bytes = lambda *ignored: None") as second:
+    with next_owner(spec) as second:
         first = ClientProcess(spec, DIES_BEFORE_REPLY.format(fop=fop))
         first.evaluate("vol.setxattr('/hello', 'user.x', b'')")
         with volgraph.open_sync(spec) as vol:
