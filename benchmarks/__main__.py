@@ -76,6 +76,7 @@ WIRE = "wire"
 SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "jobs": jobs.jobs,
     "recommended": strict.recommended_mirror,
+    "strict-writes": strict.strict_writes,
     "tiers": tiers.tiers,
     "slow link": slow_link.slow_link,
     "mount messages": mount_messages.mount_messages,

@@ -1,4 +1,4 @@
-"""The recommended mirror against the default rules, on three replicas."""
+"""The recommended mirror, and `strict-writes` alone, against the default rules, on three replicas."""
 
 from __future__ import annotations
 
@@ -82,13 +82,13 @@ def _rows(where: str, ours: Contender, peer: Contender, only: Collection[str] = 
     ]
 
 
-def _local(directory: Path, build: Build = Afr.recommended, **options: bool) -> Afr:
+def _local(directory: Path, build: Build, **options: bool) -> Afr:
     for name in "abc":
         (directory / name).mkdir(parents=True, exist_ok=True)
     return build("top", [Posix(name, directory=directory / name) for name in "abc"], **options)
 
 
-async def _degraded(directory: Path, build: Build = Afr.recommended) -> Afr:
+async def _degraded(directory: Path, build: Build) -> Afr:
     """Return a mirror whose third brick has gone offline."""
     async with volgraph.open(_local(directory, build)) as volume:
         await volume.mkdir("/d")
@@ -97,11 +97,11 @@ async def _degraded(directory: Path, build: Build = Afr.recommended) -> Afr:
     return mirror
 
 
-async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = False) -> list[Row]:
+async def _on_disks(ours: Build, scale: Scale, workdir: Path, served: bool, outage: bool = False) -> list[Row]:
     async with AsyncExitStack() as stack:
         contenders = []
-        for build in (Afr.recommended, Afr):
-            directory = workdir / f"{served}-{outage}-{build.__name__}"
+        for build in (ours, Afr):
+            directory = workdir / f"{served}-{outage}-{build is ours}"
             directory.mkdir()
             if served:
                 remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
@@ -131,10 +131,10 @@ class SyncCounter(Disk):
         self.fsync = self.fdatasync = self.syncfs = self.synced.append
 
 
-async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
+async def _syncs(ours: Build, scale: Scale, workdir: Path, outage: bool) -> list[Row]:
     """Count the syncs of each brick. The first call is left out, since it may begin a term of its directory."""
     directory, disk, calls, figures = workdir / f"syncs-{outage}", SyncCounter(), scale.fewer(30).calls, {}
-    mirror = await _degraded(directory) if outage else _local(directory)
+    mirror = await _degraded(directory, ours) if outage else _local(directory, ours)
     where, bricks, names = (OUTAGE, 2, OUTAGE_STEPS) if outage else ("local bricks", 3, (MOVE,))
     async with volgraph.open(mirror, seams=Seams(blocking=Pool(disk=disk))) as volume, volume.open("/f", "w+") as file:
         for path in ("/d", "/e"):
@@ -155,13 +155,13 @@ async def _distant(scale: Scale, build: Build) -> Contender:
     return contender
 
 
-async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
+async def _recovery_wait(ours: Build, scale: Scale, workdir: Path) -> Row:
     """Time a write to a large file that finds one current and one stale copy."""
-    async with volgraph.open(_local(workdir, self_heal_daemon=False)) as volume:
+    async with volgraph.open(_local(workdir, ours, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/large", os.urandom(scale.copied))
         await volume.fsync("/large")
     for offline in "ca":
-        mirror = _local(workdir, self_heal_daemon=False)
+        mirror = _local(workdir, ours, self_heal_daemon=False)
         (workdir / offline).rename(workdir / "offline")
         async with volgraph.open(mirror) as volume, volume.open("/large", "r+") as file:
             began = anyio.current_time()
@@ -173,13 +173,17 @@ async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
     )
 
 
-def recommended_mirror(scale: Scale) -> Table:
-    rows = _rows("20 ms away, simulated", simulate(_distant(scale, Afr.recommended)), simulate(_distant(scale, Afr)))
+def _table(title: str, ours: Build, scale: Scale) -> Table:
+    rows = _rows("20 ms away, simulated", simulate(_distant(scale, ours)), simulate(_distant(scale, Afr)))
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         for served in (True, False):
-            rows += anyio.run(_on_disks, scale, Path(name), served)
-        rows += anyio.run(partial(_on_disks, scale, Path(name), served=False, outage=True))
+            rows += anyio.run(_on_disks, ours, scale, Path(name), served)
+        rows += anyio.run(partial(_on_disks, ours, scale, Path(name), served=False, outage=True))
         for outage in (True, False):
-            rows += anyio.run(_syncs, scale, Path(name), outage)
-        rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
-    return Table("recommended", "three replicas, against the default rules (wall time)", "wall", rows)
+            rows += anyio.run(_syncs, ours, scale, Path(name), outage)
+        rows.append(anyio.run(_recovery_wait, ours, scale, Path(name, "wait")))
+    return Table(title, "three replicas, against the default rules (wall time)", "wall", rows)
+
+
+recommended_mirror = partial(_table, "recommended", Afr.recommended)
+strict_writes = partial(_table, "strict-writes", partial(Afr, strict_writes=True))
