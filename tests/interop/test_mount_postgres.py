@@ -198,7 +198,8 @@ def test_pgbench_has_no_failed_transaction_during_rolling_kills(servers, rounds,
             servers.kill_in_turn(mount, "abc" * rounds, wait_for_calls)
 
     log = postgres.log.read_text()
-    assert not re.search("PANIC|ERROR|could not", log), log
+    # A shutdown may reach a session whose client has just exited, which is no storage error.
+    assert not re.search("PANIC|ERROR|could not (?!send data to client|receive data from client)", log), log
     assert "number of failed transactions: 0 " in log
     (committed,) = re.findall(r"transactions actually processed: (\d+)", log)
 
