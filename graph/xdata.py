@@ -42,7 +42,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     withdraw               an unlock                  any             afr, client       brick
 """
 
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from struct import Struct
 
 # --- fast paths (see `graph.features`) --------------------------------------------------------------------------------
@@ -120,6 +120,27 @@ class Rewrite(IntEnum):
     @property
     def xdata(self) -> dict[str, int]:
         return {SYNC_FAILED_KEY: int(self)}
+
+
+HOST_OWNED_KEY = "volgraph.host-owned"
+"""In the xdata of a lookup, with any value: the reply has the object's `HostOwned` bits, unless there are none.
+
+In that of an internal setattr: the brick skips those attributes if it cannot set them, and does not fail.
+"""
+
+
+class HostOwned(IntFlag):
+    """The attributes of a copy that its host determines, and not the volume. Unknown bits are ignored."""
+
+    NOTHING = 0
+    OWNER = 1
+    """The brick cannot give objects to other users, so it shows its own uid and gid."""
+    MODE = 2
+    """The brick's root belongs to another user, who alone may set its mode, ACLs and times."""
+
+    @classmethod
+    def decode(cls, value: object) -> "HostOwned":
+        return cls(value & (cls.OWNER | cls.MODE)) if isinstance(value, int) and value > 0 else cls.NOTHING
 
 
 STRICT_KEY = "volgraph.strict"

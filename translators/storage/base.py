@@ -311,6 +311,8 @@ FILE_SYSTEM_XATTRS = (*XFS_XATTRS, "btrfs.", "bcachefs.", "bcachefs_effective.")
 
 Bricks hide them. Those of GlusterFS and of earlier releases do not, so whatever compares or copies xattrs skips them.
 """
+HOST_XATTRS = frozenset(("security.selinux", "security.ima", "security.evm"))
+"""The labels and signatures that each host's policy assigns. Bricks show them, but nothing compares or copies them."""
 XATTR_NAME_BYTES_MAX = 255
 XATTR_VALUE_BYTES_MAX = 65536
 

@@ -28,7 +28,7 @@ from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.local_names import LocalNames, require_storable
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import HOLDER_KEY
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 
 from ..text import human
 from ..vfs.bricks import bricks_of
@@ -243,7 +243,7 @@ CAPABILITY = "security.capability"
 
 NEVER_COPIED = (
     *("trusted.afr.", "trusted.gfid", "trusted.pgfid.", "trusted.glusterfs.", "trusted.volgraph."),
-    *("security.selinux", "security.ima", "security.evm"),
+    *HOST_XATTRS,
     *FILE_SYSTEM_XATTRS,
 )
 """Prefixes of the xattrs by which a brick or the system describes one particular object."""

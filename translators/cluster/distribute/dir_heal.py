@@ -30,6 +30,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.storage.base import HOST_XATTRS
 
 from .layout import LAYOUT_KEY, NO_RANGE, REPAIRED, Layout, child_for, hash_of, is_complete, new_layout
 from .locks import holds_locks, layout_lock, locked, name_locks
@@ -213,7 +214,7 @@ async def _set_permissions(children: Children, child: Translator, right: Iatt) -
 
 async def _xattrs(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:
     values = (await child.getxattr(children.own_call(), Loc(gfid), None)).values
-    return {key: value for key, value in values.items() if key.startswith(ON_ALL_COPIES)}
+    return {key: value for key, value in values.items() if key.startswith(ON_ALL_COPIES) and key not in HOST_XATTRS}
 
 
 async def _quota_limits(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:

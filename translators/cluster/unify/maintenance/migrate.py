@@ -41,7 +41,7 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 
 from ..attrs import LACKING
 from ..backlog import (
@@ -175,7 +175,8 @@ class Copy:
         xattrs = {
             key: value
             for key, value in xattrs.items()
-            if (self.made is self.fd if key.startswith(UPPER_LAYER_XATTRS) else not key.startswith(INTERNAL_PREFIXES))
+            if key not in HOST_XATTRS
+            and (self.made is self.fd if key.startswith(UPPER_LAYER_XATTRS) else not key.startswith(INTERNAL_PREFIXES))
         }
         if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
             raise fail(errno.EBUSY, "the file has a pending heal")

@@ -17,9 +17,10 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, ReadyReply
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, ReadyReply
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.xdata import HOST_OWNED_KEY, HostOwned
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage import permissions as acls
 
@@ -28,11 +29,13 @@ from .paths import READ_DIRECTORY, Found, Where, itself, link_to
 
 log = get_logger("posix")
 
-OWNER_CAPABILITIES = 0b11011
-"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
+CHOWN_CAPABILITIES = 0b01011
+"""CAP_CHOWN, CAP_DAC_OVERRIDE and CAP_FOWNER."""
+OWNER_CAPABILITIES = CHOWN_CAPABILITIES | 0b10000
+"""Also CAP_FSETID."""
 
 
-def can_keep_owners() -> bool | None:
+def can_keep_owners(capabilities: int = OWNER_CAPABILITIES) -> bool | None:
     """Return whether a brick in this process can create and manage the files of any user, or None if unknown."""
     if os.geteuid():
         return False
@@ -43,7 +46,7 @@ def can_keep_owners() -> bool | None:
         with open("/proc/self/status", "rb") as status:
             for line in status:
                 if line.startswith(b"CapEff:"):
-                    return int(line.split()[1], 16) & OWNER_CAPABILITIES == OWNER_CAPABILITIES
+                    return int(line.split()[1], 16) & capabilities == capabilities
     return None
 
 
@@ -177,6 +180,33 @@ def check_attributes(
 ) -> NewAttributes:
     """Return the attributes to apply for this caller, or raise EACCES or EPERM."""
     return new if exempt(brick, call) else permissions.check_attributes(call, object, new, now_ns, opened)
+
+
+def host_owned(brick: Brick, iatt: Iatt) -> HostOwned:
+    """Return the attributes of an object that this brick cannot choose."""
+    if brick.sets_owners:
+        return HostOwned.NOTHING
+    is_foreign_root = iatt.gfid == ROOT_GFID and iatt.uid != os.geteuid()
+    return HostOwned.OWNER | HostOwned.MODE if is_foreign_root else HostOwned.OWNER
+
+
+def without_host_owned(brick: Brick, call: Call, iatt: Iatt, new: NewAttributes) -> NewAttributes:
+    """Drop what the brick cannot set from a setattr with `HOST_OWNED_KEY`: a heal asks no more than a create does.
+
+    A file that does not get its owner or group gains no set-id bit for it.
+    """
+    if brick.sets_owners or not call.internal or call.asked(HOST_OWNED_KEY) is None:
+        return new
+    if HostOwned.MODE in host_owned(brick, iatt):
+        return NewAttributes(size=new.size)
+    new, withheld = attrs.evolve(new), 0
+    if new.uid not in (None, iatt.uid):
+        new.uid, withheld = None, mode_bits.S_ISUID
+    if new.gid not in (None, iatt.gid, os.getegid(), *os.getgroups()):
+        new.gid, withheld = None, withheld | mode_bits.S_ISGID
+    if new.mode is not None and not iatt.is_dir:
+        new.mode &= iatt.mode | ~withheld
+    return new
 
 
 def check_get_xattr(brick: Brick, call: Call, at: Where, name: str) -> None:

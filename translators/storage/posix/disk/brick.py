@@ -183,6 +183,7 @@ class Brick:
     - `links`: hard links work here, so a file's handle is created before its name.
     - `privileged`: the brick runs as root, and new objects belong to the caller. In an unprivileged brick they belong
       to the brick's user.
+    - `sets_owners`: it can give objects to other users and still manage them, which a restricted root cannot.
     - `read_only`: the error that prevented opening the brick for writing, if any.
     """
 
@@ -195,6 +196,7 @@ class Brick:
     index: DiskIndex
     links: bool
     privileged: bool
+    sets_owners: bool
     is_strict: bool = field(init=False, default=False)
     """Whether the format file marks it as a replica of a mirror with `strict-writes`."""
     read_only: OSError | None = None

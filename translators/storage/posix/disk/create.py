@@ -246,7 +246,7 @@ class Creation:
     def _set_owner_and_mode(self, dir_fd: int, name: bytes, st: os.stat_result) -> os.stat_result:
         """Set the owner and mode, given the current stat result. Return the updated one."""
         brick, call = self.brick, self.call
-        if brick.privileged:
+        if brick.sets_owners if call.internal else brick.privileged:
             uid, gid = call.uid, st.st_gid if self._keeps_group else call.gid
             if self.file is not None:
                 uid = uid if self.file.uid is None else self.file.uid

@@ -25,7 +25,7 @@ from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
-from .access_checks import restore_modes
+from .access_checks import CHOWN_CAPABILITIES, can_keep_owners, restore_modes
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
 from .diagnose import LOWER_LAYER, BlankDisk, ReadOnlyDisk, check_no_nested_brick
@@ -328,7 +328,8 @@ def _assemble_brick(
     disk: Disk, root_fd: int, fd: int, owner: BrickOwner, metadata: InodeMetadata, index: DiskIndex, links: bool
 ) -> Brick:
     device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
-    brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged)
+    sets_owners = can_keep_owners(CHOWN_CAPABILITIES) is not False
+    brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged, sets_owners)
     with suppress(FileNotFoundError):
         brick.is_strict = _read_mode_file(disk, fd).endswith(STRICT_WORD)
     return brick

@@ -314,6 +314,7 @@ class AttributeFops:
         """Set attributes. A ctime and the mode of a symlink cannot be set, and are ignored."""
         check_attributes(new)
         found = self.objects.found(loc)
+        new = access_checks.without_host_owned(self.node.brick, call, found.iatt, new)
         if call.uid:
             new = self._allowed(call, access_checks.found_object(self.node.brick, found), new, opened=False)
         if new.size is not None:
@@ -336,6 +337,7 @@ class AttributeFops:
             return self.setattr(call, Loc(fd.gfid), new) if found is None else self._fsetattr(call, found, new)
         check_attributes(new)
         pre = self.objects.iatt_of(slot)
+        new = access_checks.without_host_owned(self.node.brick, call, pre, new)
         if call.uid:
             new = self._allowed(call, access_checks.object_at(self.node.brick, slot.fd), new, opened=True)
         if new.size is not None:
@@ -360,6 +362,7 @@ class AttributeFops:
 
     def _fsetattr(self, call: Call, found: Found, new: NewAttributes) -> ReadyReply[Changed]:
         check_attributes(new)
+        new = access_checks.without_host_owned(self.node.brick, call, found.iatt, new)
         if call.uid:
             new = self._allowed(call, access_checks.found_object(self.node.brick, found), new, opened=True)
         with self._stamping(call, found.iatt, found.where, new):

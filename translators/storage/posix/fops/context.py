@@ -14,7 +14,15 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdat
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY, SYNC_FAILED_KEY, VERIFIER_KEY
+from volgraph.graph.xdata import (
+    CONTENT_KEY,
+    DRIFT_KEY,
+    HOST_OWNED_KEY,
+    STRICT_KEY,
+    SUSPECT_KEY,
+    SYNC_FAILED_KEY,
+    VERIFIER_KEY,
+)
 from volgraph.translators.common.descriptors import Use, is_available, soft_limit
 from volgraph.translators.common.parking import NAMED_ONLY_KEY
 from volgraph.translators.storage.base import (
@@ -362,6 +370,8 @@ class XdataReplies:
             return self._content(iatt, at) if wanted and access_checks.may_read(brick, call, at) else None
         if key == STRICT_KEY:
             return brick.parking.copy_state(iatt, place).pack()
+        if key == HOST_OWNED_KEY:
+            return int(access_checks.host_owned(brick, iatt)) or None
         if key == VERIFIER_KEY:
             return brick.owner.verifier
         if key == DRIFT_KEY:
