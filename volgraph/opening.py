@@ -89,14 +89,16 @@ async def fetch_with_retry(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
 ) -> Spec:
-    """Like `fetched`, but retry while the server refuses connections."""
+    """Like `fetched`, but retry while the server may not have started yet."""
+    from volgraph.translators.protocol import found_no_server
+
     clock = (seams or Seams()).clock
     until = clock.monotonic() + wait
     while True:
         try:
             return await fetched(url, until - clock.monotonic(), params, types, dialect, seams)
-        except ConnectionRefusedError:
-            if clock.monotonic() + RETRY_SECONDS >= until:
+        except OSError as error:
+            if not found_no_server(error) or clock.monotonic() + RETRY_SECONDS >= until:
                 raise
         await clock.sleep(RETRY_SECONDS)
 

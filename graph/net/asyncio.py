@@ -8,7 +8,9 @@ import ipaddress
 import re
 import socket
 import sys
+import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
@@ -16,7 +18,7 @@ import anyio
 
 from ..errors import fail
 from ..host import IS_PYODIDE, IS_WINDOWS, strerror
-from ..runtime.futures import running_loop
+from ..runtime.futures import ReplyFuture, running_loop
 from ..types import Buffer
 from .base import (
     RECEIVE_BYTES,
@@ -59,9 +61,25 @@ def _is_numeric(host: str) -> bool:
 
 
 async def _addresses(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[tuple[Any, ...]]:
-    if _is_numeric(host):  # needs no thread
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    """Resolve a host on a thread of its own. The loop's executor accepts no work once the main thread has ended."""
+    resolve = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+    if _is_numeric(host):
+        return resolve()
+    found = ReplyFuture[Sequence[tuple[Any, ...]]]()
+
+    def work() -> None:
+        try:
+            settle = partial(found.resolve, resolve())
+        except Exception as error:
+            settle = partial(found.reject, error)
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(settle)
+
+    try:
+        threading.Thread(target=work, name="volgraph-resolver", daemon=True).start()
+    except RuntimeError:  # at the limit on threads, or while the interpreter exits
+        return resolve()
+    return await found
 
 
 async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket:
@@ -142,7 +160,7 @@ class Sockets:
 
                 winner = await _connect_to_any(await _addresses(loop, host, port))
                 windows.WindowsTransport(loop, winner, connection := made())
-            elif _is_numeric(host):
+            elif _is_numeric(host) and "%" not in host:  # asyncio resolves a scope in its executor
                 _, connection = await loop.create_connection(made, host, port)
             else:
                 winner = await _connect_to_any(await _addresses(loop, host, port))
@@ -173,7 +191,9 @@ class Sockets:
             from . import windows
 
             return windows.WindowsListener(loop, await _addresses(loop, host, port), made)
-        server = await loop.create_server(made, host, port)
+        is_name = host and not _is_numeric(host)
+        hosts = list(dict.fromkeys(each[4][0] for each in await _addresses(loop, host, port))) if is_name else host
+        server = await loop.create_server(made, hosts, port)
         return LoopListener(server, server.sockets[0].getsockname()[1])
 
     async def accept_on(self, bound: socket.socket, accept: Callable[[Connection], Receiver]) -> Listener:
@@ -190,7 +210,10 @@ class Sockets:
 
     async def resolve(self, host: str) -> Sequence[str]:
         try:
-            found = await anyio.to_thread.run_sync(socket.getaddrinfo, host, None, abandon_on_cancel=True)
+            if (loop := running_loop()) is not None:
+                found = await _addresses(loop, host, 0)
+            else:
+                found = await anyio.to_thread.run_sync(socket.getaddrinfo, host, None, abandon_on_cancel=True)
         except (socket.gaierror, UnicodeError) as error:  # UnicodeError: a label is too long
             raise fail(errno.EHOSTUNREACH, host) from error
         return list(dict.fromkeys(str(address[0]) for *_, address in found))

@@ -58,10 +58,17 @@ class Pool:
 
     def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         if len(self._threads) < min(self._in_flight + 1, self._threads_max):
-            self._start_thread()
+            try:
+                self._start_thread()
+            except RuntimeError:
+                if threading.main_thread().is_alive():
+                    raise
         self._in_flight += 1
         future: ReplyFuture[R] = ReplyFuture()
-        self._todo.put((future, call, args))
+        if self._threads:
+            self._todo.put((future, call, args))
+        else:  # some releases of Python start no thread once the main thread has ended
+            self._execute(future, call, args)
         return future
 
     def alone(self, threads: int = THREADS) -> Pool:
@@ -93,17 +100,20 @@ class Pool:
         return lambda: _unless_ended(lambda: token.run_sync_soon(self._drain))
 
     def _work(self) -> None:
-        assert self._wake is not None
         if hasattr(signal, "pthread_sigmask") and hasattr(signal, "SIG_BLOCK"):
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
-        for future, call, args in iter(self._todo.get, None):
-            try:
-                self._finished.append((future, call(*args), None))
-            except BaseException as error:
-                self._finished.append((future, None, error))
-            if not self._waking:
-                self._waking = True
-                self._wake()
+        for work in iter(self._todo.get, None):
+            self._execute(*work)
+
+    def _execute(self, future: ReplyFuture[Any], call: Callable[..., Any], args: tuple[object, ...]) -> None:
+        assert self._wake is not None
+        try:
+            self._finished.append((future, call(*args), None))
+        except BaseException as error:
+            self._finished.append((future, None, error))
+        if not self._waking:
+            self._waking = True
+            self._wake()
 
     def _drain(self) -> None:
         self._waking = False  # reset first, so that a result arriving meanwhile wakes the loop again

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .client.client import Client
-    from .client.connection import Calls
+    from .client.connection import Calls, found_no_server
     from .client.handshake import fetch_spec, reason_of
     from .server.server import Server
     from .server.session import Session
@@ -36,6 +36,7 @@ _HOMES = {
     "SpecWatch": ".spec_watch",
     # for opening a `gluster://` URL
     "fetch_spec": ".client.handshake",
+    "found_no_server": ".client.connection",
     "add_watch": ".spec_watch",
     "refuse_local_types": ".spec_watch",
     # for clients and servers with further calls, such as those of the control socket
@@ -57,6 +58,7 @@ __all__ = [
     "SpecWatch",
     "add_watch",
     "fetch_spec",
+    "found_no_server",
     "old_text",
     "reason_of",
     "refuse_local_types",

@@ -484,13 +484,15 @@ def test_errno_is_extracted_from_multi_address_error() -> None:
 def resolve_to(monkeypatch, backend, *ports):
     """Make every name resolve to these ports of the loopback address."""
 
+    addresses = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in ports]
+
     async def getaddrinfo(*_, **__):
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in ports]
+        return addresses
 
     if backend == "trio":
         monkeypatch.setattr("trio._highlevel_open_tcp_stream.getaddrinfo", getaddrinfo)
     else:
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: addresses)
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import errno
 import math
 import os
 import re
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Literal, ParamSpec, TypeVar
 
 import anyio
@@ -66,12 +67,11 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.helpers import ChangeSource
-from volgraph.graph.host import ERRNOS
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import boottime_here
-from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server, is_below_a_mirror
 from volgraph.graph.xdata import FRESH_GFID_KEY, MISSED_KEY, PATH_HINT_KEY
@@ -97,7 +97,18 @@ from ..wire.extensions import PLACES_MAX, encode_path_hint
 from ..wire.fields import DOTS
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.xdr import Reader
-from .connection import Calls, Candidate, Endpoint, Failure, Pending, endpoints, parse_endpoints
+from .connection import (
+    CLOSED_SILENTLY,
+    NO_SERVER,
+    Calls,
+    Candidate,
+    Endpoint,
+    Failure,
+    Pending,
+    endpoints,
+    failure_of,
+    parse_endpoints,
+)
 from .fds import OpenFds, append, needs_second_fd, release
 from .handshake import (
     ALLOW_ANY_PORT,
@@ -118,8 +129,8 @@ P = ParamSpec("P")
 
 log = get_logger()
 
-UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, ERRNOS["EHOSTDOWN"])
-"""Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
+STABLE_SECONDS = 3.0
+"""A connection that has lasted this long, and at least `reconnect-interval`, is retried immediately when it ends."""
 REFUSED_SECONDS = 60.0
 """Delay before a client that was denied access retries.
 
@@ -140,7 +151,7 @@ CERTIFICATE_ALERTS = frozenset(
     )
 )
 """The TLS alerts by which a server rejects the client's certificate."""
-NEED_SPEC_EDIT = (Failure.NO_SUBVOLUME, Failure.ACCESS_DENIED, Failure.TLS_REQUIRED, Failure.TLS_UNSUPPORTED)
+NEED_SPEC_EDIT = (Failure.NO_SUBVOLUME, Failure.ACCESS_DENIED)
 OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 """The names that glusterd gives to a volume's client nodes."""
 
@@ -213,7 +224,10 @@ class Client(
         help="the timeout of one call, except for blocking locks; 0: no limit",
     )
     reconnect_interval: Converted[float] = option(
-        kinds.duration(0.001), default=3.0, help="the interval between connection attempts"
+        kinds.duration(0.001),
+        default=3.0,
+        help="the interval between connection attempts. A connection that has lasted this long, and at least 3 s, is"
+        " retried immediately",
     )
     username: str | None = option(kinds.text, default=None, help="the user name, for servers that require a login")
     password: str | None = option(
@@ -414,7 +428,8 @@ class Client(
             pause = self.reconnect_interval
             candidate, previous = self._candidates[0], self._candidates[0].failure
             try:
-                await self._connect_once()
+                if await self._connect_once() >= max(pause, STABLE_SECONDS):
+                    pause = 0.0  # the server may well be up, as when a proxy drops idle connections
                 refused_pause = 0.0
             except (OSError, ProtocolError) as error:
                 self._resuming_until = -math.inf
@@ -478,25 +493,26 @@ class Client(
     def _classify(self, error: OSError | ProtocolError) -> Failure:
         """Return the reason why an attempt to connect and attach has failed."""
         calls = self._tried
-        if cause_of(error) in tuple(Failure):
-            return Failure(cause_of(error))
+        if failure := failure_of(error):
+            return failure
         if isinstance(error, TimeoutError):
             return Failure.HUNG if calls is not None and calls.connection is not None else Failure.UNREACHABLE
-        if isinstance(error, ConnectionError) or getattr(error, "errno", None) in UNREACHABLE_ERRNOS:
-            return Failure.UNREACHABLE
         # With TLS 1.3 the server's alert arrives after the handshake, and ends the connection during the first call.
         alerts = (getattr(each, "alert", "") for each in (error, calls and calls.error))
         return Failure.CERTIFICATE_REFUSED if any(alert in CERTIFICATE_ALERTS for alert in alerts) else Failure.OTHER
 
-    async def _connect_once(self) -> None:
-        """Connect, attach and wait until the connection ends, which takes this node down."""
+    async def _connect_once(self) -> float:
+        """Connect, attach and wait until the connection ends, which takes this node down.
+
+        Return the seconds for which it has lasted, or 0 if it was never usable.
+        """
         limit = min(self.ping_timeout or ATTACH_SECONDS_MAX, ATTACH_SECONDS_MAX)
         if self._uses_short_timeout:
             limit = min(limit, QUICK_SECONDS)
-        with anyio.fail_after(limit):
+        with self._attempt(limit):
             calls = await self._reach_server()
         try:
-            with anyio.fail_after(limit):
+            with self._attempt(limit):
                 await attach(calls, self.remote_subvolume, self._attach_options(), self._set_remote_state)
                 self._attached, self._was_admitted = calls, True
                 self._learn_limits(calls.limits)
@@ -507,7 +523,8 @@ class Client(
             raise
         if calls.ended.settled:  # it ended before this task resumed
             self.connection_ended(calls, calls.ended.result())
-            return
+            return 0.0
+        began = self.seams.clock.monotonic()
         note_silence(self, silent=False)
         self._reopened = True
         self._notify_parents()
@@ -516,8 +533,22 @@ class Client(
                 await calls.watch()
             if self._ready is None:
                 calls.end(f"{self.remote_subvolume} is still starting on the server")
+                began = math.inf
         await calls.watch()  # cancelled when the graph closes; the connection stays open for in-flight work
         note_silence(self, silent=calls.ping_timed_out)
+        return max(0.0, self.seams.clock.monotonic() - began)
+
+    @contextmanager
+    def _attempt(self, seconds: float) -> Iterator[None]:
+        """Limit the time of one step of connecting. An unexpected error fails the attempt, not the whole graph."""
+        try:
+            with anyio.fail_after(seconds):
+                yield
+        except (OSError, ProtocolError):
+            raise
+        except Exception as error:
+            log.debug("%s: cannot connect to %s", self.name, self.server, exc_info=True)
+            raise refusal(errno.EIO, f"{type(error).__name__}: {error}", cause=Failure.OTHER) from error
 
     @property
     def _uses_short_timeout(self) -> bool:
@@ -535,7 +566,7 @@ class Client(
         try:
             return await self._try_server()
         except OSError as error:
-            if cause_of(error) not in (Failure.TLS_REQUIRED, Failure.TLS_UNSUPPORTED):
+            if cause_of(error) not in CLOSED_SILENTLY:
                 raise
         await self.seams.clock.sleep(AGAIN_SECONDS)
         return await self._try_server()
@@ -774,12 +805,15 @@ class Client(
         failure = self._current_failure
         failed = [(current, failure), *((each, each.failure) for each in standbys if each.failure)]
         remedies = dict.fromkeys(remedy for each in failed for remedy in self._remedies(*each))
-        code: str = failure
-        if failure is Failure.UNREACHABLE and self._cluster_volume:
-            code = Failure.BRICK_STOPPED
-        elif failure in NEED_SPEC_EDIT and not self._cluster_volume:
-            code = Code.MISCONFIGURED
-        return [Problem(code, self.name, self.down_reason or "no reply yet", tuple(remedies), Impact.OFFLINE)]
+        reason = self.down_reason or "no reply yet"
+        return [Problem(self._problem_code(failure), self.name, reason, tuple(remedies), Impact.OFFLINE)]
+
+    def _problem_code(self, failure: Failure) -> str:
+        if self._cluster_volume and failure is not Failure.UNRESOLVED:
+            return Failure.BRICK_STOPPED if failure is Failure.UNREACHABLE else failure
+        if failure in NEED_SPEC_EDIT:
+            return Code.MISCONFIGURED
+        return Code.UNREACHABLE if failure in NO_SERVER else failure
 
     @property
     def failure(self) -> tuple[str, str] | None:
@@ -810,6 +844,8 @@ class Client(
                 start = Remedy("to start the server, with its own spec", serve, endpoint.host)
                 is_port_right = self._was_admitted or candidate.endpoint.port or self.remote_port is None
                 return [start] if is_port_right else [start, Remedy(f"if it is running, check remote-port in {SPEC}")]
+            case Failure.UNRESOLVED:
+                return [Remedy(f"check that {endpoint.host} is running, and remote-host of {self.name} in {SPEC}")]
             case Failure.HUNG:
                 return [Remedy("to find the process that hangs, with the server's own spec", serve, endpoint.host)]
             case Failure.VOLUME_DOWN if not self._cluster_volume:
@@ -825,16 +861,20 @@ class Client(
                 return [ALLOW_ANY_PORT]
             case Failure.PORT_DENIED:
                 return [Remedy("turn on the server's option rpc-auth-allow-insecure")]
-            case Failure.TLS_REQUIRED:
-                return [Remedy(f"the server may require TLS: turn on transport.socket.ssl-enabled in {SPEC}")]
-            case Failure.TLS_UNSUPPORTED:
-                return [
-                    Remedy(f"the server may not use TLS: turn transport.socket.ssl-enabled off in {SPEC}, or on there")
-                ]
+            case Failure.TLS_REQUIRED | Failure.TLS_UNSUPPORTED:
+                return self._silent_close_remedies(endpoint)
             case Failure.CERTIFICATE_REFUSED:
                 replace = f"put a new one at {self.ssl_own_cert}, and reload the processes that use it"
                 return [Remedy(f"the server rejects this client's certificate: {replace}")]
         return ()
+
+    def _silent_close_remedies(self, endpoint: Endpoint) -> Sequence[Remedy]:
+        """Anyone on the path can close a connection, so that is never a reason to turn TLS off."""
+        guess, where = ("not use", "there") if self.ssl_enabled else ("require", f"in {SPEC}")
+        return [
+            Remedy(f"if {endpoint} is a forwarded port, check that the server behind it has started"),
+            Remedy(f"the server may {guess} TLS: turn on transport.socket.ssl-enabled {where}"),
+        ]
 
     def _cluster_remedies(self, host: str, failure: Failure) -> Sequence[Remedy]:
         """Return the remedies for a brick that glusterd manages, or nothing if those of any server apply."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
+from socket import gaierror
 from typing import Any, NamedTuple, Protocol
 
 import anyio
@@ -20,9 +21,10 @@ import anyio
 from volgraph.graph import Buffer, Call, Fd, Outcome, ProtocolError, ReplyFuture, Translator, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.features import PathQuery, Step
+from volgraph.graph.host import ERRNOS
 from volgraph.graph.net.base import Connection
 from volgraph.graph.options import OptionType, address, integer
-from volgraph.graph.status import Code
+from volgraph.graph.status import Code, cause_of
 from volgraph.graph.types import as_buffer
 
 from ..wire import handshake, rpc
@@ -537,6 +539,8 @@ class Failure(StrEnum):
 
     UNREACHABLE = Code.UNREACHABLE
     """No server accepts the connection, or it has ended."""
+    UNRESOLVED = "unresolved"
+    """The host name has no address. That of a container has one only while it runs."""
     HUNG = "server-hung"
     """The server has accepted the connection, and does not reply."""
     BRICK_STOPPED = "brick-stopped"
@@ -555,6 +559,30 @@ class Failure(StrEnum):
     OTHER = "attach-failed"
 
 
+CLOSED_SILENTLY = (Failure.TLS_REQUIRED, Failure.TLS_UNSUPPORTED)
+"""The peer accepted the connection and closed it. Only one side uses TLS, or a forwarded port has no server yet."""
+NO_SERVER = (Failure.UNREACHABLE, Failure.UNRESOLVED, *CLOSED_SILENTLY)
+"""The failures that a server which has not started yet can cause."""
+UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, ERRNOS["EHOSTDOWN"])
+"""Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
+
+
+def failure_of(error: OSError | ProtocolError) -> Failure | None:
+    """Return why an attempt has failed, or None if the error alone does not show that."""
+    if cause_of(error) in tuple(Failure):
+        return Failure(cause_of(error))
+    if isinstance(error, gaierror):
+        return Failure.UNRESOLVED
+    if isinstance(error, ConnectionError) or getattr(error, "errno", None) in UNREACHABLE_ERRNOS:
+        return Failure.UNREACHABLE
+    return None
+
+
+def found_no_server(error: OSError) -> bool:
+    """Return whether an attempt may have failed only because the server has not started yet."""
+    return failure_of(error) in NO_SERVER
+
+
 @define(eq=False)
 class Candidate:
     """An endpoint, and the result of the last attempt to use it."""
@@ -569,7 +597,7 @@ class Candidate:
     @property
     def may_start(self) -> bool:
         """Whether waiting may help: no server listens there yet, or the volume there is not up yet."""
-        return self.failure in (Failure.UNREACHABLE, Failure.BRICK_STOPPED, Failure.VOLUME_DOWN)
+        return self.failure in (*NO_SERVER, Failure.BRICK_STOPPED, Failure.VOLUME_DOWN)
 
 
 def parse_endpoints(text: str) -> list[Endpoint]:

@@ -103,7 +103,7 @@ async def test_tls_server_refuses_plaintext_client(authority: Authority) -> None
     async with serving(authority.options("server")) as server:
         plain_client = client(server, {})
         assert "closed the connection at the first call" in await reason(plain_client)
-        assert "turn on transport.socket.ssl-enabled" in plain_client.diagnose()[0].remedies[0].purpose
+        assert "turn on transport.socket.ssl-enabled" in plain_client.diagnose()[0].remedies[-1].purpose
         with pytest.raises(OSError, match="hint: the server may require TLS"):
             await fetched(f"gluster://127.0.0.1:{server.port}/photos", wait=5)
         with socket.create_connection(("127.0.0.1", server.port)) as plain:
@@ -127,7 +127,8 @@ async def test_tls_client_refuses_plaintext_server(authority: Authority) -> None
     async with serving({}) as server:
         secure = client(server, authority.options("client"), username="anna", password="secret")
         assert "during the TLS handshake" in await reason(secure)
-        assert "transport.socket.ssl-enabled off" in secure.diagnose()[0].remedies[0].purpose
+        assert "turn on transport.socket.ssl-enabled there" in secure.way_back
+        assert "off" not in secure.way_back
         assert not server.clients
 
 

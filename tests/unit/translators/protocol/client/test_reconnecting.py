@@ -3,11 +3,13 @@
 import errno
 import os
 import random
+import socket
 from contextlib import suppress
 
 import anyio
 import pytest
 
+import volgraph
 from tests.support.protocol.simulated import (
     CALL,
     PORT,
@@ -59,6 +61,80 @@ def test_disconnect_fails_calls_in_flight_then_client_reconnects(backend: str) -
             assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
 
     assert 3 < run_with_server(test, backend) < 4  # the reconnect interval, and the latency of a few messages
+
+
+@pytest.mark.parametrize(
+    ("interval", "age", "pause"), [(3, 4, 0), (3, 2, 3), (20, 10, 20), (20, 21, 0), (1, 2, 1), (1, 4, 0)]
+)
+def test_only_stable_connection_is_retried_immediately(backend, interval, age, pause):
+    async def test(world):
+        async with world.connected(reconnect_interval=interval) as (graph, client):
+            await anyio.sleep(age)
+            for expected in (pause, interval):  # the second connection is young
+                began = anyio.current_time()
+                world.cut()
+                with fails(errno.ENOTCONN):
+                    await client.stat(CALL, ROOT_LOC)
+                assert await graph.up(30)
+                assert anyio.current_time() - began == pytest.approx(expected, abs=0.1)
+
+    run_with_server(test, backend)
+
+
+def obstructed(world, obstacle):
+    """Return a client's seams. For five seconds, a connection raises `obstacle`, or is accepted and closed."""
+    seams, until = simulated(1, "client", world.network), anyio.current_time() + 5
+    connect = seams.network.connect
+
+    async def connect_later(*args):
+        is_early = anyio.current_time() < until
+        if is_early and obstacle != "closed":
+            raise obstacle()
+        connection = await connect(*args)
+        if is_early:
+            connection.far.close()
+        return connection
+
+    seams.network.connect = connect_later
+    return seams
+
+
+def unresolved():
+    return socket.gaierror(socket.EAI_NONAME, "no such name")
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "code"),
+    [(RuntimeError, "attach-failed"), (unresolved, Code.UNREACHABLE), ("closed", Code.UNREACHABLE)],
+)
+def test_failed_attempt_is_diagnosed_and_retried(backend, obstacle, code):
+    async def test(world):
+        client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="brick")
+        async with Graph(client, obstructed(world, obstacle)) as graph:
+            await graph.heard_from_top(1)
+            assert [problem.code for problem in client.diagnose()] == [code]
+            assert await graph.up(10)
+
+    run_with_server(test, backend)
+
+
+@pytest.mark.parametrize("obstacle", [unresolved, "closed"])
+@pytest.mark.parametrize("is_fetched", [False, True], ids=["text", "url"])
+def test_explicit_wait_covers_starting_container(backend, tmp_path, obstacle, is_fetched):
+    text = f"volume c\ntype protocol/client option remote-host server:{PORT} option remote-subvolume brick end-volume"
+    (published := tmp_path / "client.vol").write_text(text)
+    source = f"gluster://server:{PORT}/c" if is_fetched else text
+
+    async def test(world):
+        seams = obstructed(world, obstacle)
+        for wait in (None, 2):
+            with pytest.raises(OSError):
+                async with volgraph.open(source, wait=wait, seams=seams):
+                    pass
+        async with volgraph.open(source, wait=15, seams=seams) as vol:
+            assert await vol.listdir("/") == []
+
+    assert 5 < run_with_server(test, backend, volume_filename=published) < 6
 
 
 def test_files_and_directories_are_reopened_after_reconnect(backend: str) -> None:
