@@ -146,10 +146,10 @@ async def require_complete_replica(afr: DefaultMirror, leaving: int) -> None:
             raise unchecked_error(afr, unknown)
         complete -= lacking(found)
         has_conflict = has_conflict or (not unknown and is_conflict(afr, found))
-    if any(others.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
+    if any(others.isdisjoint(replicas.order[:number]) for number in afr.wanted_copies.numbers):
         more = Remedy.run("raise the replica count of these files with option replicate", "heal")
         raise refusal(errno.EBUSY, f"only {name} has the contents of some files", more)
-    if any(complete.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
+    if any(complete.isdisjoint(replicas.order[:number]) for number in afr.wanted_copies.numbers):
         if has_conflict or await entry_conflicts(afr, marked):
             resolve = Remedy.run("to see how to resolve it", "heal", "--info")
             raise refusal(errno.EBUSY, f"{name} has a version of a file that is in conflict", resolve)

@@ -139,7 +139,7 @@ class DefaultFops(ProtocolFops):
             raise fail(errno.EOPNOTSUPP, name)  # lookup refuses this name, but servers do not
         if afr.wanted_copies.everywhere:
             return call
-        file_arbiters = afr.wanted_copies.file_arbiters(name, afr.replicas.up)
+        file_arbiters = afr.wanted_copies.file_arbiters(name, afr.replicas.up, afr.replicas.order)
         return call.with_xdata({**(call.xdata or {}), **afr.replicas.keys.arbiter_markers(file_arbiters)})
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:

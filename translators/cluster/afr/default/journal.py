@@ -335,7 +335,7 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
     with best_effort(log), afr.protocol.transactions.released((gfid,)):
-        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
+        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.stored_name, wait=True):
             copies = copies_of(afr.replicas.keys, (await look(afr, call, Loc(gfid))).definite(UNAVAILABLE))
             for holder, name in found.items():
                 if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:

@@ -43,11 +43,11 @@ class DefaultProtocol(DefaultState):
     @property
     def dirty_key(self) -> str:
         afr = self._afr
-        return afr.dirty_key or (Field.DIRTY.key(afr.name) if afr.afrs_below else DEFAULT_DIRTY_KEY)
+        return afr.dirty_key or (Field.DIRTY.key(afr.stored_name) if afr.afrs_below else DEFAULT_DIRTY_KEY)
 
     @property
     def partial_file_key(self) -> str:
-        return Field.INCOMPLETE.key(self._afr.name)
+        return Field.INCOMPLETE.key(self._afr.stored_name)
 
     def is_partial_file(self, value: bytes) -> bool:
         return any(value)

@@ -284,7 +284,7 @@ async def accept(afr: DefaultMirror, child: int, others: frozenset[int], join: b
     """
     members, monitor, markers = afr.replicas.members, afr.monitor, afr.resync_markers
     await require_acceptable(afr, child, others, join)
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
+    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
     async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
         await _assign_gfids(afr, others)
         if child in members.online:
@@ -470,7 +470,7 @@ async def take_out(afr: DefaultMirror, name: str) -> None:
             *remedies_of(diagnose(afr)),
         )
     call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
-    async with held(afr, others, call, lock, f"{afr.name}:accept", wait=True):
+    async with held(afr, others, call, lock, f"{afr.stored_name}:accept", wait=True):
         for gfid in sorted(await afr.healer.candidates(False)):
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
             await _drop_blame(afr, replica, gfid)

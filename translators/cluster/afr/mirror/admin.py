@@ -126,10 +126,12 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return [replicas.name_of(child) for child in sorted(self.afr.listed - replicas.up)]
 
     def replicas_for(self, name: bytes) -> Sequence[Translator]:
-        return self.afr.children[: self.afr.wanted_copies.of(name)]
+        afr = self.afr
+        order = afr.replicas.order if afr.is_started else range(len(afr.children))
+        return tuple(afr.children[child] for child in order[: afr.wanted_copies.of(name)])
 
     def lock_domains(self) -> Sequence[str]:
-        return self.afr.name, self.afr.healing_domain
+        return self.afr.stored_name, self.afr.healing_domain
 
     def blame_keys(self) -> Sequence[str]:
         return self.afr.replicas.keys.pending
@@ -166,7 +168,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     def can_spare(self, names: Collection[str]) -> bool:
         replicas = self.afr.replicas
         others = {child for child in replicas.up if replicas.name_of(child) not in names}
-        lacks_data = any(others.isdisjoint(range(number)) for number in self.afr.wanted_copies.numbers)
+        lacks_data = any(others.isdisjoint(replicas.order[:number]) for number in self.afr.wanted_copies.numbers)
         return replicas.quorum.met(others) and not lacks_data
 
     def log_missing(self) -> None:

@@ -247,7 +247,7 @@ class Keys:
     dirty: str
     """The dirty flag: changes in flight whose outcome is not yet known."""
     afr: str = ""
-    """The afr's name."""
+    """The afr's name on its bricks."""
     own_dirty: str = ""
     """The dirty flag of an eagerly locked directory. Only volgraph reads it."""
     incomplete: str = ""
@@ -262,6 +262,8 @@ class Keys:
     """Lookup xdata that requests all counters. The values are their sizes, as in GlusterFS."""
     own: frozenset[str] = attrs.field(init=False)
     """All keys reserved by this afr: those of the changelog and of the superblock."""
+    suspect: str = attrs.field(init=False)
+    """The root key of `Superblock.suspect`."""
     _pre_ops: Sequence[dict[str, bytes]] = attrs.field(init=False)
     """The pre-op xattrop values, by kind of change."""
     _post_ops: Sequence[dict[str, bytes]] = attrs.field(init=False)
@@ -326,8 +328,8 @@ class Keys:
     def _default_eager_post_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, -1)}
 
-    @property
-    def suspect(self) -> str:
+    @suspect.default
+    def _of_suspect_flag(self) -> str:
         return superblock.keys(self.afr, ["suspect"])[0]
 
     def owned(self, name: str) -> bool:

@@ -78,15 +78,15 @@ class ReplicaCounts:
         """Return how many replicas should hold the data of a file with this name; all if no pattern matches."""
         return next((number for pattern, number in self.rules if fits(name, pattern)), self.children)
 
-    def file_arbiters(self, name: bytes, up: Collection[int]) -> frozenset[int]:
-        """Return the arbiters for a new file.
+    def file_arbiters(self, name: bytes, up: Collection[int], order: Sequence[int]) -> frozenset[int]:
+        """Return the arbiters for a new file: the last children in `order`.
 
         The choice normally ignores which replicas are online, since an offline one is healed when it returns. But if
         all intended data replicas are offline, the file could not be written. It then gets no arbiters until the next
         heal of all files.
         """
         number = self.of(name)
-        return frozenset(range(number, self.children)) if any(child < number for child in up) else NO_REPLICAS
+        return frozenset(order[number:]) if any(child in up for child in order[:number]) else NO_REPLICAS
 
 
 # --- options ----------------------------------------------------------------------------------------------------------

@@ -180,6 +180,6 @@ async def least_space(afr: ReplicaSet, call: Call, loc: Loc) -> Space:
     outcomes = await afr.fencing.fan_out(Translator.statfs, call, loc)
     afr.replicas.quorum_reply(outcomes)
     spaces = {afr.replicas.index[outcome.child]: outcome.value for outcome in outcomes if outcome.value is not None}
-    usual = range(afr.wanted_copies.of(b"")) if not afr.arbiter_count else range(len(afr.children) - 1)
+    usual = range(len(afr.children) - 1) if afr.arbiter_count else afr.replicas.order[: afr.wanted_copies.of(b"")]
     holding = [spaces[child] for child in usual if child in spaces] or [*spaces.values()]
     return min(holding, key=lambda space: space.bavail * space.frsize)

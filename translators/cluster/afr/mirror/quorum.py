@@ -28,11 +28,12 @@ CONTENTS_OF_OTHERS = (Kind.METADATA,)
 
 @frozen
 class Quorum:
-    """A quorum rule: at least `count` of the `children`, or with `tie_break` exactly half including the first."""
+    """A quorum rule: at least `count` of the `children`, or with `tie_break` exactly half including the `first`."""
 
     children: int
     count: int
     tie_break: bool = False
+    first: int = 0
 
     @property
     def overlaps(self) -> bool:
@@ -47,7 +48,7 @@ class Quorum:
     def met(self, present: Collection[int]) -> bool:
         if len(present) >= self.count:
             return True
-        return self.tie_break and 2 * len(present) == self.children and 0 in present
+        return self.tie_break and 2 * len(present) == self.children and self.first in present
 
     def is_decisive(self, present: Collection[int]) -> bool:
         """Return whether every acknowledged change has reached one of these replicas."""

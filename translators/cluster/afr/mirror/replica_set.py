@@ -121,8 +121,8 @@ class ReadChoice:
 class EagerLocks(Protocol):
     """The locks that this client keeps between changes: open transactions, or the holds of `strict-writes`."""
 
-    domain: str
-
+    @property
+    def domain(self) -> str: ...
     @property
     def any_open(self) -> bool: ...
     async def close_all(self) -> None: ...
@@ -179,6 +179,8 @@ class ReplicaSet(AfrSettings):
 
     is_started: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the components exist."""
+    adopted_name: str = attrs.field(init=False, default="", repr=False)
+    """The mirror's name on its bricks, if the spec has another one (see `membership.naming`)."""
     replicas: Replicas = attrs.field(init=False, repr=False)
     outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
     fencing: Fencing = attrs.field(init=False, repr=False)
@@ -237,9 +239,14 @@ class ReplicaSet(AfrSettings):
         return bool(up) and all(features_of(node).native_server for node in up)
 
     @property
+    def stored_name(self) -> str:
+        """The name in all keys and lock domains. Messages use `name`. It is final once the mirror has been up."""
+        return self.adopted_name or self.name
+
+    @property
     def healing_domain(self) -> str:
-        """The lock domain in which healers exclude each other. Transactions use the afr's name as their domain."""
-        return f"{self.name}:self-heal"
+        """The lock domain in which healers exclude each other. Transactions use `stored_name` as their domain."""
+        return f"{self.stored_name}:self-heal"
 
     @property
     def afrs_below(self) -> list[ReplicaSet]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple, TypeAlias, TypeVar
 
@@ -220,6 +220,8 @@ class Replicas:
     """The prefix of all this client's lock owners, which distinguishes them from other clients'."""
 
     index: dict[Translator, int] = field(init=False)
+    order: Sequence[int] = field(init=False)
+    """The children as all clients must rank them: to wait for locks, to break a tie, and to choose arbiters."""
     members: Members = field(init=False)
     up: set[int] = field(init=False)
     """`members.online`, which only `Members.refresh` changes."""
@@ -251,6 +253,7 @@ class Replicas:
 
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}
+        self.order = tuple(range(len(self.children)))
         self.members = Members([child.name for child in self.children], self.name)
         self.up, self.resyncing = self.members.online, self.members.resyncing
         self.unsynced = UnsyncedWrites(self.inodes.is_pinned)
@@ -261,6 +264,21 @@ class Replicas:
     def all_online(self) -> bool:
         """Whether every child is online. Replicas that are missing from the spec do not count."""
         return len(self.up) == len(self.children)
+
+    def in_order(self, children: Iterable[int]) -> list[int]:
+        return sorted(children, key=self.order.index)
+
+    def before(self, child: int, among: Collection[int]) -> list[int]:
+        return [each for each in self.order[: self.order.index(child)] if each in among]
+
+    def after(self, child: int, among: Collection[int]) -> list[int]:
+        return [each for each in self.order[self.order.index(child) + 1 :] if each in among]
+
+    @property
+    def ordered_keys(self) -> tuple[str, ...]:
+        """The pending keys in `order`, followed by those of the replicas that are missing from the spec."""
+        pending = self.keys.pending
+        return *(pending[child] for child in self.order), *pending[len(self.children) :]
 
     def children_up(self) -> list[Translator]:
         if self.all_online:
@@ -275,7 +293,7 @@ class Replicas:
 
     def root(self, child: int, call: Call | None = None) -> superblock.Root:
         """Return access to a replica's superblock."""
-        return superblock.Root(self.children[child], call or self.own_call(), self.name)
+        return superblock.Root(self.children[child], call or self.own_call(), self.keys.afr)
 
     def online_roots(self) -> list[superblock.Root]:
         return [self.root(child) for child in sorted(self.up)]
@@ -499,14 +517,17 @@ class SuspectReplicas:
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
         self.children = replicas.members.suspects
-        (self.key,) = superblock.keys(replicas.name, ["suspect"])
-        """The key that a lookup of the root must request for `shown`."""
         self.rebuilding: set[int] = set()
         """The suspect replicas to which the current full heal is copying everything."""
         self.rebuilt: set[int] = set()
         """The suspect replicas that a full heal has completely repaired since they last came up."""
         self.alerts = 0
         """The number of times that this afr has become suspect to an afr above."""
+
+    @property
+    def key(self) -> str:
+        """The key that a lookup of the root must request for `shown`."""
+        return self._replicas.keys.suspect
 
     def learn(self, child: int, suspect: bool) -> bool:
         """Record whether a child reports itself as suspect. Return whether that changed."""

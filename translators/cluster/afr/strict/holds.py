@@ -353,8 +353,10 @@ class Hold:
         if self.afr.laggard_timeout:
             busy = self._bypass_again(busy)
         if busy:
-            later = sorted(replica for replica in self.live if replica >= min(busy))
-            await self._unlock([replica for replica in self._locked if replica > min(busy)])  # also those that failed
+            replicas = self.afr.replicas
+            first = replicas.in_order(busy)[0]
+            later = [first, *replicas.after(first, self.live)]
+            await self._unlock(replicas.after(first, self._locked))  # also those that failed
             for replica in later:
                 if not self.afr.laggard_timeout:
                     await self._lock(self.live & {replica}, LockCommand.WAIT)
@@ -507,11 +509,11 @@ class Hold:
             if await clock.within(pause, waiting):
                 return ()
             if not self._suffices_without([replica]):
-                has_earlier_locks = any(each < replica for each in self.live)
+                has_earlier_locks = bool(afr.replicas.before(replica, self.live))
                 if has_earlier_locks and not await clock.within(silence.reply_time(replica), waiting):
                     return [replica]
                 continue
-            later = {each for each in self.live if each > replica}
+            later = set(afr.replicas.after(replica, self.live))
             busy, now = [replica, *await self._lock(later, LockCommand.SET)], clock.monotonic()
             if waiting.settled or not self._suffices_without(busy):
                 free_since = math.inf

@@ -50,7 +50,7 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
             Remedy(f"otherwise give {member.name} an empty directory, and copy the files into the volume afterwards"),
         )
     await require_acceptable(afr, child, others, join=False)
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
+    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
     async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
         for each in (*sorted(others), child):  # another client may have accepted it, and be using it
             monitor.probe(each)
@@ -62,7 +62,9 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
         await invalidate(afr, child)
         await markers.begin(child, others, all_blamed=True)
         await write_lists(afr, monitor, child, others, member.rolled_back, await tombstones_on(afr, others), {})
-        await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.name).xattrs)
+        await afr.children[child].setxattr(
+            afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.stored_name).xattrs
+        )
         await synced(afr.children[child])
     for each in (*sorted(others), child):
         monitor.probe(each)

@@ -359,7 +359,7 @@ class Batch:
         new = [self._file(gfid, everywhere) for gfid in gfids]
         files = await self._locked(new, self.afr.healing_domain)
         files = await self._flag_partial_copies(files)
-        files = await self._locked(files, self.afr.name)
+        files = await self._locked(files, self.afr.stored_name)
         files = [file for file in await self._inspected(files) if self._is_flagged(file)]
         files = await self._each(files, self._journal_heal_targets)
         if Step.OVERWRITE_DATA.is_logged:
@@ -371,7 +371,7 @@ class Batch:
         files = await self._each(files, self._set_xattrs)
         files = await self._each(files, self._set_attributes)
         self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in files))
-        await self.unlock(new, self.afr.name)
+        await self.unlock(new, self.afr.stored_name)
         await self.unlock([file for file in new if file not in files])
         self.files = [file for file in self.files if file.locked]
 
@@ -715,7 +715,7 @@ class MissingFiles(Batch):
     async def _make(self, missing: Sequence[MissingFile]) -> set[tuple[bytes, int]]:
         everywhere = frozenset(range(len(self.afr.children)))
         new = [self._file(each.gfid, everywhere - each.lacked_by) for each in missing]
-        files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.name)
+        files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.stored_name)
         files = await self._each(files, self._send_lookups)
         files = list(filter(self._is_simple, files)) if can_batch_heal(self.afr, self.run) else []
         complete = await self._each(files, self._create)
@@ -726,7 +726,7 @@ class MissingFiles(Batch):
             place = self._missing[file.healing.gfid].place
             self.afr.heal_log.record(Step.CREATE, place, file.need.sinks, file.need.sources, IS_MISSING)
         self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in complete))
-        await self.unlock(new, self.afr.name)
+        await self.unlock(new, self.afr.stored_name)
         await self.unlock([file for file in new if file not in complete])
         self.files = [file for file in self.files if file.locked]
         made = [

@@ -794,7 +794,7 @@ class HealContext:
             await self._take(lock, self.afr.healing_domain, waits or self.run.request.is_awaited, locks)
             release = await locks.enter_async_context(AsyncExitStack())
             self._client_lock = lock, release
-            await self._take(lock, self.afr.name, True, release)
+            await self._take(lock, self.afr.stored_name, True, release)
             self._locked_on = frozenset(self.members)
             try:
                 yield
@@ -807,7 +807,7 @@ class HealContext:
         lock, held = self._client_lock
         await held.aclose()
         yield
-        await self._take(lock, self.afr.name, True, held)
+        await self._take(lock, self.afr.stored_name, True, held)
 
     async def _take(self, lock: Lock, domain: str, waits: bool, until: AsyncExitStack) -> None:
         try:

@@ -155,7 +155,7 @@ async def _recover(
     """Recover one file, and return whether anything has changed. This must not be cancelled."""
     call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
     with afr.protocol.transactions.released((directory,)):
-        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.name, wait=True):
+        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.stored_name, wait=True):
             if not await reports_loss(afr, child, Loc(gfid)):  # another healer was faster
                 return False
             offline = members - afr.replicas.up

@@ -269,7 +269,7 @@ async def clear_move_counters(
     It is called after the counters have been read, so that newer blame stays. Only one healer does this at a time,
     since two would subtract the same values twice.
     """
-    everywhere, domain = range(len(afr.children)), f"{afr.name}:moves"
+    everywhere, domain = range(len(afr.children)), f"{afr.stored_name}:moves"
     try:
         async with held(afr, everywhere, call, InodeLock.for_metadata(ROOT_LOC), domain, wait=False):
             marks = {gfid: await _move_counters_of(afr, call, gfid) for gfid in sorted(gfids)}

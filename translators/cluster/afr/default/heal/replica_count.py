@@ -120,8 +120,11 @@ class FileReplicas:
     names_left: int
     """The number of its hard links that have not been seen yet."""
 
-    def has_surplus(self, children: int) -> bool:
-        return not self.names_left and not self.file_arbiters.issuperset(range(self.wanted, children))
+    def lacks_copies(self, order: Sequence[int]) -> bool:
+        return not self.file_arbiters.isdisjoint(order[: self.wanted])
+
+    def has_surplus(self, order: Sequence[int]) -> bool:
+        return not self.names_left and not self.file_arbiters.issuperset(order[self.wanted :])
 
 
 class ReplicaCounts:
@@ -156,7 +159,7 @@ class ReplicaCounts:
         return found
 
     def _fits(self, file: FileReplicas) -> bool:
-        return file.file_arbiters == frozenset(range(file.wanted, len(self._afr.children)))
+        return file.file_arbiters == frozenset(self._afr.replicas.order[file.wanted :])
 
     async def _files(self) -> AsyncIterator[tuple[Gfid, FileReplicas]]:
         """Yield each file on the first online child once per name, with the count that this name requires."""
@@ -175,14 +178,15 @@ async def want_copies(afr: DefaultMirror, gfid: Gfid, number: int) -> bool:
     Return whether there were any. Raises HealDeferred if too few children are online.
     """
     healing = HealContext(afr, gfid, afr.replicas.own_call(), some_copies=True)
+    kept = afr.replicas.order[:number]
     await healing.inspect()
-    if all(child >= number for child in healing.file_arbiters):
+    if healing.file_arbiters.isdisjoint(kept):
         return False
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
         if not afr.replicas.quorum.met(healing.found):
             raise HealDeferred(f"{healing.names(healing.nonmembers)} must be online first")
-        await record_arbiters(healing, frozenset(child for child in healing.file_arbiters if child >= number))
+        await record_arbiters(healing, healing.file_arbiters.difference(kept))
     return True
 
 
@@ -191,13 +195,13 @@ async def drop_unfinished(afr: DefaultMirror, gfid: Gfid, number: int) -> bool:
 
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
     """
-    healing = HealContext(afr, gfid, afr.replicas.own_call())
+    healing, kept = HealContext(afr, gfid, afr.replicas.own_call()), afr.replicas.order[:number]
     async with healing.locked(Kind.DATA, waits=True):
         judged = healing.direction(Kind.DATA)
-        unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
-        if not unwanted or healing.nonmembers or not judged.sources.issuperset(range(number)):
+        unwanted = frozenset(child for child in judged.sinks if child not in kept and not healing.has_version(child))
+        if not unwanted or healing.nonmembers or not judged.sources.issuperset(kept):
             return False
-        healing.log(Step.DROP_DATA, unwanted, range(number), f"option replicate sets its replica count to {number}")
+        healing.log(Step.DROP_DATA, unwanted, kept, f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
     return True
@@ -208,7 +212,7 @@ async def remove_surplus(afr: DefaultMirror, gfid: Gfid, number: int) -> frozens
 
     Raises HealDeferred if a child is offline, or if a copy that is to stay is not known to be good.
     """
-    healing = HealContext(afr, gfid, afr.replicas.own_call())
+    healing, kept = HealContext(afr, gfid, afr.replicas.own_call()), afr.replicas.order[:number]
     healing.select_kind(Kind.DATA)
     await healing.refresh()
     if afr.suspects.children or not await contents_seem_alike(healing):
@@ -217,10 +221,10 @@ async def remove_surplus(afr: DefaultMirror, gfid: Gfid, number: int) -> frozens
         offline = [*healing.nonmembers, *sorted(afr.replicas.left_out)]
         if offline:
             raise HealDeferred(f"a surplus copy is kept until {healing.names(offline)} is online")
-        surplus = frozenset(child for child in healing.copies if child >= number)
+        surplus = frozenset(child for child in healing.copies if child not in kept)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
             raise HealDeferred("the remaining copies must be healed first")
-        healing.log(Step.DROP_DATA, surplus, range(number), f"option replicate sets its replica count to {number}")
+        healing.log(Step.DROP_DATA, surplus, kept, f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():
@@ -243,7 +247,7 @@ async def drop_unwanted_copies(afr: DefaultMirror, failed: Sequence[HealItem], c
             return False
         wrong = await counts.wrong()
         for item in failed:
-            if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(afr.children)):
+            if (file := wrong.get(item.gfid)) is not None and file.has_surplus(afr.replicas.order):
                 with suppress(HealDeferred):
                     any_dropped |= await drop_unfinished(afr, item.gfid, file.wanted)
     return any_dropped
@@ -264,7 +268,7 @@ async def apply_replica_counts(
     if await has_configured_copies(afr) and (afr.wanted_copies.everywhere or not compares):
         return
     wrong = await counts.wrong()
-    missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.file_arbiters)]
+    missing = [gfid for gfid, file in wrong.items() if file.lacks_copies(afr.replicas.order)]
     if wrong:
         await counts.unsettled()
     for gfid in missing:
@@ -275,7 +279,7 @@ async def apply_replica_counts(
     if missing:
         report.add(await heal())
     if report.clean:
-        surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(len(afr.children))}
+        surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(afr.replicas.order)}
         await _remove_all_surplus(afr, report, surplus, on_healed)
     if report.clean:
         await counts.settled()

@@ -67,7 +67,7 @@ async def _read_locked(afr: DefaultMirror, call: Call, gfid: Gfid, last: Inspect
         for retries_left in reversed(range(len(afr.children))):
             owner = Call(lk_owner=afr.replicas.new_lock_owner())
             try:
-                await stack.enter_async_context(held(afr, sorted(last.copies), owner, lock, afr.name, wait=True))
+                await stack.enter_async_context(held(afr, sorted(last.copies), owner, lock, afr.stored_name, wait=True))
                 break
             except OSError as error:
                 if error.errno not in (errno.ENOTCONN, *ABSENT) or not retries_left:

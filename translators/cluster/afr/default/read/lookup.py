@@ -97,7 +97,7 @@ async def is_abandoned(afr: DefaultMirror, gfid: Gfid, kind: Kind = Kind.ENTRY) 
     """
     call, loc = afr.replicas.own_call(), Loc(gfid)
     with ignoring(log, errno.EAGAIN, *UNAVAILABLE):
-        async with held(afr, sorted(afr.replicas.up), call, _lock_for(kind, loc), afr.name, wait=False):
+        async with held(afr, sorted(afr.replicas.up), call, _lock_for(kind, loc), afr.stored_name, wait=False):
             copies = copies_of(afr.replicas.keys, (await look(afr, call, loc)).definite(UNAVAILABLE))
             return any(copy.record.dirty[kind] for copy in copies.values())
     return False
@@ -139,7 +139,7 @@ async def assign_gfid(
     """
     own = Call(lk_owner=afr.replicas.new_lock_owner())
     with afr.protocol.transactions.released((loc.parent,)):
-        async with held(afr, have_parent, own, EntryLock.on(loc), afr.name, wait=True):
+        async with held(afr, have_parent, own, EntryLock.on(loc), afr.stored_name, wait=True):
             outcomes = await look(afr, call, loc, asked)
             assignment = await _assign_locked(afr, call, own, loc, outcomes, voters)
     if assignment is None or not assignment.found:
@@ -271,7 +271,7 @@ async def _locked_lookup(
             if not disagree(outcomes.of(voters)):
                 break
             try:
-                async with held(afr, holders, own, lock, afr.name, wait=False):
+                async with held(afr, holders, own, lock, afr.stored_name, wait=False):
                     return await look(afr, call, loc, asked), True
             except OSError as error:
                 if error.errno != errno.EAGAIN:

@@ -142,7 +142,7 @@ class OpenTransactions:
     """The open transactions of one afr, by object."""
 
     def __init__(self, afr: DefaultMirror) -> None:
-        self._afr, self.domain = afr, afr.name
+        self._afr = afr
         self._by_gfid: dict[Gfid, OpenTransaction] = {}
         self._idle: dict[Gfid, float] = {}
         """When each transaction was opened or last renewed by the sweep, oldest first."""
@@ -157,6 +157,10 @@ class OpenTransactions:
         """
         self._sweeping = False
         self._eager_locks_disabled = False
+
+    @property
+    def domain(self) -> str:
+        return self._afr.stored_name
 
     @cached_property
     def _now(self) -> Callable[[], float]:

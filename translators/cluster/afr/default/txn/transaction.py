@@ -391,7 +391,8 @@ class Transaction:
         ones may be stragglers on which that client's fence keeps the lock. The free ones therefore count as holders: if
         they are a quorum, the busy ones are waited for only as long as stragglers are.
         """
-        for lock, child in [(lock, child) for lock in self.locks for child in sorted(self.participants.live)]:
+        children = self.afr.replicas.in_order(self.participants.live)
+        for lock, child in [(lock, child) for lock in self.locks for child in children]:
             if self.steps.abandoned:
                 return
             if child not in self.participants.live:
@@ -764,7 +765,7 @@ class Transaction:
 
     @property
     def domain(self) -> str:
-        return self.afr.name
+        return self.afr.stored_name
 
     @property
     def pre_op_values(self) -> dict[str, bytes]:

@@ -60,7 +60,7 @@ async def count_conflict_copies(afr: ReplicaSet) -> int:
 async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:
     """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
     call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
-    async with held(afr, sorted(afr.replicas.up), call, lock, f"{afr.name}:versions", wait=True):
+    async with held(afr, sorted(afr.replicas.up), call, lock, f"{afr.stored_name}:versions", wait=True):
         known = await _places(afr)
         known = await _still_there(afr, known) if forget else known
         copies = tuple(dict.fromkeys((*new, *known)))

@@ -83,7 +83,7 @@ async def store_leaves(afr: ReplicaSet, counts: Mapping[str, int]) -> None:
 
 def configured_rules(afr: ReplicaSet) -> tuple[str, ...]:
     """Return the option `replicate` as `Superblock.replica_rules` stores it."""
-    return afr.wanted_copies.stamp(afr.replicas.keys.pending)
+    return afr.wanted_copies.stamp(afr.replicas.ordered_keys)
 
 
 async def has_configured_copies(afr: ReplicaSet) -> bool:
@@ -136,4 +136,4 @@ class ScrubCursor:
 
     @property
     def _root(self) -> Root:
-        return Root(self._afr.replicas.first_up(), self._call, self._afr.name)
+        return Root(self._afr.replicas.first_up(), self._call, self._afr.stored_name)

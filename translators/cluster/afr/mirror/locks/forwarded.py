@@ -130,7 +130,8 @@ class LockAcquisition:
     @property
     def busy(self) -> list[int]:
         """The replicas on which another client holds the lock."""
-        return sorted(child for child, outcome in self.outcomes.items() if outcome.errno == errno.EAGAIN)
+        busy = (child for child, outcome in self.outcomes.items() if outcome.errno == errno.EAGAIN)
+        return self.afr.replicas.in_order(busy)
 
     @property
     def asked(self) -> list[int]:
@@ -150,7 +151,7 @@ class LockAcquisition:
     async def wait_in_order(self) -> None:
         """Block on one replica after another. All clients use the same order, which prevents deadlock."""
         await self.unlock()
-        for child in sorted(self.afr.replicas.up):
+        for child in self.afr.replicas.in_order(self.afr.replicas.up):
             await self._wait_on(child)
 
     async def wait_in_turn(self) -> None:
@@ -167,9 +168,9 @@ class LockAcquisition:
             first = self.busy[0]
             await self.unlock()
             await self._wait_on(first)
-            await self._take([child for child in self.afr.replicas.up if child < first], wait=False)
+            await self._take(self.afr.replicas.before(first, self.afr.replicas.up), wait=False)
             if not self.busy:
-                for child in sorted(child for child in self.afr.replicas.up if child > first):
+                for child in self.afr.replicas.after(first, self.afr.replicas.up):
                     await self._wait_on(child)
                 # Cover replicas that connected or reconnected meanwhile.
                 await self._take(list(self.afr.replicas.up - self.granted.on(self.afr.replicas)), wait=False)
@@ -373,7 +374,7 @@ class CallerLocks:
 
         A caller above could otherwise hold a lock that its own change needs here, and deadlock.
         """
-        if domain in (self._afr.name, self._afr.healing_domain):
+        if domain in (self._afr.stored_name, self._afr.healing_domain):
             error = fail(errno.EINVAL, domain)
             error.add_note(f"an afr above {self._afr.name} needs another name: both would lock in the same domain")
             raise error

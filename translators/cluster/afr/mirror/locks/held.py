@@ -29,7 +29,7 @@ async def held(
     asked: list[int] = []
     answers: Answers[Any] = Answers()
     try:
-        for child in children:
+        for child in afr.replicas.in_order(children):
             if child in afr.fencing.fenced:
                 raise fail(errno.ENOTCONN, f"{afr.children[child].name} is fenced")
             # Only the first wait is unbounded. After it, other clients may be waiting for locks already held here.

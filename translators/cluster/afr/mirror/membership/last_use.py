@@ -113,9 +113,9 @@ async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
     """Return the root's attributes, with its ctime from before it was marked as rolled back."""
-    call = afr.replicas.own_call().with_xdata(superblock.request(afr.name, ["resync"]))
+    call = afr.replicas.own_call().with_xdata(superblock.request(afr.stored_name, ["resync"]))
     root = await afr.children[child].lookup(call, ROOT_LOC)
-    marker = superblock.decode(afr.name, root.xdata).resync
+    marker = superblock.decode(afr.stored_name, root.xdata).resync
     if marker is None or not marker.is_outdated or not marker.began_ns:
         return root.iatt
     return root.iatt.replaced(ctime_ns=marker.began_ns)

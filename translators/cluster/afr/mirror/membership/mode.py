@@ -43,7 +43,8 @@ def conflict_of(afr: ReplicaSet, child: int, marker: ModeMarker | None, member_l
         return Rejection(Reject.NOT_A_BRICK)
     if marker is None:
         return None
-    if conflict := conflict_with(marker, afr.name, afr.replicas.keys.pending[: len(afr.children)], member_list):
+    pending = afr.replicas.keys.pending[: len(afr.children)]
+    if conflict := conflict_with(marker, afr.stored_name, pending, member_list):
         return conflict
     if marker.mode is Mode.CONVERTING:
         return Rejection(Reject.CONVERTING)

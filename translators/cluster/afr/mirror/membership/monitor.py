@@ -289,7 +289,9 @@ class MembershipMonitor:
     def _look_up_root(self, child: int) -> Conversation:
         afr, channel = self._afr, self._channels[child]
         token = channel.probe = object()
-        request: dict[str, Any] = superblock.request(afr.name, superblock.PROBED, range(len(afr.replicas.keys.pending)))
+        request: dict[str, Any] = superblock.request(
+            afr.stored_name, superblock.PROBED, range(len(afr.replicas.keys.pending))
+        )
         request |= {COUNT_KEY: COUNT_VALUE, VERIFIER_KEY: 1, "list-xattr": 1}
         if child in afr.choice.shared:
             request[VOLUME_ID_KEY] = ID_BYTES
@@ -312,7 +314,7 @@ class MembershipMonitor:
 
     def _probed(self, member: Member, xdata: Xdata, sent_at: int) -> None:
         """Handle the reply to a probe. If it may be out of date, discard it and probe again."""
-        child, root = member.index, superblock.decode(self._afr.name, xdata)
+        child, root = member.index, superblock.decode(self._afr.stored_name, xdata)
         if (conflict := conflict_of(self._afr, child, ModeMarker.read(xdata), root.members)) is not None:
             member.heard = True
             self._exclude(child, conflict)
@@ -392,7 +394,7 @@ class MembershipMonitor:
         """
         afr = self._afr
         found = superblock.identities(xdata)
-        self._channels[child].other_mirrors = {identity for name, identity in found.items() if name != afr.name}
+        self._channels[child].other_mirrors = {identity for name, identity in found.items() if name != afr.stored_name}
         on_roots = [each.other_mirrors for each in self._channels if each.other_mirrors]  # a new brick has none yet
         afr.is_inner = bool(afr.mirrors_above or (on_roots and set.intersection(*on_roots)))
 
@@ -487,7 +489,7 @@ class MembershipMonitor:
                     break
             else:
                 for child in range(len(afr.children)):
-                    yield from _store_on_root(afr.children[child], ModeMarker(Mode.STRICT, afr.name).xattrs)
+                    yield from _store_on_root(afr.children[child], ModeMarker(Mode.STRICT, afr.stored_name).xattrs)
             self._may_mark = False
         except Exception as error:
             if self._members[child].connected:
@@ -530,9 +532,9 @@ class MembershipMonitor:
         afr, token = self._afr, object()
         self._writing, pending = token, afr.replicas.keys.pending
         stored = Identity(identity.own, self._order.in_stored_order(identity.everyone))
-        values = superblock.encode(afr.name, identity=stored, members=self._order.in_stored_order(pending))
-        if rules := afr.wanted_copies.stamp(pending):
-            values |= superblock.encode(afr.name, replica_rules=rules)
+        values = superblock.encode(afr.stored_name, identity=stored, members=self._order.in_stored_order(pending))
+        if rules := afr.wanted_copies.stamp(afr.replicas.ordered_keys):
+            values |= superblock.encode(afr.stored_name, replica_rules=rules)
         fault, code = None, None
         try:
             yield from _store_on_root(afr.children[child], values, flags)
@@ -557,7 +559,7 @@ class MembershipMonitor:
         """Admit all children unchecked, because one cannot store its identity."""
         log.warning(
             "%s: replicas are not checked, because %s refuses %s (%s); an empty or wrong disk would go undetected",
-            *(self._afr.name, self._members[child].name, superblock.IDENTITY.key(self._afr.name), reason),
+            *(self._afr.name, self._members[child].name, superblock.IDENTITY.key(self._afr.stored_name), reason),
         )
         self._unchecked = True
 
@@ -584,7 +586,7 @@ class MembershipMonitor:
 
     def _use_pending_keys(self, pending: tuple[str, ...]) -> None:
         replicas = self._afr.replicas
-        replicas.keys = Keys.of(self._afr.name, pending, replicas.keys.dirty, replicas.keys.arbiters)
+        replicas.keys = Keys.of(self._afr.stored_name, pending, replicas.keys.dirty, replicas.keys.arbiters)
 
     def _detect_removed(self) -> None:
         """Detect replicas that were removed through another client, which no root lists any more.
@@ -623,10 +625,10 @@ class MembershipMonitor:
     async def read_member_lists(self) -> None:
         """Reread the member lists on the roots. Call before a write that depends on their order."""
         afr = self._afr
-        call = Call(pid=INTERNAL_PID, xdata=superblock.request(afr.name, ["members"]))
+        call = Call(pid=INTERNAL_PID, xdata=superblock.request(afr.stored_name, ["members"]))
         roots = await query(afr, call, ROOT_LOC, afr.replicas.up)
         for child, root in roots.partition().found.items():  # the others keep the list of their last probe
-            self._channels[child].member_list = superblock.decode(afr.name, root.xdata).members
+            self._channels[child].member_list = superblock.decode(afr.stored_name, root.xdata).members
         self._detect_removed()
 
     async def write_member_lists(self) -> None:

@@ -171,9 +171,9 @@ class Pair:
 
     async def _read(self, child: int) -> Standing:
         afr = self._afr
-        request = {**superblock.request(afr.name, ["identity", "resync", "grant"]), COUNT_KEY: COUNT_VALUE}
+        request = {**superblock.request(afr.stored_name, ["identity", "resync", "grant"]), COUNT_KEY: COUNT_VALUE}
         xdata = (await afr.children[child].lookup(afr.replicas.own_call().with_xdata(request), ROOT_LOC)).xdata or {}
-        root = superblock.decode(afr.name, xdata)
+        root = superblock.decode(afr.stored_name, xdata)
         return Standing(root, self._incarnation(child), xdata.get(COUNT_KEY) != 0, bool(xdata.get(SUSPECT_KEY)))
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -379,7 +379,7 @@ class Pair:
 
         require_lock()
         lock = InodeLock.for_metadata(ROOT_LOC)
-        async with held(afr, children, afr.replicas.own_call(), lock, f"{afr.name}:grant", wait=True):
+        async with held(afr, children, afr.replicas.own_call(), lock, f"{afr.stored_name}:grant", wait=True):
             yield require_lock
 
     async def _store(self, child: int, grant: Grant) -> None:

@@ -146,7 +146,7 @@ async def _xattrs(afr: ReplicaSet, child: int) -> Mapping[str, bytes]:
 
 async def identities_on(afr: ReplicaSet, child: int) -> dict[str, Identity]:
     """Return the well-formed identities on a child's root, by mirror name."""
-    found = superblock.identities(await _xattrs(afr, child), afr.name)
+    found = superblock.identities(await _xattrs(afr, child), afr.stored_name)
     return {name: identity for name, identity in found.items() if identity.everyone}
 
 
