@@ -24,7 +24,7 @@ from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import clocks_below
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
-from volgraph.graph.xdata import SUSPECT_KEY, VERIFIER_KEY
+from volgraph.graph.xdata import SUSPECT_KEY, VERIFIER_KEY, HostOwned
 from volgraph.translators.common.missed_changes import PreImage
 
 from . import superblock
@@ -248,6 +248,8 @@ class Replicas:
     """
     unverified: dict[Gfid, int] = field(init=False, factory=dict)
     """The sizes of the files that were seen with `Changelog.unverified`. Each is compared before it is changed."""
+    host_owned: dict[int, HostOwned] = field(init=False, factory=dict)
+    """What the last probe of each child reported about its root."""
     unsynced: UnsyncedWrites = field(init=False)
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
