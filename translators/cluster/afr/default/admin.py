@@ -15,6 +15,10 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import fill_paths, visit_tree
 
+from ..mirror.heal.attributes import (
+    CopyAttributes,
+    have_same_access,
+)
 from ..mirror.heal.history import note_undecided
 from ..mirror.heal.throttle import Throttle
 from ..mirror.members import Reject
@@ -115,8 +119,9 @@ async def _possibly_unequal(afr: DefaultMirror, gfids: Sequence[Gfid]) -> list[G
 
     async def check(gfid: Gfid) -> None:
         replies = (await query(afr, Call(pid=-1), Loc(gfid), children)).partition().found
-        found = [each.iatt for each in replies.values() if not each.iatt.is_dir]
-        if len(found) == len(children) and len({(f.size, f.mtime_ns, f.mode, f.uid, f.gid) for f in found}) == 1:
+        found = [CopyAttributes.from_stat(afr, child, each.iatt) for child, each in replies.items()]
+        versions = [(each.iatt.size, each.iatt.mtime_ns) for each in found if not each.iatt.is_dir]
+        if len(versions) == len(children) and len(set(versions)) == 1 and have_same_access(*found):
             equal.add(gfid)
 
     for start in range(0, len(gfids), CONCURRENT_LOOKUPS):

@@ -24,6 +24,10 @@ from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_N
 
 from ..mirror import superblock
 from ..mirror.changelog import CONTENTS, Changelog, Kind, Update, clear
+from ..mirror.heal.attributes import (
+    CopyAttributes,
+    have_same_access,
+)
 from ..mirror.heal.compare import compare_bytes
 from ..mirror.journal import read_journal
 from ..mirror.listing import list_directory, offer_gfid
@@ -52,7 +56,6 @@ from ..mirror.membership.resync import ResyncMarkers
 from ..mirror.query import DEFINITE, Lookups, query
 from ..mirror.quorum import contents_of, naming_full_replica
 from ..mirror.replicas import Replicas
-from ..mirror.report import difference
 from ..mirror.scan import find_on, probe, visit_objects, walk
 from ..mirror.superblock import NO_ID, Identity
 from .heal.lost_files import reports_loss
@@ -247,8 +250,8 @@ async def _differ(afr: DefaultMirror, kind: Kind, iatts: Mapping[int, Iatt]) -> 
     """Return whether the copies differ in data, or for metadata in owner or mode."""
     if kind is Kind.DATA:
         return not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
-    (one, first), *rest = iatts.items()
-    return kind is Kind.METADATA and any(difference(str(one), first, str(two), second) for two, second in rest)
+    copies = [CopyAttributes.from_stat(afr, child, iatt) for child, iatt in iatts.items()]
+    return kind is Kind.METADATA and not have_same_access(*copies)
 
 
 async def _flag_entry_conflict(afr: DefaultMirror, child: int, copies: Collection[int], gfid: Gfid) -> None:

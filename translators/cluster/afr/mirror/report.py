@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
-from volgraph.graph import Iatt
-
 DAMAGED_ON = "damaged on the disk of"
 """The prefix of the reason for an object that a replica's file system cannot read."""
 MOVED_ELSEWHERE = "the directory that it moved to must be healed first"
@@ -27,15 +25,6 @@ def replica_errors(error: Exception) -> tuple[tuple[str, int], ...]:
     """Return what `on_replicas` attached to an error, or else its own errno without a replica."""
     own = (("", error.errno),) if isinstance(error, OSError) and error.errno else ()
     return getattr(error, "replica_errors", own)
-
-
-def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
-    """Describe the first difference in owner or mode between two copies. Return "" if there is none."""
-    if (first.uid, first.gid) != (second.uid, second.gid):
-        return f"its owner is {first.uid}:{first.gid} on {one}, {second.uid}:{second.gid} on {two}"
-    if first.mode != second.mode and not first.is_symlink:
-        return f"its mode is {first.mode & 0o7777:o} on {one}, {second.mode & 0o7777:o} on {two}"
-    return ""
 
 
 def reason_for(error: Exception) -> str:

@@ -20,6 +20,9 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import next_data, write_sparse
 from volgraph.translators.common.cluster import range_checksums
 
+from ..mirror.heal.attributes import (
+    SKIP_HOST_OWNED,
+)
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
@@ -123,7 +126,8 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
     try:
         if not await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR)):
             raise OSError(errno.EBUSY, "it was truncated while a conflict copy was saved")
-        await afr.setattr(call, Loc(gfid), NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns))
+        new = NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns)
+        await afr.setattr(call.with_xdata(SKIP_HOST_OWNED), Loc(gfid), new)
         await afr.fsync(call, Fd(gfid, os.O_RDWR), 0)
         await afr.fsyncdir(call, Fd(loc.parent, is_dir=True), 0)
     except OSError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import stat as mode_bits
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -32,12 +31,22 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
-from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, Rewrite
+from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, HostOwned, Rewrite
 from volgraph.translators.common.cluster import range_checksums
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
 from ..mirror.changelog import ZEROS, Update
+from ..mirror.heal.attributes import (
+    ALL_ATTRIBUTES,
+    SKIP_HOST_OWNED,
+    CopyAttributes,
+    ambiguous,
+    attributes_for,
+    creating_like,
+    have_same_access,
+    host_owned,
+)
 from ..mirror.heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..mirror.heal.decisions import Step
 from ..mirror.journal import journal_from_above
@@ -63,7 +72,7 @@ class Image(NamedTuple):
     """One copy, apart from the data of a file."""
 
     iatt: Iatt
-    xattrs: Mapping[str, bytes]
+    xdata: Xdata
     entries: Mapping[bytes, Iatt]
     is_edited: bool
     """The file was changed out of band."""
@@ -78,10 +87,13 @@ class Image(NamedTuple):
         return sorted(name for name in self.unusable if ours.get(name) != theirs.get(name))
 
     @property
-    def signature(self) -> object:
-        """What equal copies have in common. Times are excluded, because each brick has its own clock."""
-        iatt, names = self.iatt, {name: each.gfid for name, each in self.entries.items()}
-        return iatt.mode, iatt.uid, iatt.gid, iatt.size if iatt.is_file else 0, self.xattrs, names
+    def attributes(self) -> CopyAttributes:
+        return CopyAttributes(self.iatt, self.xdata)
+
+    @property
+    def outline(self) -> object:
+        """The size of a file, or the entries of a directory."""
+        return self.iatt.size if self.iatt.is_file else {name: each.gfid for name, each in self.entries.items()}
 
 
 async def find(hold: Hold, replica: int, loc: Loc) -> tuple[Iatt, CopyState] | None:
@@ -201,11 +213,13 @@ async def add_placeholders(hold: Hold) -> None:
 
 async def equal_members(transaction: Transaction, hold: Hold) -> list[frozenset[int]]:
     """Compare the current copies in full, and return the groups of equal ones. An unreadable copy leaves the hold."""
-    groups = list[frozenset[int]]()
+    groups, seen = list[frozenset[int]](), hold.seen
+    alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.members})
     while left := sorted(hold.members.difference(*groups)):
         copier = Copier(transaction, hold, left[0])
+        others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
         with suppress(QuorumLost):
-            groups.append(frozenset([each for each in left if each == copier.source or await copier.is_equal(each)]))
+            groups.append(frozenset([copier.source, *[each for each in others if await copier.is_equal(each)]]))
     return groups
 
 
@@ -278,14 +292,18 @@ class Copier:
     async def image(self, replica: int) -> Image:
         if replica not in self._images:
             hold = self._hold
-            call = self._call.with_xdata({"list-xattr": 1, DRIFT_KEY: 1, **Request.PLAIN.xdata})
+            call = self._call.with_xdata({**ALL_ATTRIBUTES, DRIFT_KEY: 1, **Request.PLAIN.xdata})
             found = await hold.ask(replica, lambda node: node.lookup(call, hold.loc))
             xdata = dict(found.xdata or {})
             is_edited = xdata.pop(DRIFT_KEY, None) == CHANGED and not CopyState.unpack(xdata.get(STRICT_KEY)).unverified
             entries, unusable = await own_entries(hold, replica) if found.iatt.is_dir else ({}, {})
-            xattrs = own_xattrs(hold.afr.replicas.keys, xdata)
-            self._images[replica] = Image(found.iatt, xattrs, entries, is_edited, unusable)
+            self._images[replica] = Image(found.iatt, xdata, entries, is_edited, unusable)
         return self._images[replica]
+
+    def by_preference(self, sources: Collection[int]) -> list[int]:
+        """Put the copies that know their owner and mode first, and the present source first among its like."""
+        unknown = self._hold.afr.replicas.host_owned
+        return sorted(sources, key=lambda each: (unknown.get(each, HostOwned.NOTHING), each != self.source, each))
 
     async def choose_among_dirty(self, candidates: Collection[int]) -> None:
         """Prefer a source that most candidates equal, so that an interruption leaves the fewest partial copies.
@@ -293,7 +311,7 @@ class Copier:
         Otherwise take the smallest file, which also fits on disks that have filled up during a write. After a power
         loss, that would be the copy which has lost most.
         """
-        order = sorted(candidates, key=lambda each: (each != self.source, each))
+        order = self.by_preference(candidates)
         for source in order:
             self.source = source
             with suppress(QuorumLost):
@@ -313,7 +331,7 @@ class Copier:
         A scrub leaves a copy dirty if it cannot read it. Overwriting that from a rotten one would give the rot a
         majority.
         """
-        order = sorted(candidates, key=lambda each: (each != self.source, each))
+        order = self.by_preference(candidates)
         for source, witness in product(order, sorted(dirty)):
             self.source = source
             with suppress(QuorumLost):
@@ -328,7 +346,7 @@ class Copier:
 
     async def _compare(self, replica: int) -> bool:
         good, image = await self.image(self.source), await self.image(replica)
-        if good.signature != image.signature:
+        if good.outline != image.outline or not self._have_same_attributes(good, image):
             return False
         return await self._for_each_block(replica, good.iatt, partial(self._is_block_equal, replica))
 
@@ -397,8 +415,8 @@ class Copier:
         if good.iatt.is_file:
             step = Step.FILL_DATA if is_new else Step.OVERWRITE
         else:  # `park` logs each entry that a directory loses
-            ours, theirs = ((each.iatt.mode, each.iatt.uid, each.iatt.gid, each.xattrs) for each in (old, good))
-            step = Step.FILL_METADATA if is_new or ours == theirs else Step.OVERWRITE_METADATA
+            is_kept = is_new or self._have_same_attributes(good, old)
+            step = Step.FILL_METADATA if is_kept else Step.OVERWRITE_METADATA
         afr.heal_log.record(step, self._hold.loc, [sink], [self.source], rule)
 
     # --- out-of-band changes ------------------------------------------------------------------------------------------
@@ -506,39 +524,55 @@ class Copier:
 
     # --- attributes ---------------------------------------------------------------------------------------------------
 
+    def _xattrs(self, image: Image, peer: Image) -> Mapping[str, bytes]:
+        return own_xattrs(self._hold.afr.replicas.keys, image.xdata, peer.xdata)
+
+    def _have_same_attributes(self, one: Image, other: Image) -> bool:
+        """Times are excluded, because each brick has its own clock."""
+        has_same_xattrs = self._xattrs(one, other) == self._xattrs(other, one)
+        return has_same_xattrs and have_same_access(one.attributes, other.attributes)
+
     async def _set(self, replica: int, fop: str, argument: object, *expected: int) -> None:
         """Change an attribute. A file is addressed by an fd, since it may be open and have no name."""
         is_file = self._images[self.source].iatt.is_file
         name, target = ("f" + fop, self._fd) if is_file else (fop, self._hold.loc)
-        await self._hold.ask(replica, lambda node: getattr(node, name)(self._call, target, argument), *expected)
+        call = self._call.with_xdata(SKIP_HOST_OWNED) if fop == "setattr" else self._call
+        await self._hold.ask(replica, lambda node: getattr(node, name)(call, target, argument), *expected)
 
     async def _copy_attributes(self, sink: int, good: Image, old: Image) -> None:
         """The owner comes first, since changing it clears the set-id bits and file capabilities."""
-        iatt = good.iatt
-        if (iatt.uid, iatt.gid) != (old.iatt.uid, old.iatt.gid):
-            await self._set(sink, "setattr", NewAttributes(uid=iatt.uid, gid=iatt.gid))
-        for key in sorted(old.xattrs.keys() - good.xattrs.keys()):
+        new, wanted = attributes_for(old.attributes, good.attributes), self._xattrs(good, old)
+        if new.uid not in (None, old.iatt.uid) or new.gid not in (None, old.iatt.gid):
+            await self._set(sink, "setattr", NewAttributes(uid=new.uid, gid=new.gid))
+        for key in sorted(self._xattrs(old, good).keys() - wanted.keys()):
             try:
                 await self._set(sink, "removexattr", key, errno.ENODATA)
             except OSError:
                 self._hold.node(sink)
-        if good.xattrs:
-            await self._set(sink, "setxattr", good.xattrs)
-        await self.align(sink, None if iatt.is_symlink else mode_bits.S_IMODE(iatt.mode))
+        if wanted:
+            await self._set(sink, "setxattr", wanted)
+        await self.align(sink, old)
 
-    async def align(self, replica: int, mode: int | None = None) -> None:
-        """Copy what a comparison ignores: the times, and the journal that belongs to the counters of a mirror above."""
-        hold, good = self._hold, await self.image(self.source)
-        if XATTROP in marked(good.xattrs):
+    async def align(self, replica: int, overwritten: Image | None = None) -> None:
+        """Copy what a comparison ignores, and the mode of a copy that has been `overwritten`.
+
+        It ignores the times, the journal that belongs to the counters of a mirror above, and where an owner belongs to
+        a host, the group and the set-id bits.
+        """
+        hold, good, old = self._hold, await self.image(self.source), overwritten or await self.image(replica)
+        if XATTROP in marked(self._xattrs(good, old)):
             entries = await hold.ask(
                 self.source, lambda _: journal_from_above(hold.afr, self._call, self.source, hold.gfid)
             )
             for start in range(0, len(entries), ENTRIES_PER_CALL):
                 update = Update({DIRTY_KEY: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
                 await hold.ask(replica, partial(update.store, call=self._call, loc=hold.loc))
-        await self._set(
-            replica, "setattr", NewAttributes(mode, atime_ns=good.iatt.atime_ns, mtime_ns=good.iatt.mtime_ns)
-        )
+        new = attributes_for(old.attributes, good.attributes)
+        if HostOwned.OWNER not in host_owned(old.xdata):  # it has its owner, and a chown would clear file capabilities
+            new.uid = new.gid = None
+        if overwritten is None and not host_owned(old.xdata, good.xdata):
+            new.mode = None
+        await self._set(replica, "setattr", new)
 
     # --- entries ------------------------------------------------------------------------------------------------------
 
@@ -573,7 +607,7 @@ class Copier:
     async def _create(self, replica: int, name: bytes, like: Iatt) -> None:
         """Create a placeholder. Raise EEXIST if the replica has the object."""
         hold, loc = self._hold, Loc(parent=self._hold.gfid, name=name)
-        call = self._call.with_xdata({"gfid-req": like.gfid, **PLACEHOLDER_XATTRS})
+        call = creating_like(hold.afr, self._call, like).with_xdata({"gfid-req": like.gfid, **PLACEHOLDER_XATTRS})
         if like.is_symlink:
             link = await hold.ask(self.source, lambda node: node.readlink(self._call, Loc(like.gfid), PATH_MAX))
             await hold.ask(replica, lambda node: node.symlink(call, link.target, loc, 0), errno.EEXIST)

@@ -40,9 +40,14 @@ from volgraph.graph.features import HintedLoc, lookup_components
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
-from volgraph.graph.xdata import SETTLE_KEY, STRICT_KEY
+from volgraph.graph.xdata import HOST_OWNED_KEY, SETTLE_KEY, STRICT_KEY
+from volgraph.translators.storage.base import HOST_XATTRS
 
 from ..mirror.changelog import hide_own, without_own
+from ..mirror.heal.attributes import (
+    CopyAttributes,
+    have_same_access,
+)
 from ..mirror.locks.open_fds import ANONYMOUS
 from ..mirror.query import Lookups, nothing_is_pending, query, unchecked_error
 from ..mirror.replica_set import ReplicaSet
@@ -304,19 +309,25 @@ class Reader:
 
     def _agreeing(self, seen: Mapping[int, Seen], outcomes: Mapping[int, Outcome[Any]]) -> frozenset[int]:
         """Return the possible sources of a file if all its witnesses have given the same reply, or else none."""
-        digests = [self._digest(outcomes[replica]) for replica in self._witnesses(seen)]
-        is_agreed = digests and all(each == digests[0] for each in digests)
+        asked = {replica: outcomes[replica] for replica in self._witnesses(seen)}
+        digests = [self._digest(outcome) for outcome in asked.values()]
+        copies = [
+            CopyAttributes.from_stat(self._afr, replica, outcome.value.iatt)
+            for replica, outcome in asked.items()
+            if isinstance(outcome.value, Attributes | LookedUp)
+        ]
+        is_agreed = digests and all(each == digests[0] for each in digests) and have_same_access(*copies)
         return rules.sources(copies_in(seen)) if is_agreed else frozenset()
 
     def _digest(self, outcome: Outcome[Any]) -> object:
-        """Return what equal copies have in common. Times are excluded, because each brick has its own clock."""
+        """Return what equal copies share, besides owner and mode. Each brick has its own clock and labels."""
         keys, reply = self._afr.replicas.keys, outcome.value
+        masked = dict.fromkeys((STRICT_KEY, HOST_OWNED_KEY, *HOST_XATTRS), b"")
         if isinstance(reply, Xattrs):
-            return hide_own(keys, reply).values
+            return {**hide_own(keys, reply).values, **masked}
         if not isinstance(reply, Attributes | LookedUp):
             return outcome.errno
-        iatt, xdata = reply.iatt, {**(without_own(keys, reply.xdata) or {}), STRICT_KEY: b""}
-        return iatt.mode, iatt.uid, iatt.gid, iatt.size, xdata
+        return reply.iatt.size, {**(without_own(keys, reply.xdata) or {}), **masked}
 
     async def _ask_witnesses(
         self, gfid: Gfid, before: Mapping[int, Seen], ask: Callable[[int], Awaitable[R]]

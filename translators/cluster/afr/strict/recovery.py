@@ -421,6 +421,8 @@ class Recovery:
             candidates, copier.source = awaited, min(awaited)
         elif intact and copier.source not in intact:
             copier.source = min(candidates or intact)
+        if copier.source in candidates:
+            copier.source = copier.by_preference(candidates)[0]
         if not hold.members and len(candidates) > 1:
             await copier.choose_among_dirty(candidates)
         elif len(candidates) > 1 and (dirty := sources - hold.members):

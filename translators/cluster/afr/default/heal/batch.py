@@ -67,6 +67,12 @@ from volgraph.translators.cluster.afr.mirror.changelog import (
     settling,
     unpacked,
 )
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    ALL_ATTRIBUTES,
+    SETID_BITS,
+    SKIP_HOST_OWNED,
+    attributes_for,
+)
 from volgraph.translators.cluster.afr.mirror.heal.compare import xattrs_to_share
 from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
 from volgraph.translators.cluster.afr.mirror.journal import NO_JOURNAL
@@ -77,12 +83,13 @@ from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacki
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
+from volgraph.translators.storage.base import HOST_XATTRS
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
 from ..journal import contents_pre_images, matches_journal
 from ..state import DefaultMirror
 from .context import HealContext, HealedFile
-from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
+from .data import log_data_heal, log_metadata_heal, wrote_all
 from .databases import needs_own_heal
 from .renames import find_missing_name, sinks_with_archive
 from .run import Run
@@ -115,7 +122,8 @@ class HealNeed:
     """The contents of the file, or None if the sinks missed only metadata changes."""
     to_write: frozenset[int]
     """The sinks whose contents differ from `data`."""
-    attributes: NewAttributes
+    attributes: Mapping[int, NewAttributes]
+    """By sink, what is set after the contents are written. A missing file is created with its attributes."""
     xattrs: Mapping[int, Mapping[str, bytes]]
     """By sink, the xattrs that it lacks or has with a different value."""
     unrecorded: Mapping[int, frozenset[int]]
@@ -135,7 +143,7 @@ def need_of(healing: HealContext) -> HealNeed | None:
         return None
     if (kinds := _kinds_to_heal(healing, sources, sinks)) is None:
         return None
-    source = min(sources - file_arbiters)
+    source = healing.best_source(sources - file_arbiters)
     iatt, data = copies[source].iatt, None
     if Kind.DATA in kinds:
         data = healing.xattrs[source].get(CONTENT_KEY, b"")
@@ -144,7 +152,7 @@ def need_of(healing: HealContext) -> HealNeed | None:
     metadata_sinks = sinks if Kind.METADATA in kinds else frozenset()
     if (xattrs := _xattrs_to_set(healing, source, metadata_sinks)) is None:
         return None
-    attributes = _attributes_to_set(healing, source, metadata_sinks)
+    attributes = {sink: _attributes_to_set(healing, source, sink, Kind.METADATA in kinds) for sink in sinks}
     to_write = frozenset(sink for sink in sinks - file_arbiters if data is not None and not _holds(healing, sink, data))
     unrecorded = {sink: file_arbiters - copies[sink].record.file_arbiters for sink in sinks}
     return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unrecorded)
@@ -176,15 +184,13 @@ def _xattrs_to_set(healing: HealContext, source: int, sinks: frozenset[int]) -> 
     return xattrs
 
 
-def _attributes_to_set(healing: HealContext, source: int, sinks: frozenset[int]) -> NewAttributes:
-    """Return the source's times, and its mode and owner if they differ on one of the `sinks`."""
-    iatt = healing.copies[source].iatt
-    attributes = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
-    for sink in sinks:
-        old = healing.copies[sink].iatt
-        if (old.mode, old.uid, old.gid) != (iatt.mode, iatt.uid, iatt.gid):
-            attributes.mode, attributes.uid, attributes.gid = iatt.mode & 0o7777, iatt.uid, iatt.gid
-    return attributes
+def _attributes_to_set(healing: HealContext, source: int, sink: int, missed_metadata: bool) -> NewAttributes:
+    """Return the source's times, and its mode and owner if the sink has missed a change of them."""
+    old = healing.attributes(sink)
+    new = attributes_for(old, healing.attributes(source))
+    if not missed_metadata or (new.mode, new.uid, new.gid) == (old.iatt.mode & 0o7777, old.iatt.uid, old.iatt.gid):
+        new.mode = new.uid = new.gid = None
+    return new
 
 
 def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | None:
@@ -199,15 +205,14 @@ def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | N
         return None
     if lacking(copies) - sinks or any(any(copy.record.dirty) for copy in copies.values()):
         return None
-    source = min(copies)
+    source = healing.best_source(copies)
     iatt, data = copies[source].iatt, healing.xattrs[source].get(CONTENT_KEY, b"")
     xattrs, _ = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], {})
     only_users = all(name.startswith("user.") for name in xattrs)
     plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & SETID_BITS and only_users
     if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
         return None
-    attributes = NewAttributes(None, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
-    return HealNeed(frozenset(copies), sinks, data, sinks, attributes, dict.fromkeys(sinks, xattrs), {})
+    return HealNeed(frozenset(copies), sinks, data, sinks, {}, dict.fromkeys(sinks, xattrs), {})
 
 
 def _kinds_missed(healing: HealContext, sources: Collection[int], sink: int) -> tuple[Kind, ...]:
@@ -418,7 +423,7 @@ class Batch:
     @property
     def _inspection_xdata(self) -> dict[str, int]:
         """The xdata of the lookup that inspects a locked file."""
-        return {"list-xattr": 1, **self.afr.replicas.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
+        return {**ALL_ATTRIBUTES, **self.afr.replicas.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Inspect the files, and return the simple cases with their `need` set."""
@@ -552,9 +557,11 @@ class Batch:
                 to.wind(self._nodes([child]), Translator.setxattr, self.call, file.healing.loc, values)
 
     def _set_attributes(self, file: SmallFile, to: Answers[Any]) -> None:
-        source = file.healing.copies[min(file.need.sources - file.healing.file_arbiters)].iatt
-        call = stamped(self.call, source.ctime_ns, 0)  # GlusterFS bricks take the ctime from the stamp
-        to.wind(self._nodes(file.need.sinks), Translator.setattr, call, file.healing.loc, file.need.attributes)
+        healing = file.healing
+        source = healing.copies[healing.best_source(file.need.sources - healing.file_arbiters)].iatt
+        call = stamped(self.call.with_xdata(SKIP_HOST_OWNED), source.ctime_ns, 0)  # GlusterFS bricks take this ctime
+        for child, new in sorted(file.need.attributes.items()):
+            to.wind(self._nodes([child]), Translator.setattr, call, healing.loc, new)
 
     # --- clearing counters -------------------------------------------------------------------------------------------
 
@@ -749,7 +756,7 @@ class MissingFiles(Batch):
         if need is None:
             return False
         file.need = need
-        source = healing.copies[min(need.sources)].iatt
+        source = healing.copies[healing.best_source(need.sources)].iatt
         for sink in sinks:
             nothing = [NONE] * len(self.afr.replicas.keys.pending)
             healing.found[sink] = Copy(source, Changelog(nothing, incomplete=created_by_heal_flag(source)))
@@ -757,7 +764,7 @@ class MissingFiles(Batch):
         return True
 
     def _create(self, file: SmallFile, to: Answers[Any]) -> None:
-        need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
+        need, source = file.need, file.healing.copies[file.healing.best_source(file.need.sources)].iatt
         new = InlineFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
         mark = {self.afr.replicas.keys.incomplete: COUNTERS.pack(*created_by_heal_flag(source))}
         xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
@@ -884,7 +891,7 @@ class DirectCopy:
         if first is None or first.iatt.mode & SETID_BITS or may_have_holes(first.iatt, first.contents):
             return None
         created = {keys.incomplete: COUNTERS.pack(*created_by_heal_flag(first.iatt))}
-        xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | created
+        xattrs = {key: value for key, value in first.xattrs.items() if key.startswith("user.")} | created
         for child in sinks:
             file = StoredFile(first.iatt, xattrs, first.contents)
             call_directly(self.afr.children[child], "direct_write", sessions[child].stage, missing.place, file)
@@ -897,12 +904,12 @@ class DirectCopy:
     def _blame_of(self, file: StoredFile, sinks: Collection[int]) -> Mapping[str, bytes] | None:
         """Return the counters with which a copy blames the `sinks`.
 
-        Return None if it has any other counters, or xattrs outside the `user.` namespace.
+        Return None if it has any other counters, or replicated xattrs outside the `user.` namespace.
         """
         keys, marks = self.afr.replicas.keys, {}
         for key, value in file.xattrs.items():
             if key not in keys.asked:
-                if not key.startswith("user."):
+                if not key.startswith("user.") and key not in HOST_XATTRS:
                     return None
             elif value != ZEROS:
                 is_blame = key in keys.pending and unpacked(value)[Kind.DATA] < ARBITER_OFFSET

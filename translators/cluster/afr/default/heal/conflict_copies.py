@@ -8,12 +8,15 @@ import stat
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, fail, host
+from volgraph.graph import Fd, Gfid, Iatt, Loc, NewAttributes, fail, host
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    creating_like,
+)
 from volgraph.translators.cluster.afr.mirror.heal.compare import PATH_MAX, own_xattrs
 from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
@@ -35,12 +38,12 @@ async def set_attributes(
     child: int,
     loc: Loc,
     iatt: Iatt,
+    new: NewAttributes,
     wanted: Mapping[str, bytes],
     present: Mapping[str, bytes],
-    with_times: bool = True,
 ) -> None:
-    """Give a replica's object the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`."""
-    node, new = healing.child(child), attributes_to_copy(iatt, with_times)
+    """Give a replica's copy of `iatt` the attributes `new`, and the xattrs `wanted` in place of `present`."""
+    node = healing.child(child)
     await copy_attributes(node, healing.call, loc, new, wanted, present, setattr_call=healing.call_with_ctime(iatt))
 
 
@@ -122,7 +125,7 @@ async def replace_symlink(healing: HealContext, child: int, source: int, target:
     discards it.
     """
     place = await healing.place_on(child)
-    node, call = healing.child(child), healing.call
+    node, call = healing.child(child), creating_like(healing.afr, healing.call, healing.found[child].iatt)
     if not healing.policy.discard:
         old = (await node.readlink(call, healing.loc, PATH_MAX)).target
         conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
@@ -166,7 +169,7 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         xattrs = own_xattrs(healing.afr.replicas.keys, found.xdata or {})
         of_the_old = ("trusted.afr.", *UPPER_LAYER_XATTRS)  # these describe the old gfid's object
         wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
-        await set_attributes(healing, child, Loc(new), iatt, wanted, {})
+        await set_attributes(healing, child, Loc(new), iatt, attributes_to_copy(iatt), wanted, {})
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
         yield unfinished
     except OSError:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections.abc import Collection, Mapping
-from itertools import pairwise
+from itertools import combinations
 
 import anyio.lowlevel
 import attrs
@@ -21,8 +21,13 @@ from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, Name
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.walk import Tolerated, entries_below
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
-from volgraph.translators.cluster.afr.mirror.heal.compare import (
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    ALL_ATTRIBUTES,
     CopyAttributes,
+    difference,
+    have_same_access,
+)
+from volgraph.translators.cluster.afr.mirror.heal.compare import (
     device,
     difference_of_xattrs,
     has_all,
@@ -32,7 +37,7 @@ from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_erro
 from volgraph.translators.cluster.afr.mirror.heal.history import history_of
 from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
 from volgraph.translators.cluster.afr.mirror.quorum import direction, file_arbiters
-from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, difference
+from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
 from ..inspection import look
@@ -135,7 +140,7 @@ async def attribute_conflict(afr: DefaultMirror, gfid: Gfid) -> Conflict | None:
 
 
 async def _with_xattrs(afr: DefaultMirror, gfid: Gfid) -> dict[int, LookedUp]:
-    return (await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1})).definite(UNAVAILABLE)
+    return (await look(afr, afr.replicas.own_call(), Loc(gfid), ALL_ATTRIBUTES)).definite(UNAVAILABLE)
 
 
 def _attributes(afr: DefaultMirror, found: Mapping[int, LookedUp]) -> dict[str, CopyAttributes]:
@@ -147,8 +152,8 @@ def _attributes(afr: DefaultMirror, found: Mapping[int, LookedUp]) -> dict[str, 
 
 def _attribute_difference(afr: DefaultMirror, found: Mapping[str, CopyAttributes]) -> str:
     """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
-    for (one, first), (two, second) in pairwise(found.items()):
-        why = difference(one, first.iatt, two, second.iatt)
+    for (one, first), (two, second) in combinations(found.items(), 2):
+        why = difference(one, first, two, second)
         if why := why or difference_of_xattrs(afr.replicas.keys, one, first.xattrs, two, second.xattrs):
             return why
     return ""
@@ -284,11 +289,14 @@ class ConflictScan:
 
     async def _difference(self, copies: Mapping[str, Iatt]) -> Conflict | None:
         """Return the conflict of an object without pending counters whose replicas differ."""
-        (one, first), *others = copies.items()
-        if first.gfid in self.marked or any(iatt.gfid != first.gfid for _, iatt in others):
+        first, *others = copies.values()
+        if first.gfid in self.marked or any(iatt.gfid != first.gfid for iatt in others):
             return None
         if why := await _target_difference(self.afr, copies):
             return Conflict.between(why, copies)
-        differences = (difference(one, first, two, second) for two, second in others)
-        why = next(filter(None, differences), "")
-        return Conflict.between(why, copies, metadata=True) if why else None
+        listed = [
+            CopyAttributes.from_stat(self.afr, number, copies[child.name])
+            for number, child in enumerate(self.afr.children)
+            if child.name in copies
+        ]
+        return None if have_same_access(*listed) else await attribute_conflict(self.afr, first.gfid)

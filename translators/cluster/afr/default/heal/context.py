@@ -59,6 +59,12 @@ from volgraph.translators.cluster.afr.mirror.changelog import (
     one_miss,
     settling,
 )
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    ALL_ATTRIBUTES,
+    SKIP_HOST_OWNED,
+    CopyAttributes,
+    host_owned,
+)
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.heal.service import NotHealed
 from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
@@ -310,7 +316,7 @@ class HealContext:
         if not self.some_copies:
             self._require_members()
         outcomes = await look(
-            self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
+            self.afr, self.call, self.loc, {**ALL_ATTRIBUTES, **(settling(*settled) if settled else {})}
         )
         if not self.some_copies:
             self._exclude_damaged(outcomes)
@@ -382,6 +388,13 @@ class HealContext:
         self.xattrs = {child: dict(reply.xdata or {}) for child, reply in found.items()}
         self.blamed |= lacking(self.found)
         self.select_kind(self.kind)
+
+    def attributes(self, child: int) -> CopyAttributes:
+        return CopyAttributes(self.found[child].iatt, self.xattrs[child])
+
+    def best_source(self, sources: Iterable[int]) -> int:
+        """Return the first of these good copies, preferring one that knows its owner and mode."""
+        return min(sources, key=lambda child: (host_owned(self.xattrs[child]), child))
 
     def select_kind(self, kind: Kind | None) -> None:
         """Select the kind of change to heal. A data heal excludes arbiters, but their blame still counts."""
@@ -757,8 +770,8 @@ class HealContext:
         return await self.done_on(sinks, Translator.setattr, self.call_with_ctime(iatt), self.loc, times)
 
     def call_with_ctime(self, iatt: Iatt) -> Call:
-        """Return the call for setting a copy's times, stamped with the ctime of `iatt` for GlusterFS bricks."""
-        return stamped(self.call, iatt.ctime_ns, 0)
+        """Return the call for setting a copy's attributes, stamped with the ctime of `iatt` for GlusterFS bricks."""
+        return stamped(self.call.with_xdata({**(self.call.xdata or {}), **SKIP_HOST_OWNED}), iatt.ctime_ns, 0)
 
     # --- locks -------------------------------------------------------------------------------------------------------
 

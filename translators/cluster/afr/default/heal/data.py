@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import math
 import os
-import stat
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Set
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
@@ -41,6 +40,11 @@ from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY, Rewrite
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    SETID_BITS,
+    attributes_for,
+    have_same_access,
+)
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     BLOCK_BYTES,
     compare_bytes,
@@ -156,7 +160,6 @@ DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
 """After more than `DIFFERING_BLOCKS_MAX` differing blocks in a row, send up to `UNCOMPARED_MAX` uncompared."""
 SLOW_BYTES = 16 << 20
 """Assumed disk throughput in bytes per second, until the real one has been measured."""
-SETID_BITS = stat.S_ISUID | stat.S_ISGID
 EDITED_WHILE_STALE = "it may have been edited out of band while it was stale"
 
 
@@ -809,7 +812,7 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
         healing.rules.setdefault(Kind.METADATA, "only the times are in conflict, and the latest win")
         direction = Direction(winners, frozenset(healing.copies) - winners)
     sources, sinks = set(direction.sources), set(direction.sinks)
-    source = min(sources - healing.file_arbiters or sources)
+    source = healing.best_source(sources - healing.file_arbiters or sources)
     if is_split:
         await keep_keys_from_above(healing, source)
     await _require_same_object(healing)
@@ -838,7 +841,7 @@ def log_metadata_heal(healing: HealContext, source: int, sinks: Set[int]) -> Non
     def differs(sink: int) -> bool:
         new, old = healing.copies[source].iatt, healing.copies[sink].iatt
         wanted, present = xattrs_to_share(healing.keys, healing.xattrs[source], healing.xattrs[sink])
-        has_other_access = (new.mode, new.uid, new.gid) != (old.mode, old.uid, old.gid)
+        has_other_access = not have_same_access(healing.attributes(source), healing.attributes(sink))
         return has_other_access or new.mtime_ns != old.mtime_ns or wanted != present
 
     overwritten = {sink for sink in sinks if sink not in healing.created_on and differs(sink)}
@@ -862,6 +865,7 @@ async def _require_same_object(healing: HealContext) -> None:
 async def _copy_attributes(healing: HealContext, source: int, sink: int) -> None:
     """Copy the attributes of the source to a sink."""
     wanted, present = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], healing.xattrs[sink])
-    iatt = healing.copies[source].iatt
+    good = healing.attributes(source)
     has_times = source not in healing.file_arbiters  # an arbiter gets no writes, so its mtime is meaningless
-    await set_attributes(healing, sink, healing.loc, iatt, wanted, present, has_times)
+    new = attributes_for(healing.attributes(sink), good, has_times)
+    await set_attributes(healing, sink, healing.loc, good.iatt, new, wanted, present)

@@ -18,9 +18,14 @@ from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
+from volgraph.graph.helpers import attributes_to_copy
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, packed
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    SETID_BITS,
+    creating_like,
+)
 from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
 from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index, keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, entries_of, list_all, parked_name
@@ -151,7 +156,7 @@ class EntryActions:
         """Create an object on a sink.
 
         The holders blame the new copy first, so that its contents and attributes are healed next. A suspect replica
-        that is being rebuilt receives those without blame.
+        that is being rebuilt receives those without blame. A file gets its set-id bits only together with its owner.
         """
         healing, node = self.healing, self.healing.child(sink)
         if sink not in healing.afr.suspects.rebuilding:
@@ -163,7 +168,7 @@ class EntryActions:
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
             asked[healing.afr.replicas.keys.incomplete] = packed(Kind.DATA, 1)
             asked |= await arbiter_xattrs(healing, iatt.gfid, holders)
-        making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
+        making = stamped(creating_like(healing.afr, healing.call, iatt).with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
         with naming_full_replica(healing.name(sink)):
             if iatt.is_dir:
                 await node.mkdir(making, self.at(name), stat.S_IMODE(iatt.mode), 0)
@@ -171,7 +176,7 @@ class EntryActions:
                 read = await healing.child(holders[0]).readlink(healing.call, Loc(iatt.gfid), 65536)
                 await node.symlink(making, read.target, self.at(name), 0)
             else:
-                await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
+                await node.mknod(making, self.at(name), iatt.mode & ~SETID_BITS, iatt.rdev, 0)
                 healing.run.findings.empty_files.setdefault(iatt.gfid, set()).add(sink)
         if not is_small_file(iatt):
             healing.run.findings.unfilled.setdefault(iatt.gfid, set()).add(sink)
@@ -264,7 +269,8 @@ class EntryActions:
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         old, created = [await Access.read(node, call, each.gfid) for each in (iatt, wanted)]
         if (old.principals, old.acls) != (created.principals, created.acls):
-            await set_attributes(healing, child, Loc(wanted.gfid), iatt, old.acls, created.acls, False)
+            access = attributes_to_copy(iatt, times=False)
+            await set_attributes(healing, child, Loc(wanted.gfid), iatt, access, old.acls, created.acls)
         others = [other for other in range(len(healing.afr.replicas.keys.pending)) if other != child]
         missed = healing.keys.journal_entries(await merged_journal(healing.afr, call, iatt.gfid), others)
         # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS

@@ -24,6 +24,10 @@ from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.walk import TreeWalker, skip_unreadable
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, packed
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    SETID_BITS,
+    creating_like,
+)
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.query import Lookups, copies_of, query
@@ -204,11 +208,12 @@ async def _recreate(
     if iatt.is_file:
         xdata[keys.incomplete] = packed(Kind.DATA, 1)
         xdata |= keys.arbiter_markers(file_arbiters(holders) - keys.arbiters)
+    making = creating_like(afr, call, iatt).with_xdata(xdata)
     if iatt.is_symlink:
         target = (await afr.children[source].readlink(call, Loc(iatt.gfid), SYMLINK_BYTES_MAX)).target
-        await child.symlink(call.with_xdata(xdata), target, first.loc, 0)
+        await child.symlink(making, target, first.loc, 0)
     else:
-        await child.mknod(call.with_xdata(xdata), first.loc, iatt.mode, iatt.rdev, 0)
+        await child.mknod(making, first.loc, iatt.mode & ~SETID_BITS, iatt.rdev, 0)
     if iatt.is_file:
         await blame(Kind.DATA, {CONTENTS: ours(iatt.gfid)})
     for link in links:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import combinations
 from typing import Any
 
 from volgraph.graph import (
@@ -33,6 +34,11 @@ from volgraph.graph.graph import own_nodes
 from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, about, clear, flag, only
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    ALL_ATTRIBUTES,
+    CopyAttributes,
+    have_same_access,
+)
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     compare_bytes,
     device,
@@ -115,7 +121,7 @@ async def _flag_if_different(afr: DefaultMirror, gfid: Gfid) -> None:
 
     A missing copy is noticed when its parent is compared.
     """
-    asking = afr.replicas.own_call().with_xdata({**afr.replicas.keys.asked, "list-xattr": 1})
+    asking = afr.replicas.own_call().with_xdata({**afr.replicas.keys.asked, **ALL_ATTRIBUTES})
     found = (await query(afr, asking, Loc(gfid), range(len(afr.children)))).definite()
     copies = copies_of(afr.replicas.keys, found)
     if not copies:
@@ -135,7 +141,7 @@ async def _differing_kinds(
 
     first = next(iter(copies.values())).iatt
     different: set[Kind] = set()
-    if _differ([_attributes(afr, found[child]) for child in good(Kind.METADATA)]):
+    if any(_attributes_differ(afr, found[one], found[two]) for one, two in combinations(good(Kind.METADATA), 2)):
         different.add(Kind.METADATA)
     if conflict([copy.iatt for copy in copies.values()]):
         pass  # they are different objects, so their contents cannot be compared
@@ -163,10 +169,12 @@ def _differ(things: Sequence[object]) -> bool:
     return any(thing != things[0] for thing in things)
 
 
-def _attributes(afr: DefaultMirror, copy: LookedUp) -> object:
-    """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
-    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.replicas.keys, copy.xdata or {}))
-    return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
+def _attributes_differ(afr: DefaultMirror, *replies: LookedUp) -> bool:
+    """Return whether replicated attributes differ. Times are excluded, since each brick sets its own."""
+    keys, copies = afr.replicas.keys, [CopyAttributes(each.iatt, each.xdata or {}) for each in replies]
+    peers = [each.xattrs for each in copies]
+    rest = [(device(each.iatt), without_dirty_flags(own_xattrs(keys, each.xattrs, *peers))) for each in copies]
+    return _differ(rest) or not have_same_access(*copies)
 
 
 async def _bytes_differ(afr: DefaultMirror, iatts: Mapping[int, Iatt], is_encoded: bool) -> bool:

@@ -16,16 +16,19 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import product
+from itertools import combinations, product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, DRIFT_KEY, ENCODED_KEY, UNCHANGED
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, clear, flag
+from volgraph.translators.cluster.afr.mirror.heal.attributes import (
+    ambiguous,
+    difference,
+)
 from volgraph.translators.cluster.afr.mirror.heal.compare import (
     BLOCK_BYTES,
-    CopyAttributes,
     checksums,
     compare_bytes,
     device,
@@ -44,7 +47,6 @@ from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import accusers, lacking, later_than_accusers, witnessed
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, SAME_TIME_NS
-from volgraph.translators.cluster.afr.mirror.report import difference
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
@@ -586,9 +588,8 @@ async def examine_attributes(healing: HealContext) -> None:
 
 def _with_all_translator_xattrs(healing: HealContext, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
     """Return the group from which the others differ only by lacking translator xattrs, or None."""
-    seen = {child: CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
-    firsts = [seen[min(group)] for group in groups]
-    return next((group for group in groups if has_all(healing.afr.replicas.keys, seen[min(group)], firsts)), None)
+    seen = {group: healing.attributes(healing.best_source(group)) for group in groups}
+    return next((group for group in groups if has_all(healing.keys, seen[group], seen.values())), None)
 
 
 async def _changed_access(healing: HealContext) -> frozenset[int] | None:
@@ -632,23 +633,28 @@ def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
     copies = healing.copies
     if healing.nonmembers or healing.winners or not copies[min(copies)].iatt.is_dir:
         return None
-    first, *others = (CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
-    if not all(differ_only_in_afr_keys(healing.afr.replicas.keys, first, other) for other in others):
+    pairs = combinations(map(healing.attributes, copies), 2)
+    if not all(differ_only_in_afr_keys(healing.keys, *pair) for pair in pairs):
         return None
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
 
 
 def other_attributes(healing: HealContext) -> str:
     """Describe how the attributes of the copies differ."""
-    groups = _groups_of_equals(healing)
-    return _difference(healing, min(groups[0]), min(groups[1])) if len(groups) > 1 else "the attributes differ"
+    differences = (_difference(healing, *pair) for pair in combinations(sorted(healing.copies), 2))
+    return next(filter(None, differences), "the attributes differ")
 
 
 def _groups_of_equals(healing: HealContext) -> Sequence[frozenset[int]]:
     """Group the copies by equal attributes. The group of the first child comes first."""
     groups: list[set[int]] = []
+    alone = ambiguous({child: healing.attributes(child) for child in healing.copies})
+
+    def fits(child: int, group: set[int]) -> bool:
+        return alone.isdisjoint({child, *group}) and not any(_difference(healing, each, child) for each in group)
+
     for child in sorted(healing.copies):
-        group = next((group for group in groups if not _difference(healing, min(group), child)), None)
+        group = next((group for group in groups if fits(child, group)), None)
         if group is None:
             groups.append({child})
         else:
@@ -658,7 +664,7 @@ def _groups_of_equals(healing: HealContext) -> Sequence[frozenset[int]]:
 
 def _difference(healing: HealContext, one: int, two: int) -> str:
     """Describe the first difference between the attributes of two copies. Return "" if there is none."""
-    a, b = healing.copies[one].iatt, healing.copies[two].iatt
+    a, b = healing.attributes(one), healing.attributes(two)
     first, second = healing.name(one), healing.name(two)
     return difference(first, a, second, b) or _other_difference(healing, one, two)
 

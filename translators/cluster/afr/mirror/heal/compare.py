@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import stat
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, fan_out
@@ -12,15 +12,21 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
+from volgraph.graph.xdata import HostOwned
+from volgraph.translators.cluster.access import ACL_KEYS
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 from volgraph.translators.storage.changelog import AFR_PREFIX, index_of
 
 from ..changelog import Keys, is_dirty_key
 from ..replica_set import ReplicaSet
-from ..report import difference
 from ..superblock import Identity
+from .attributes import (
+    CopyAttributes,
+    have_same_access,
+    host_owned,
+)
 
 log = get_logger("afr")
 
@@ -175,20 +181,23 @@ INTERNAL_PREFIXES = (
 """Prefixes of the xattrs that are private to each brick."""
 
 
-def own_xattrs(keys: Keys, xdata: Xdata) -> Mapping[str, bytes]:
+def own_xattrs(keys: Keys, xdata: Xdata, *peers: Xdata) -> Mapping[str, bytes]:
     """Return the xattrs in a lookup's xdata that must be equal on all replicas.
 
-    1. The brick's private xattrs and this afr's changelog are excluded.
+    1. The brick's private xattrs, its host's labels and this afr's changelog are excluded.
     2. The xattrs of translators above are included. Without the size xattr of a sharded file, a healed copy would end
        after its first block.
     3. Changelog counters of other afrs and of removed replicas are included only if they are nonzero, since zeros are
        equivalent to a missing xattr. Otherwise a new disk, which has no such zeros, would conflict with the others.
+    4. The ACLs are excluded if the mode of this copy, or of one of its `peers`, belongs to a host.
     """
+    of_hosts = HOST_XATTRS.union(ACL_KEYS) if HostOwned.MODE in host_owned(xdata, *peers) else HOST_XATTRS
     return {
         name: value
         for name, value in xdata.items()
         if isinstance(value, bytes)
         and "." in name
+        and name not in of_hosts
         and (name.startswith(UPPER_LAYER_XATTRS) or not name.startswith(INTERNAL_PREFIXES))
         and not keys.owned(name)
         and (index_of(name) is None or any(value))
@@ -201,7 +210,7 @@ def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes
     That afr's keys have to differ between the two. This happens after an afr was renamed, or when two afrs use the same
     disks in turn.
     """
-    first, second = own_xattrs(keys, one), own_xattrs(keys, two)
+    first, second = own_xattrs(keys, one, two), own_xattrs(keys, two, one)
     others = [key.removesuffix(IDENTITY) for key in first if key.endswith(IDENTITY) and _siblings(key, first, second)]
     if not others:
         return dict(first), dict(second)
@@ -243,28 +252,19 @@ TRANSLATOR_XATTRS = ("trusted.afr.", "trusted.volgraph.disk", "trusted.volgraph.
 """Prefixes of translator xattrs. The ids of a unify or a follower above may predate a disk's mirroring."""
 
 
-@frozen
-class CopyAttributes:
-    """The attributes of one copy."""
-
-    iatt: Iatt
-    xattrs: Xdata
-
-
-def has_all(keys: Keys, one: CopyAttributes, others: Iterable[CopyAttributes]) -> bool:
+def has_all(keys: Keys, one: CopyAttributes, others: Collection[CopyAttributes]) -> bool:
     """Return whether the `others` equal this copy, or differ only by lacking translator xattrs."""
-    return all(_lacks_only_translator_xattrs(keys, one, other) for other in others)
+    return have_same_access(one, *others) and all(_lacks_only_translator_xattrs(keys, one, other) for other in others)
 
 
 def _lacks_only_translator_xattrs(keys: Keys, one: CopyAttributes, other: CopyAttributes) -> bool:
     have, left = xattrs_to_share(keys, one.xattrs, other.xattrs)
     expected = {key: value for key, value in have.items() if key in left or not key.startswith(TRANSLATOR_XATTRS)}
-    same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
-    return same_object and left == expected
+    return device(one.iatt) == device(other.iatt) and left == expected
 
 
 def differ_only_in_afr_keys(keys: Keys, one: CopyAttributes, other: CopyAttributes) -> bool:
     """Return whether two replicas have equal attributes, apart from their times and the keys of mirrors above."""
     first, second = xattrs_to_share(keys, one.xattrs, other.xattrs)
     differing = (name for name in {*first, *second} if first.get(name) != second.get(name))
-    return not difference("", one.iatt, "", other.iatt) and all(name.startswith(AFR_PREFIX) for name in differing)
+    return have_same_access(one, other) and all(name.startswith(AFR_PREFIX) for name in differing)
