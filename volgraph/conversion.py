@@ -42,7 +42,7 @@ async def convert(
 
     - ENOTCONN if a replica is offline or is not accepted.
     - EBUSY if another client uses the volume, or if something cannot be healed.
-    - EINVAL if the spec renames or resizes a strict mirror, or if a server does not support the mode.
+    - EINVAL if the spec resizes a strict mirror, or if a server does not support the mode.
     """
     if isinstance(spec, Translator):
         raise TypeError("convert opens the bricks several times, so it needs a spec and not a translator")

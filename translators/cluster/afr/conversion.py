@@ -46,6 +46,7 @@ from .mirror import superblock
 from .mirror.changelog import Field
 from .mirror.members import Reject, Rejection
 from .mirror.membership.mode import CONVERT, conflict_with, mode_refusal
+from .mirror.membership.naming import Names, choose_names
 from .mirror.scan import find_on, index_of, walk
 from .strict.holds import DIRTY_KEY
 
@@ -71,6 +72,9 @@ class Converter(Translator, ModeUser):
     strict_writes: bool = attrs.field(default=True, init=False)
     """Always true, so that servers keep the connection that marks their bricks."""
 
+    _stored_name: str = attrs.field(default="", init=False)
+    """The mirror's name on its bricks, which `modes` finds."""
+
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
 
     def notify(self, event: Event) -> None:
@@ -81,15 +85,20 @@ class Converter(Translator, ModeUser):
     async def modes(self) -> list[Mode | None]:
         """Return each brick's mode. Raise ENOTCONN if one is offline, and EINVAL if the spec must not change it."""
         pending = [Field.PENDING.key(name) for name in self.pending_names or [each.name for each in self.children]]
-        modes = []
-        for brick in self.children:
+        roots = {}
+        for child, brick in enumerate(self.children):
             if brick.state is not State.UP:
                 lost = f"only if {brick.name} is lost for good, give it an empty directory on any host; then"
                 fact = f"{self.name} cannot be converted without {brick.name}: {brick.down_reason or 'no reply'}"
                 raise refusal(errno.ENOTCONN, fact, Remedy(f"bring {brick.name} back online"), Remedy(lost, CONVERT))
-            xattrs = (await brick.lookup(ALL_XATTRS, ROOT_LOC)).xdata
-            marker, members = ModeMarker.read(xattrs), superblock.decode(self.name, xattrs).members
-            if marker is not None and (conflict := conflict_with(marker, self.name, pending, members)):
+            roots[child] = (await brick.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
+        names = Names.of_spec(self.name, pending)
+        if isinstance(choice := choose_names(names, roots), Names):  # otherwise the scrub refuses
+            names = choice
+        self._stored_name, modes = names.mirror, []
+        for brick, xattrs in zip(self.children, roots.values(), strict=True):
+            marker, members = ModeMarker.read(xattrs), superblock.decode(self._stored_name, xattrs).members
+            if marker is not None and (conflict := conflict_with(marker, names.mirror, names.pending, members)):
                 raise mode_refusal(conflict, brick.name)
             modes.append(None if marker is None else marker.mode)
         return modes
@@ -138,12 +147,12 @@ class Converter(Translator, ModeUser):
         await self.require_unused()
         for brick in self.children:
             root = (await brick.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
-            if root.get(SUSPECT_KEY) or superblock.decode(self.name, root).resync or await _has_counters(brick):
+            if root.get(SUSPECT_KEY) or superblock.decode(self._stored_name, root).resync or await _has_counters(brick):
                 raise refusal(errno.EBUSY, f"{brick.name} still needs a heal", HEAL_FIRST)
 
     async def _mark(self, bricks: Sequence[Translator], mode: Mode) -> None:
         for brick in bricks:
-            await brick.setxattr(CALL, ROOT_LOC, ModeMarker(mode, self.name).xattrs)
+            await brick.setxattr(CALL, ROOT_LOC, ModeMarker(mode, self._stored_name).xattrs)
             await synced(brick)
 
     async def _revert(self, with_records: Sequence[Translator]) -> None:

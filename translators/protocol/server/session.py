@@ -405,6 +405,8 @@ class Session:
             return
         if self.serving.notifier is not None:
             self._report_completeness(self.serving.notifier)
+        if self.serving.names is not None:  # a mirror may have learned its stored names since the handshake
+            self.serving.inspect_volume()
         volume = behind(self.serving.volume)
         now = _state_of(volume) if self._reported_state is State.UNKNOWN else volume.state
         if now is State.UNKNOWN:

@@ -24,6 +24,7 @@ from volgraph.graph.admin import (
 from volgraph.graph.healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.translator import implementation_of
 
 from .assembly import Assembly
@@ -31,6 +32,7 @@ from .heal.conflict_copies import count_conflict_copies
 from .heal.history import history_of, store_leaves, stored_leaves
 from .heal.throttle import ScrubThrottle
 from .members import Reject
+from .membership.histories import forget_history, other_histories
 from .membership.last_use import last_change
 from .membership.reconfigure import Foreign, ForeignDisk, files
 from .status import waiting_for_peer
@@ -182,6 +184,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def check_accept(self, name: str) -> None:
         await _require_no_older_replicas(self.afr, name)
+        for problem in diagnose(self.afr):
+            if (problem.node, problem.code) == (name, Reject.UNKNOWN_NAME):
+                raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
         if (waiting := self.afr.pair.waiting) is not None and waiting.name == name:
             problem = waiting_for_peer(self.afr, waiting)
             raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
@@ -198,13 +203,20 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return report
 
     async def known_members(self) -> Collection[str]:
-        return self.afr.replicas.names
+        """These include the other histories of the bricks, which the operator forgets like a replica."""
+        names = self.afr.replicas.names
+        with best_effort(log):  # a failing root must not keep a replica from being forgotten
+            names += await other_histories(self.afr)
+        return names
 
     async def remaining_without(self, name: str) -> Remaining:
-        return await self.afr.protocol.remaining_without(name)
+        return await self.afr.protocol.remaining_without(name) if name in self.afr.replicas.names else Remaining()
 
     async def forget_member(self, name: str) -> None:
-        await self.afr.take_out(name)
+        if name not in self.afr.replicas.names and (history := (await other_histories(self.afr)).get(name)):
+            await forget_history(self.afr, history)
+        else:
+            await self.afr.take_out(name)
 
     # --- Handover and EagerLocking -----------------------------------------------------------------------------------
 

@@ -105,7 +105,9 @@ class Assembly(ReplicaSet, LossReporter):
         self.files = OpenFiles(self)
         self.caller_locks = CallerLocks(self, self.protocol.lock_granted, self.protocol.require_existing)
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
-        self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
+        self.monitor = MembershipMonitor(
+            self, self.update_members, self._update_down_reason, lambda: self.protocol.dirty_key
+        )
         self.changed = self.monitor.generations.changed
         self.pair = Pair(self, self.monitor)
         self.resync_markers = ResyncMarkers(self)
@@ -238,6 +240,7 @@ class Assembly(ReplicaSet, LossReporter):
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
         if self.replicas.quorum.met(self.replicas.up.union(self.fencing.awaited)):
             if self.state is not State.UP:
+                self.monitor.coming_up()
                 self.rise(ChildUp(self))
             elif better:
                 self.rise(ChildChanged(self))
@@ -342,12 +345,18 @@ class Assembly(ReplicaSet, LossReporter):
         missed may now exist on a single replica, since the replaced disk is gone. If that replica went offline, the new
         disk and the stale one would form a quorum.
 
-        A replica that only waits for its peer is instead allowed to serve alone.
+        A replica that only waits for its peer is instead allowed to serve alone. If the disks come from other mirrors,
+        and none has the name of this one, it is initialized first.
 
         Raise EINVAL if there is no such child or no other child to resync from, ENOTCONN if a child is unreachable, and
         ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
         await self.monitor.quiet()
+        if self.monitor.may_start_new and child_name in self.kept_out:
+            self.monitor.start_new()
+            await self.monitor.quiet()
+            if len(self.children) == 1:
+                return
         if (waiting := self.pair.waiting) is not None and waiting.name == child_name:
             await self.pair.force(waiting.index)
             return

@@ -99,6 +99,8 @@ class Reject(StrEnum):
     """Another disk has been accepted in its place."""
     AMBIGUOUS = "ambiguous"
     """Two disks were this replica in turn, and nothing shows which came later."""
+    UNKNOWN_NAME = "unknown-name"
+    """No root has the spec's mirror name, and the roots do not show which stored mirror it means."""
     ROLLED_BACK = "rolled-back"
     """It is in an earlier state than another replica has seen, as after a restore."""
     INCOMPLETE = "incomplete"
@@ -138,7 +140,7 @@ class Rejection:
     peer: int | None = None
     """The other replica involved, if any."""
     error: str = ""
-    """For one of the `FAULTS`, the text of the error. For `RENAMED`, the stored name."""
+    """For one of the `FAULTS`, the text of the error. For `RENAMED` and `UNKNOWN_NAME`, the stored names."""
 
 
 class IdentityWrite(NamedTuple):

@@ -30,6 +30,7 @@ from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.graph.healing import HealReport
+from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.drift import MirrorClients
 
 from .fencing import Fencing
@@ -242,6 +243,16 @@ class ReplicaSet(AfrSettings):
     def stored_name(self) -> str:
         """The name in all keys and lock domains. Messages use `name`. It is final once the mirror has been up."""
         return self.adopted_name or self.name
+
+    @property
+    def stored_replica_names(self) -> list[str]:
+        """Like `Replicas.names`, as the pending keys have them."""
+        return [key.removeprefix(AFR_PREFIX) for key in self.replicas.keys.pending]
+
+    @property
+    def names_above(self) -> set[str]:
+        """The stored names of the afrs above this one in the same graph."""
+        return {node.stored_name for node in self._nodes_above() if isinstance(node, ReplicaSet)}
 
     @property
     def healing_domain(self) -> str:

@@ -25,6 +25,7 @@ from .members import Member, Members, Reject, Rejection
 from .members import State as MemberState
 from .membership import mode
 from .membership.clients import missing_clients, not_used_by_all
+from .membership.histories import history_problem, other_histories, spelled_out
 from .membership.last_use import has_missed_something, last_change, last_use
 from .membership.monitor import MembershipMonitor
 from .membership.pair import Pair
@@ -48,6 +49,7 @@ FACTS = {
     Reject.REMOVED: "its disk was removed from the mirror and may have newer files",
     Reject.SUPERSEDED: "its disk has since been replaced by another",
     Reject.AMBIGUOUS: "another disk here was the same replica and it is unknown which is newer",
+    Reject.UNKNOWN_NAME: "the bricks do not know the mirror's name in this spec, and were used as {error}",
     Reject.ROLLED_BACK: "its disk was rolled back and may have been restored from a backup",
     Reject.UNREADABLE: "its root cannot be read: {error}",
     Reject.UNWRITABLE: "its UUID cannot be written: {error}",
@@ -119,12 +121,29 @@ class AfrStatus(Diagnosable):
             problems.append(self.down())
         problems += self.protocol.diagnose()
         problems += self._without_failover()
+        problems += self._naming()
         if self.monitor.began_new:
             verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
             fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
             check = Remedy("if you expected existing data, check that the disks are mounted")
             problems.append(Problem(Code.NEW, afr.name, fact, (check,), Impact.NOTICE))
         return problems
+
+    def _naming(self) -> Iterator[Problem]:
+        """Note where the spec differs from the bricks in a way that matters to other clients."""
+        afr, online = self.afr, self._members.online
+        if afr.adopted_name:
+            fact = f"the bricks of {afr.name} belong to the mirror {afr.adopted_name}, whose names and order are used"
+            rename = Remedy(f"no change is needed; to match them in {SPEC}, {spelled_out(afr, self.monitor.names)}")
+            yield Problem("adopted-name", afr.name, fact, (rename,), Impact.NOTICE)
+        elif online and any(node.remote for node in afr.servers):
+            stored = [child for child in self.monitor.members_on(min(online)) if child < len(afr.children)]
+            if stored != sorted(stored):
+                fact = (
+                    f"the bricks of {afr.name} list the replicas in another order: {' '.join(map(self._name, stored))}"
+                )
+                reorder = Remedy("give all specs the same order, or their clients may wait for each other forever")
+                yield Problem("replica-order", afr.name, fact, (reorder,), Impact.NOTICE)
 
     def summary(self) -> str:
         """Return the state and the warnings, separated by commas, for `Afr.health`."""
@@ -221,12 +240,27 @@ class AfrStatus(Diagnosable):
                 yield from self._incomplete_remedies(child)
             case Reject.UNREADABLE | Reject.UNWRITABLE:
                 yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
+            case Reject.UNKNOWN_NAME:
+                yield from self._naming_remedies(name)
             case Reject.BUG:
                 yield Remedy("fix the translator and restart the process; the disk needs no repair")
             case reason if reason in mode.FACTS:
                 yield from mode.remedies_for(rejection, name, has_source)
             case _:
                 yield from self._wrong_disk_remedies(child, rejection)
+
+    def _naming_remedies(self, name: str) -> Iterator[Remedy]:
+        afr, ambiguity = self.afr, self.monitor.ambiguity
+        assert ambiguity is not None
+        if ambiguity.may_be_new:
+            yield Remedy("bring all replicas online, and check that each has the right disk mounted")
+        for names in ambiguity.candidates:
+            upper = ", and rename the mirror above it" if names.mirror in afr.names_above else ""
+            yield Remedy(f"if {afr.name} is the mirror {names.mirror}: in {SPEC}, {spelled_out(afr, names)}{upper}")
+        if self.monitor.may_start_new:
+            yield Remedy.run(
+                "only to start a new mirror, with the files of all these disks", "accept", name, "--anyway"
+            )
 
     def _wrong_disk_remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
         name = self._name(child)
@@ -237,6 +271,11 @@ class AfrStatus(Diagnosable):
             case Reject.OTHER_MIRROR:
                 yield Remedy(f"mount the right disk for {name}; if this one is intended, restart the process")
             case Reject.MISPLACED:
+                if len({any(node.remote for node in children_first(each)) for each in self.afr.children}) > 1:
+                    yield Remedy(
+                        "if another host uses this spec with its own disk first, move no disk: give the mirror another"
+                        f" name in {SPEC} on this host, and it will recognize the replicas by their disks"
+                    )
                 if any(node.remote for node in children_first(self.afr.children[child])):
                     swap = f"swap the directories of {name} and {peer} on their servers, or their addresses in {SPEC}"
                 else:
@@ -322,6 +361,7 @@ class AfrStatus(Diagnosable):
         afr, problems = self.afr, list[Problem]()
         checks = {
             f"compare the replicas of {afr.name}": self._differences,
+            f"look for other mirrors on the bricks of {afr.name}": self._other_histories,
             f"check the offline replicas of {afr.name}": self._absences,
             f"ask the servers of {afr.name} about other clients": self._other_clients,
         }
@@ -344,6 +384,9 @@ class AfrStatus(Diagnosable):
         fact = f"the clock of {fast} is {(latest - earliest) / 1e9:,.1f} s ahead of that of {slow}"
         synchronize = Remedy("synchronize the clocks, or file times may jump when a replica goes offline")
         return [Problem("clock-skew", afr.name, fact, (synchronize,), Impact.NOTICE)]
+
+    async def _other_histories(self) -> list[Problem]:
+        return [await history_problem(self.afr, each) for each in (await other_histories(self.afr)).values()]
 
     async def _differences(self) -> list[Problem]:
         problems = await self._mismatched_disks()

@@ -298,6 +298,11 @@ class ResyncMarker:
         kind = _OUTDATED if self.is_outdated else _ALL_BLAMED if self.all_blamed else b""
         return kind + SEPARATOR + _encode_names((str(self.began_ns), *self.sources))
 
+    def renamed(self, old: Sequence[str], new: Sequence[str]) -> ResyncMarker:
+        """Return the marker with each of the `old` names of its sources replaced by the `new` one."""
+        sources = tuple(new[old.index(name)] if name in old else name for name in self.sources)
+        return ResyncMarker(sources, self.began_ns, self.all_blamed, self.is_outdated)
+
     def needs_only(self, name: str) -> bool:
         """Return whether the replica is outdated and `name` is its only source."""
         return self.is_outdated and self.sources == (name,)

@@ -11,10 +11,14 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from volgraph.graph import Answers, Call, Outcome, fail
+from volgraph.graph import ROOT_LOC, Answers, Call, Outcome, fail
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.translators.common.cluster import REFUSALS
 
-from ..lock_types import Lock
+from ..lock_types import InodeLock, Lock
 from ..replica_set import ReplicaSet
+
+log = get_logger("afr")
 
 
 @asynccontextmanager
@@ -56,6 +60,27 @@ async def held(
         if not answers.complete:
             afr.tasks.start(_unlock_once_granted(afr, asked[-1], answers, call, lock, domain))
         await wait_for_unlocks(afr, unlocked)
+
+
+async def same_brick(afr: ReplicaSet, child: int) -> str:
+    """Return the name of another child that reaches the same brick, or "".
+
+    After a mistyped port, for example, one disk would count as two replicas. A lock held through one such child is
+    refused through the other. This test writes nothing, and distinguishes a disk from its clone.
+    """
+    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
+    with ignoring(log, *REFUSALS, errno.ENOSYS, errno.EAGAIN):  # a child that cannot lock cannot be tested
+        async with held(afr, [child], afr.replicas.own_call(), lock, domain, wait=False):
+            for other, node in enumerate(afr.children):
+                try:
+                    if other != child:
+                        async with held(afr, [other], afr.replicas.own_call(), lock, domain, wait=False):
+                            pass
+                except OSError as error:
+                    if error.errno == errno.EAGAIN:
+                        return node.name
+                    log_ignored(log, error)
+    return ""
 
 
 async def _unlock_once_granted(

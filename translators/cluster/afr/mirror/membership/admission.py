@@ -12,9 +12,9 @@ At first use, one client assigns the UUIDs instead:
 2. Every other child gets its own UUID and the list.
 3. The first child gets its own UUID.
 
-The first write is an exclusive create, so two clients that start concurrently use the same list. A first child without
-its own UUID shows that initialization was interrupted. No child is then mistaken for a replaced disk, and the next
-client resumes.
+Clients of servers take turns, under a lock on all roots. Earlier releases take no lock, but the first write is an
+exclusive create, so clients with equal specs still use the same list. A child with the list but without its own UUID
+shows that initialization was interrupted. No child is then mistaken for a replaced disk, and the next client resumes.
 """
 
 from __future__ import annotations
@@ -316,6 +316,11 @@ DIAGNOSES: Sequence[Rule] = (same_brick, blank, removed, clone, misplaced, succe
 # --- first use --------------------------------------------------------------------------------------------------------
 
 
+def _first_child(identities: Identities) -> int:
+    """Return the child on which initialization began. The spec of that client may have had another order."""
+    return min((child for child, each in identities.items() if each is not None and each.own == NO_ID), default=0)
+
+
 def _ids_of_first_use(identities: Identities, count: int, new_ids: Sequence[bytes]) -> tuple[bytes, ...] | None:
     """Return the UUIDs being assigned, or None if initialization is over.
 
@@ -326,10 +331,11 @@ def _ids_of_first_use(identities: Identities, count: int, new_ids: Sequence[byte
     """
     if not any(identities.values()):
         return tuple(new_ids) or None
-    first = identities.get(0)
+    start = _first_child(identities)
+    first = identities.get(start)
     if first is None or first.own != NO_ID or len(first.everyone) != count:
         return None
-    others = {child: identity for child, identity in identities.items() if child and identity is not None}
+    others = {child: each for child, each in identities.items() if child != start and each is not None}
     from_list = all(identity == Identity(first.at(child), first.everyone) for child, identity in others.items())
     return first.everyone if from_list else None
 
@@ -344,8 +350,9 @@ def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: frozense
     admitted = serving & written
     if len(identities) < len(ids):
         return Admission(admitted, first_use=True)
-    if identities[0] is None:
+    if not any(identities.values()):
         return Admission(admitted, first_use=True, write=IdentityWrite(0, Identity(NO_ID, ids), host.XATTR_CREATE))
-    others = [child for child in range(1, len(ids)) if child not in written]
-    child, flags = (others[0], host.XATTR_CREATE) if others else (0, 0)
+    first = _first_child(identities)
+    others = [child for child in range(len(ids)) if child != first and child not in written]
+    child, flags = (others[0], host.XATTR_CREATE) if others else (first, 0)
     return Admission(admitted, first_use=True, write=IdentityWrite(child, Identity(ids[child], ids), flags))

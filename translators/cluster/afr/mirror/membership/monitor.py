@@ -1,14 +1,15 @@
 """The membership monitor, which probes each child's superblock and applies the admission decision.
 
 It keeps an empty mount point, a replaced disk or a brick of another volume from being mistaken for a replica. The
-decisions are in `admission`, and the states in `state`; this module does the I/O. If all children have replied and
-none has a UUID, this is the first use and UUIDs are assigned. That happens only once.
+decisions are in `naming` and `admission`, and the states in `members`; this module does the I/O. If all children have
+replied and none has a UUID, this is the first use and UUIDs are assigned. That happens only once.
 """
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -40,6 +41,8 @@ from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker
 
 from .. import superblock
 from ..changelog import Keys
+from ..lock_types import InodeLock
+from ..locks.held import held, same_brick
 from ..members import FAULTS, Admission, Event, IdentityWrite, Member, Reject, Rejection, State
 from ..query import query
 from ..replica_set import ReplicaSet
@@ -47,7 +50,9 @@ from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, kno
 from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
 from .clients import registration_keys
 from .generations import Generations
+from .histories import spelled_out
 from .mode import conflict_of, is_empty
+from .naming import Ambiguity, Names, choose_names
 
 log = get_logger("afr")
 
@@ -59,6 +64,10 @@ SUCCESSOR_SECONDS = 10.0
 """The interval between probes that check whether an offline child has been replaced."""
 QUIET_SECONDS = 10.0
 """How long `quiet` waits for a child that does not reply."""
+FIRST_USE_DOMAIN = "volgraph-first-use"
+"""The lock domain in which clients take turns to initialize a mirror. It must not depend on their specs."""
+BACKOFF_SECONDS = 0.1
+"""The longest pause after a conflict over that lock, apart from the share that grows with the round-trip time."""
 VOLUME_ID_KEY = "trusted.glusterfs.volume-id"
 """An xattr on the root of each brick of a GlusterFS volume."""
 
@@ -77,6 +86,9 @@ class _Channel:
     """A token for the probe in flight, which distinguishes it from earlier ones."""
     written: Identity | None = None
     """The identity written to the child, until it has been read back."""
+    xattrs: Xdata | None = None
+    """Those of its root, as last read. They outlast the connection."""
+    was_admitted: bool = False
     member_list: tuple[str, ...] = ()
     """The member list on its root, as last read or written."""
     volume_id: bytes = b""
@@ -91,12 +103,14 @@ class MembershipMonitor:
     """Probes each child that comes up, and fires the link and admission events of the members.
 
     `update` is called after those events, with True if operations that failed may now succeed. `explain` is called
-    instead while admission is still waiting for the first replies.
+    instead while admission is still waiting for the first replies. `dirty_key` returns that key for the stored name.
     """
 
-    def __init__(self, afr: ReplicaSet, update: Callable[[bool], None], explain: Callable[[], None]) -> None:
+    def __init__(
+        self, afr: ReplicaSet, update: Callable[[bool], None], explain: Callable[[], None], dirty_key: Callable[[], str]
+    ) -> None:
         self._afr, self._members = afr, afr.replicas.members
-        self._update, self._explain = update, explain
+        self._update, self._explain, self._dirty_key = update, explain, dirty_key
         self.generations = Generations(afr, self)
         self._channels = [_Channel() for _ in afr.children]
         self._used = UsedDisks()
@@ -115,7 +129,13 @@ class MembershipMonitor:
         """The UUIDs that this client proposes at first use."""
         self._order = MemberOrder()
         """The replicas' positions in the member lists when this client started."""
-        self._keys_of_spec = afr.replicas.keys.pending
+        self.names = self._spec = Names.of_spec(afr.name, afr.replicas.keys.pending)
+        self.ambiguity: Ambiguity | None = None
+        """Why no child is admitted, if the roots do not show which names to use."""
+        self._is_name_final = False
+        """Whether the mirror has been up, or has found the name of its spec on a replica."""
+        self._turn: object | None = None
+        """A token while this client has, or is taking, the lock of the first use."""
         self._awaits_first_replies = True
         self._unchecked = False
         """Whether checking is off because a child cannot store its identity."""
@@ -182,6 +202,7 @@ class MembershipMonitor:
     def link_down(self, child: int, reason: str) -> None:
         if self._members[child].state is not State.DOWN:
             self._members[child].fire(Event.LINK_DOWN, reason, closing=self._closed)
+        self._turn = None  # the child has dropped the lock
         self._abandon(child)
         self._decide(better=False)
         self._probe_idle(self._members.identities)  # another client may have started to resync one of them
@@ -314,7 +335,13 @@ class MembershipMonitor:
 
     def _probed(self, member: Member, xdata: Xdata, sent_at: int) -> None:
         """Handle the reply to a probe. If it may be out of date, discard it and probe again."""
-        child, root = member.index, superblock.decode(self._afr.stored_name, xdata)
+        afr, child = self._afr, member.index
+        self._channels[child].xattrs = xdata
+        if self._learn_names(member):
+            return
+        root = superblock.decode(afr.stored_name, xdata)
+        if root.resync is not None and afr.adopted_name:
+            root = attrs.evolve(root, resync=root.resync.renamed(afr.stored_replica_names, afr.replicas.names))
         if (conflict := conflict_of(self._afr, child, ModeMarker.read(xdata), root.members)) is not None:
             member.heard = True
             self._exclude(child, conflict)
@@ -426,16 +453,12 @@ class MembershipMonitor:
         if self._deferred or self._waits_for_others():
             self._explain()
             return
-        if self.checking:
-            admission = admit(members, self._used, afr.state is Link.UP, self._proposed_ids())
-            self._used.add(members, admission.admitted)
-        else:
-            admission = Admission(frozenset(members.identities))
+        admission = self._judge()
         if afr.strict_writes:
             self._may_mark &= afr.state is not Link.UP
             if self._marking_due(admission):
                 self._deferred = True
-                if self.settled:
+                if self.settled and self._has_turn():
                     self._converse(self._mark_if_empty())
                 return
             admission = without_restored(without_unconverted(admission, members), members)
@@ -446,11 +469,22 @@ class MembershipMonitor:
         if self._has_idle_member and not self._retrying:
             self._retrying = True
             afr.tasks.start_daemon(self._retry())
-        if admission.write is not None and self.settled:
-            self.began_new = True
-            self._converse(self._write_identity(*admission.write))
-        elif self.settled and (lost := self._lost_identity()) is not None:
-            self._converse(self._write_identity(*lost, host.XATTR_CREATE))
+        if self.settled:
+            self._write_next(admission.write)
+
+    def _judge(self) -> Admission:
+        members = self._members
+        if not self.checking:
+            return Admission(frozenset(members.identities))
+        if self.ambiguity is not None:
+            stored = " and ".join(each.mirror for each in self.ambiguity.candidates)
+            rejection = Rejection(Reject.UNKNOWN_NAME, error=stored)
+            return Admission(frozenset(), dict.fromkeys(members.identities, rejection))
+        admission = admit(members, self._used, self._afr.state is Link.UP, self._proposed_ids())
+        self._used.add(members, admission.admitted)
+        for child in admission.admitted:
+            self._channels[child].was_admitted = True
+        return admission
 
     def _waits_for_others(self) -> bool:
         """Return whether admission at startup must still wait for more children to reply.
@@ -500,6 +534,61 @@ class MembershipMonitor:
         self._decide(better=True)
 
     # --- writing identities ------------------------------------------------------------------------------------------
+
+    def _write_next(self, write: IdentityWrite | None) -> None:
+        if write is None:
+            if (lost := self._lost_identity()) is not None:
+                self._converse(self._write_identity(*lost, host.XATTR_CREATE))
+        elif self._has_turn():
+            self.began_new = True
+            self._converse(self._write_identity(*write))
+
+    def _has_turn(self) -> bool:
+        """Return whether this client may initialize the roots. If not, request a turn, which decides again."""
+        if self._turn is not None or not self._has_servers:  # local bricks have one owner
+            return True
+        if not self._closed:
+            self._turn = self._writing = object()
+            self._afr.tasks.start_daemon(self._take_turn(self._turn))
+        return False
+
+    async def _take_turn(self, token: object) -> None:
+        """Lock all roots, read them again, and keep the locks until nothing is left to write.
+
+        Clients have no common order yet in which to wait for locks, so after a conflict each pauses for a random time.
+        """
+        seams = self._afr.seams
+        began = seams.clock.monotonic()
+        async with AsyncExitStack() as locks:
+            if not await self._lock_roots(locks):
+                self._turn = None
+                await locks.aclose()
+                elapsed = min(seams.clock.monotonic() - began, RETRY_SECONDS)
+                await seams.clock.sleep(seams.random.uniform(0, BACKOFF_SECONDS + 2 * elapsed))
+            for child in self._members.identities:
+                self.probe(child)
+            self._writing = None
+            self._decide(better=True)
+            while self._turn is token and not self.settled:
+                await self.quiet()
+            if self._turn is token:
+                self._turn = None
+
+    async def _lock_roots(self, locks: AsyncExitStack) -> bool:
+        """Return False if another client has a lock. Other faults are left to the writes, which report them."""
+        afr, lock = self._afr, InodeLock.for_metadata(ROOT_LOC)
+        call = Call(pid=INTERNAL_PID, lk_owner=afr.replicas.new_lock_owner())
+        for child in range(len(afr.children)):
+            try:
+                await locks.enter_async_context(held(afr, [child], call, lock, FIRST_USE_DOMAIN, wait=False))
+            except BlockingIOError:
+                with best_effort(log):
+                    if child and await same_brick(afr, child):  # the lock is this client's own
+                        continue
+                return False
+            except Exception as error:
+                self._fault(child, Reject.UNWRITABLE, error)
+        return True
 
     def _proposed_ids(self) -> tuple[bytes, ...]:
         """Return the UUIDs for a new mirror, or none once this client has seen an existing one.
@@ -563,6 +652,87 @@ class MembershipMonitor:
         )
         self._unchecked = True
 
+    # --- names -------------------------------------------------------------------------------------------------------
+
+    def coming_up(self) -> None:
+        """Make the stored name final, because callers are about to use it."""
+        afr = self._afr
+        if afr.adopted_name and not self._is_name_final:
+            log.warning(
+                "%s: its bricks belong to the mirror %s, whose names and order are used; to match them, %s",
+                *(afr.name, afr.adopted_name, spelled_out(afr, self.names)),
+            )
+        self._is_name_final = True
+
+    @property
+    def may_start_new(self) -> bool:
+        """Whether the operator may resolve the `ambiguity` by starting a new mirror."""
+        has_all = len(self._members.identities) == len(self._members)
+        return self.ambiguity is not None and self.ambiguity.may_be_new and has_all
+
+    def start_new(self) -> None:
+        self.ambiguity, self._is_name_final = None, True
+        self._decide(better=True)
+
+    def _learn_names(self, member: Member) -> bool:
+        """Choose the names again after a child's reply. Return True if they changed, so that it is probed again."""
+        afr = self._afr
+        self._is_name_final |= self._seen_uuid and not afr.adopted_name
+        # GlusterFS's own clients lock under the name in their volfile, whatever the roots store.
+        is_glusterfs = afr.pending_names and afr.servers and not afr.reaches_only_our_servers
+        if not self.checking or is_glusterfs or (self._is_name_final and not afr.adopted_name):
+            return False
+        roots = {child: each.xattrs for child, each in enumerate(self._channels) if each.xattrs is not None}
+        choice = choose_names(self._spec, roots, afr.names_above)
+        if choice == (self.ambiguity or self.names):
+            return False
+        if not self._is_name_final:
+            self._start_over(choice)
+            return True
+        if not isinstance(choice, Names) or not self._corrects_guess(choice):
+            return False
+        self._use_names(choice, afr.replicas.keys.pending[len(afr.children) :])
+        self._order = self._order_on(next(child for child, each in enumerate(self._channels) if each.was_admitted))
+        self._probe_peers(member)
+        self.probe(member.index)
+        return True
+
+    def _corrects_guess(self, names: Names) -> bool:
+        """Return whether these names only exchange those of children that were never admitted.
+
+        Such children have missed the same changes of this client, so their blame is right either way.
+        """
+        old = self.names
+        moved = [child for child, key in enumerate(names.pending) if key != old.pending[child]]
+        ranking, old_ranking = ([each.pending[child] for child in each.order] for each in (names, old))
+        is_same_mirror = names.mirror == old.mirror and ranking == old_ranking
+        return is_same_mirror and not any(self._channels[child].was_admitted for child in moved)
+
+    def _start_over(self, choice: Names | Ambiguity) -> None:
+        """Discard what was read under other names, and probe all children as at startup."""
+        self.ambiguity, names = (choice, self._spec) if isinstance(choice, Ambiguity) else (None, choice)
+        self._use_names(names)
+        self._order, self._used, self._seen_uuid = MemberOrder(), UsedDisks(), False
+        self._awaits_first_replies, self._timing_startup = True, False
+        for member, channel in zip(self._members, self._channels, strict=True):
+            member.superblock = member.seen = member.former = member.resync = None
+            member.rolled_back, member.heard = False, member.state is State.DOWN
+            channel.member_list, channel.was_admitted = (), False
+            self._abandon(member.index)
+        self._members.apply(Admission(frozenset()))
+        self._update(False)
+        for member in self._members:
+            self.probe(member.index)
+
+    def _use_names(self, names: Names, unconfigured: Sequence[str] = ()) -> None:
+        afr, replicas = self._afr, self._afr.replicas
+        self.names, afr.adopted_name = names, "" if names.mirror == afr.name else names.mirror
+        replicas.keys = Keys.of(
+            names.mirror, (*names.pending, *unconfigured), self._dirty_key(), replicas.keys.arbiters
+        )
+        replicas.order, replicas.quorum = names.order, attrs.evolve(replicas.quorum, first=names.order[0])
+        replicas.epoch += 1
+
     # --- member lists ------------------------------------------------------------------------------------------------
 
     def _learn_member_order(self, child: int, member_list: tuple[str, ...]) -> bool:
@@ -576,7 +746,7 @@ class MembershipMonitor:
         self._detect_removed()
         if not self.checking or afr.state is Link.UP or self._order.positions:
             return False
-        keys = known_keys(self._keys_of_spec, [channel.member_list for channel in self._channels])
+        keys = known_keys(self.names.pending, [channel.member_list for channel in self._channels])
         if renamed := keys != afr.replicas.keys.pending and not afr.pending_names:
             self._use_pending_keys(keys)
         self._order = MemberOrder.of(afr.replicas.keys.pending, member_list)

@@ -14,17 +14,14 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Translator, fail
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
-from volgraph.translators.common.cluster import REFUSALS
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
 from ..changelog import Changelog
 from ..listing import GLUSTERFS_OWN
-from ..lock_types import InodeLock
-from ..locks.held import held
+from ..locks.held import same_brick
 from ..members import Member, Reject, State
 from ..replica_set import ReplicaSet
 from ..scan import walk
@@ -33,8 +30,6 @@ from .admission import agreeing, is_on_no_list
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
 from .monitor import MembershipMonitor
 from .resync import ResyncMarkers
-
-log = get_logger("afr")
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
@@ -169,27 +164,6 @@ async def count_files(afr: ReplicaSet, child: int) -> int | None:
 
 
 # --- accepting a replica ----------------------------------------------------------------------------------------------
-
-
-async def same_brick(afr: ReplicaSet, child: int) -> str:
-    """Return the name of another child that reaches the same brick, or "".
-
-    After a mistyped port, for example, one disk would count as two replicas. A lock held through one such child is
-    refused through the other. This test writes nothing, and distinguishes a disk from its clone.
-    """
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
-    with ignoring(log, *REFUSALS, errno.ENOSYS, errno.EAGAIN):  # a child that cannot lock cannot be tested
-        async with held(afr, [child], afr.replicas.own_call(), lock, domain, wait=False):
-            for other, node in enumerate(afr.children):
-                try:
-                    if other != child:
-                        async with held(afr, [other], afr.replicas.own_call(), lock, domain, wait=False):
-                            pass
-                except OSError as error:
-                    if error.errno == errno.EAGAIN:
-                        return node.name
-                    log_ignored(log, error)
-    return ""
 
 
 def has_position(afr: ReplicaSet, child: int) -> bool:

@@ -72,7 +72,9 @@ class ResyncMarkers:
         return tuple(map(self._afr.replicas.name_of, sorted(children)))
 
     async def mark(self, child: int, marker: ResyncMarker, flags: int = 0) -> None:
-        await self._afr.replicas.root(child).store(resync=marker, flags=flags, sync=True)
+        afr = self._afr
+        stored = marker.renamed(afr.replicas.names, afr.stored_replica_names) if afr.adopted_name else marker
+        await afr.replicas.root(child).store(resync=stored, flags=flags, sync=True)
         self._record(child, marker)
 
     def _record(self, child: int, marker: ResyncMarker | None) -> None:
