@@ -34,7 +34,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import with_errno
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.reply_checks import describe_fault
-from volgraph.graph.xdata import SUSPECT_KEY, VERIFIER_KEY
+from volgraph.graph.xdata import HOST_OWNED_KEY, SUSPECT_KEY, VERIFIER_KEY, HostOwned
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
@@ -313,7 +313,7 @@ class MembershipMonitor:
         request: dict[str, Any] = superblock.request(
             afr.stored_name, superblock.PROBED, range(len(afr.replicas.keys.pending))
         )
-        request |= {COUNT_KEY: COUNT_VALUE, VERIFIER_KEY: 1, "list-xattr": 1}
+        request |= {COUNT_KEY: COUNT_VALUE, VERIFIER_KEY: 1, HOST_OWNED_KEY: 1, "list-xattr": 1}
         if child in afr.choice.shared:
             request[VOLUME_ID_KEY] = ID_BYTES
         sent_at, fault = self.generations.replies, None
@@ -366,6 +366,7 @@ class MembershipMonitor:
         self._learn_mirrors_above(child, xdata)
         if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
             self._channels[child].volume_id = volume_id
+        self._afr.replicas.host_owned[child] = HostOwned.decode(xdata.get(HOST_OWNED_KEY))
         is_suspect = bool(xdata.get(SUSPECT_KEY))
         self._afr.replicas.unsynced.probed(child, member.departures, xdata.get(VERIFIER_KEY), is_suspect)
         news = self._afr.suspects.learn(child, is_suspect)
