@@ -10,13 +10,14 @@ from typing import Any, NamedTuple
 
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
+from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
 
 from . import options
 from ._attrs import define, field
 from .graph import Graph, children_first, exported_volume
 from .placement import misplaced_nodes
 from .redaction import record_parameters, secret_options
-from .registry import DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
+from .registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .status import one_line
 from .translator import EVERYTHING, Capability, Translator, is_exclusive
@@ -268,6 +269,7 @@ class _Linker:
         if cls is None:
             return
         fields, bad = options.read_text(cls, volume.option_map, self.spec.folder)
+        bad |= self._needed_commands(volume, cls)
         written = {option.key.text: option for option in volume.options}
         for key, wrong in bad.items():
             word = written[key].value if wrong.in_value else written[key].key
@@ -286,6 +288,12 @@ class _Linker:
             self._problem(volume, volume.name, str(error), "see volgraph explain " + volume.type.text)
             return
         self._add_node(volume, node)
+
+    def _needed_commands(self, volume: Volume, cls: type[Translator]) -> dict[str, options.OptionError]:
+        """Return an error for each option that takes effect, and whose command in backticks was not run."""
+        keys = [each.key.text for each in volume.options if each.value.position in self.spec._skipped_commands]
+        needed = [key for key in keys if key not in options.ignored(cls, volume.option_map)]
+        return dict.fromkeys(needed, options.OptionError(COMMAND_REFUSED, NO_COMMANDS, in_value=True))
 
     def _add_node(self, volume: Volume, node: Translator) -> None:
         """Register a volume's node, and record the problems that it reports."""
@@ -320,7 +328,7 @@ class _Linker:
 
     def _similar_type(self, name: str) -> str | None:
         """Return the installed type that was probably meant. A matching category alone is not enough."""
-        close = options.nearest(name, list(self.types))
+        close = options.nearest(name, [*self.types, *ALIASES])
         if close is None or options.nearest(name.rpartition("/")[2], [close.rpartition("/")[2]]) is None:
             return None
         return close

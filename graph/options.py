@@ -160,6 +160,12 @@ def _keywords_of(node: object) -> dict[str, Any]:
     return keywords
 
 
+def copy_option(node: Translator, donor: Translator, declared: Option) -> None:
+    """Give a node the value that another of its class has, also for when it is rebuilt."""
+    value = _keywords_of(node)[declared.field] = getattr(donor, declared.field)
+    setattr(node, declared.field, value)
+
+
 def _resolve_keyword(node: object, keyword: str, value: object) -> object:
     """Resolve a Python caller's relative path against the working directory."""
     given = _path_text(value)
@@ -483,15 +489,16 @@ def read_text(
     for key, value in given.items():
         known = next((each for each in declared if each.matches(key)), None)
         if known is None:
-            if not _is_ignored(cls, key):
-                wrong[key] = OptionError(f"unknown option '{key}'", _hint(cls, key, declared))
+            if not _is_ignored(cls, key, value):
+                wrong[key] = _undeclared(cls, key)
             continue
-        if not known.is_family and known.field in seen:
+        if not known.is_family and value != given[seen.get(known.field, key)]:
             wrong[key] = OptionError(f"'{key}' is an alias of '{seen[known.field]}', given before", "keep one of them")
             continue
         seen[known.field] = key
+        written = cls._alias_prefixes.get(key, "") + value
         try:
-            read = known.type.read(_resolve_relative(value, directory) if known.type is path else value)
+            read = known.type.read(_resolve_relative(written, directory) if known.type is path else written)
         except ValueError as error:
             hint = NO_BASE_DIR_HINT if known.type is path and directory is None else f"it takes: {known.type.name}"
             reason = "the secret is not valid" if known.secret else _abridged(error)
@@ -507,7 +514,8 @@ def read_text(
 def ignored(cls: type[Translator], given: Mapping[str, str]) -> list[str]:
     """Return the given keys that have no effect, including family members that a later alias overrides."""
     declared = options_of(cls)
-    found = [key for key in given if not any(each.matches(key) for each in declared) and _is_ignored(cls, key)]
+    undeclared = (key for key in given if not any(each.matches(key) for each in declared))
+    found = [key for key in undeclared if _is_ignored(cls, key, given[key])]
     for family in (each for each in declared if each.is_family and each.aliases):
         keys = [key for key in given if family.matches(key)]
         last = {family.member(key): key for key in keys}
@@ -520,8 +528,17 @@ def missing(cls: type[Translator], given: Mapping[str, str]) -> list[Option]:
     return [each for each in options_of(cls) if each.required and not any(each.matches(key) for key in given)]
 
 
-def _is_ignored(cls: type[Translator], key: str) -> bool:
+def _is_ignored(cls: type[Translator], key: str, value: str) -> bool:
+    if key in cls._unsupported_switches:
+        return value.lower() in _FALSE
     return any(key == each or ("*" in each and fnmatch.fnmatchcase(key, each)) for each in cls.ignored_options)
+
+
+def _undeclared(cls: type[Translator], key: str) -> OptionError:
+    if key in cls._unsupported_switches:
+        message = f"option '{key}' is known to GlusterFS, not supported here"
+        return OptionError(message, "if the volume does not need it, write off", in_value=True)
+    return OptionError(f"unknown option '{key}'", _hint(cls, key, options_of(cls)))
 
 
 def _hint(cls: type[Translator], key: str, declared: Sequence[Option]) -> str:
@@ -530,7 +547,9 @@ def _hint(cls: type[Translator], key: str, declared: Sequence[Option]) -> str:
     own = vars(cls).get("__init__")
     if isinstance(own, FunctionType) and field in own.__code__.co_varnames[1 : own.__code__.co_argcount]:
         return f"{cls.__name__} declares it as a plain field: write `{field}: int = volgraph.option(...)` instead"
-    close = nearest(key, known)
+    close = nearest(
+        key, [*known, *cls._unsupported_switches, *(each for each in cls.ignored_options if "*" not in each)]
+    )
     if close is not None:
         return f"did you mean '{close}'?"
     return f"it has: {', '.join(sorted(known))}" if known else "it takes no options"

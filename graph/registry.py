@@ -62,6 +62,15 @@ BUILT_IN = {
 }
 """Maps a type name to `module:Class`, relative to `volgraph.translators`."""
 
+ALIASES = {
+    "cluster/dht": "cluster/distribute",
+    **dict.fromkeys(("performance/stat-prefetch", "testing/performance/stat-prefetch"), "performance/md-cache"),
+    # Types that only tune speed or collect statistics. Like their target, they forward every fop, with a warning.
+    **dict.fromkeys(("performance/booster", "performance/decompounder", "performance/symlink-cache"), "meta"),
+    **dict.fromkeys(("features/changetimerecorder", "features/namespace"), "meta"),
+}
+"""Maps other GlusterFS type names to built-in ones. They are not listed, and yield to a plugin of the same name."""
+
 OVERRIDABLE = frozenset(("features/cipher", "features/follow", "features/trash"))
 """Built-in types that yield to an installed plugin of the same name, which may have stored data in its own format."""
 
@@ -73,8 +82,8 @@ GROUP = "volgraph.translators"
 KNOWN_TO_GLUSTERFS = frozenset(
     (
         *("cluster/ha", "debug/sink"),
-        *("features/" + name for name in ("access-control", "bit-rot", "bitrot-stub", "changetimerecorder")),
-        *("features/" + name for name in ("filter", "fixed-id", "leases", "mac-compat", "marker", "namespace")),
+        *("features/" + name for name in ("access-control", "bit-rot", "bitrot-stub")),
+        *("features/" + name for name in ("filter", "fixed-id", "leases", "mac-compat", "marker")),
         *("features/" + name for name in ("quiesce", "quota", "sdfs", "selinux", "simple-quota")),
         *("features/" + name for name in ("snapview-server", "upcall", "worm")),
         *("mgmt/glusterd", "mount/fuse", "nfs/server", "storage/bd", "storage/bdb", "system/posix-acl"),
@@ -86,7 +95,7 @@ SPREAD = "each file is stored on only some of its subvolumes"
 NO_CONTENTS = "its brick stores metadata but no file contents"
 CODED = "its brick stores encoded data"
 DATA_LAYOUT_TYPES: Mapping[str, str] = {
-    **dict.fromkeys(("cluster/dht", "cluster/nufa", "cluster/switch", "cluster/map", "cluster/random"), SPREAD),
+    **dict.fromkeys(("cluster/nufa", "cluster/switch", "cluster/map", "cluster/random"), SPREAD),
     "cluster/disperse": "each brick holds a part of each file",
     "cluster/stripe": "each brick holds a part of each file",
     "features/cloudsync": "files may have moved to another store, and the bricks then hold empty stubs",
@@ -102,8 +111,8 @@ USE_GLUSTERFS = "mount the volume with GlusterFS; without this translator files 
 class Types(Mapping[str, type[Translator]]):
     """Translator classes by type name.
 
-    The caller's classes take precedence, then built-in ones, then entry points. Only the types in `OVERRIDABLE` yield
-    to an entry point.
+    The caller's classes take precedence, then built-in ones, then entry points. Only `OVERRIDABLE` and `ALIASES`
+    yield to an entry point.
     """
 
     def __init__(self, own: Mapping[str, type[Translator]] | None = None) -> None:
@@ -119,8 +128,8 @@ class Types(Mapping[str, type[Translator]]):
             if not _is_translator_class(own):
                 raise TypeError(f"the values of types must be classes: write {{{name!r}: MyClass}}, not {own!r:.80}")
             return _checked(own)
-        if name in BUILT_IN and not is_overridden(name):
-            module, _, cls = BUILT_IN[name].partition(":")
+        if is_built_in(name):
+            module, _, cls = BUILT_IN[ALIASES.get(name, name)].partition(":")
             return getattr(import_module(f"volgraph.translators.{module}"), cls)  # type: ignore[no-any-return]
         return _load(*_entry_points()[name])
 
@@ -131,7 +140,7 @@ class Types(Mapping[str, type[Translator]]):
         return len({*self._own, *BUILT_IN, *_entry_points()})
 
     def __contains__(self, name: object) -> bool:
-        return name in self._own or name in BUILT_IN or name in _entry_points()
+        return name in self._own or name in BUILT_IN or name in ALIASES or name in _entry_points()
 
 
 def load_class(reference: str) -> type[Translator]:
@@ -169,6 +178,11 @@ def also_declared(name: str) -> list[str]:
     return [entry.value for entry in _entry_points().get(name, ())] if name in BUILT_IN else []
 
 
+def is_built_in(name: str) -> bool:
+    """Return whether a type name selects one of volgraph's own classes."""
+    return name not in _entry_points() if name in ALIASES else name in BUILT_IN and not is_overridden(name)
+
+
 def is_overridden(name: str) -> bool:
     """Return whether an installed plugin takes precedence over the built-in type of this name."""
     return name in OVERRIDABLE and bool(also_declared(name))
@@ -182,8 +196,8 @@ def _entry_points() -> dict[str, tuple[EntryPoint, ...]]:
     found: dict[str, tuple[EntryPoint, ...]] = {}
     for entry in entry_points(group=GROUP):
         others = found.get(entry.name, ())
-        is_built_in = entry.name in BUILT_IN and entry.value.startswith("volgraph.translators.")
-        if not is_built_in and entry.value not in (other.value for other in others):
+        is_ours = entry.name in BUILT_IN and entry.value.startswith("volgraph.translators.")
+        if not is_ours and entry.value not in (other.value for other in others):
             found[entry.name] = (*others, entry)
     return found
 

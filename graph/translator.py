@@ -212,6 +212,10 @@ class Translator(Fops, RetiredHooks):
     """Capabilities of a node without children."""
     ignored_options: ClassVar[frozenset[str]] = frozenset()
     """GlusterFS options that this type accepts with a warning and does not use. `*` matches any text."""
+    _unsupported_switches: ClassVar[frozenset[str]] = frozenset()
+    """Boolean GlusterFS options that promise behaviour which this type lacks. They are ignored only while off."""
+    _alias_prefixes: ClassVar[Mapping[str, str]] = {}
+    """For an alias whose values have an older form: the prefix that converts them."""
     remote: ClassVar[bool] = False
     """True if another process serves the fops, possibly on another machine."""
     listens: ClassVar[bool] = False

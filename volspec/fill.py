@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 
 from .errors import Problems
 from .problem import shown
-from .source import FILE_SIZE_MAX, FORBIDDEN_CLASS, WORD_SIZE_MAX, Position, canonical, forbidden
+from .source import FILE_SIZE_MAX, FIRST, FORBIDDEN_CLASS, WORD_SIZE_MAX, Position, canonical, forbidden
 
 COMMAND_OUTPUT_MAX = 64 << 10
 
@@ -40,7 +40,8 @@ _PIECE = rf"""(?xs)
 """Compiled on first use and cached by `re`, because few specs contain such words."""
 _YAML_PARAMETER = rf"(\\*)\$\{{({_NAME}\}})?"
 
-_NO_COMMANDS = (
+COMMAND_REFUSED = "a back-tick, which would run a command"
+NO_COMMANDS = (
     r'write it as "\`" in a string; to run commands (never unasked), pass command_runner= to parse() or load()'
 )
 
@@ -81,6 +82,10 @@ class Filler:
         """Parameters that were supplied but that no word has used so far."""
         self.used_at: dict[Position, tuple[str, ...]] = {}
         """The parameters used by each word that has any, keyed by the word's position."""
+        self.may_skip_commands = False
+        """Without a runner, keep the text of a command instead of refusing it."""
+        self.skipped_at: set[Position] = set()
+        self._position = FIRST  # of the word that is being expanded
         self._in_word: list[str] = []
         self._run = command_runner
         self._command_failed = False
@@ -103,6 +108,7 @@ class Filler:
 
     def _word(self, position: Position, read: Callable[[], str]) -> str | None:
         self._in_word.clear()
+        self._position = position
         try:
             text = canonical(read())
             if len(text) > WORD_SIZE_MAX:
@@ -168,7 +174,10 @@ class Filler:
 
     def _command(self, text: str, offset: int) -> str:
         if self._run is None:
-            raise Flaw("a back-tick, which would run a command", offset, _NO_COMMANDS)
+            if not self.may_skip_commands or len(text) < 2:
+                raise Flaw(COMMAND_REFUSED, offset, NO_COMMANDS)
+            self.skipped_at.add(self._position)
+            return text
         if len(text) < 2:
             raise Flaw("a back-tick that is not closed on its line", offset, r'close it, or write "\`" in a string')
         if self._command_failed:  # the spec is already invalid, so run no more commands

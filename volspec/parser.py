@@ -20,6 +20,7 @@ from collections.abc import Iterator
 
 from .assembly import Assembly, Draft
 from .errors import Problems, nearest
+from .fill import Filler
 from .lexer import Flawed, Keyword, Token
 from .printer import quote
 from .problem import shown
@@ -34,13 +35,18 @@ _FORMS = {
     "subvolumes": "write `subvolumes NAME...`, or leave the line out",
 }
 _STATEMENTS = ("type", "option", "subvolumes", "end-volume")
+_TUNING_TYPES = ("performance/", "testing/performance/", "debug/io-stats")
+"""Prefixes of the types whose options are mostly ignored. Generated volfiles compute their sizes in backticks."""
 
 
 class Parser:
     """Parses one volfile into an `Assembly`."""
 
-    def __init__(self, tokens: Iterator[Token], assembly: Assembly, problems: Problems, *, any_order: bool) -> None:
+    def __init__(
+        self, tokens: Iterator[Token], filler: Filler, assembly: Assembly, problems: Problems, *, any_order: bool
+    ) -> None:
         self._tokens = tokens
+        self._filler = filler
         self._assembly = assembly
         self._problems = problems
         self._any_order = any_order
@@ -114,7 +120,9 @@ class Parser:
 
     def _option(self) -> None:
         keyword = self._take()
-        key = self._word_after(keyword, "a key and a value")
+        self._filler.may_skip_commands = str(self._draft.type or "").startswith(_TUNING_TYPES)
+        key = self._word_after(keyword, "a key and a value")  # this reads ahead one word, which is the value
+        self._filler.may_skip_commands = False
         if key is None:
             return
         name, sign, wanted = key.text.partition("=")

@@ -75,10 +75,11 @@ def _read(
 
         YamlReader(text, filler, assembly, problems).file()
     else:
-        Parser(tokens(text, filler, problems), assembly, problems, any_order=loose).file()
+        Parser(tokens(text, filler, problems), filler, assembly, problems, any_order=loose).file()
     spec = assembly.finish()
     spec.unused_params = frozenset(filler.unused)
     spec.params_at = filler.used_at
+    spec._skipped_commands = frozenset(filler.skipped_at)
     return spec
 
 

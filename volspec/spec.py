@@ -39,6 +39,8 @@ class Spec:
     """The base for relative paths: the directory of the spec's file. None if the spec did not come from a file."""
     params_at: dict[Position, tuple[str, ...]] = attrs.field(factory=dict, repr=False)
     """The names of the parameters substituted into each word, keyed by the word's position."""
+    _skipped_commands: frozenset[Position] = attrs.field(default=frozenset(), repr=False)
+    """The values whose command in backticks was not run. `link` accepts them only for options that it ignores."""
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Spec):

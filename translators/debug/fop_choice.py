@@ -10,6 +10,13 @@ from volgraph.graph.options import OptionType, nearest, percent, unless
 
 GLUSTERFS_SPELLINGS = {"read": "readv", "write": "writev"}
 """Fops that GlusterFS's option lists name differently. Those lists are case-insensitive."""
+FOREIGN_FOPS = frozenset(
+    (
+        *("chmod", "fchmod", "chown", "fchown", "utimens", "close", "closedir", "getdents", "setdents", "checksum"),
+        *("forget", "release", "releasedir", "lease", "getactivelk", "setactivelk", "put", "icreate", "namelink"),
+    )
+)
+"""Operations of some GlusterFS releases that are not fops here. A `fop_list` may name them, to no effect."""
 
 
 def unknown(kind: str, word: str, nearest_name: str | None) -> ValueError:
@@ -25,6 +32,11 @@ def fop_name(word: str) -> str:
     if name not in FOPS:
         raise unknown("fop", word.strip(), nearest(name, list(FOPS)))
     return name
+
+
+def _any_fop_name(word: str) -> str:
+    name = word.strip().lower()
+    return name if name in FOREIGN_FOPS else fop_name(word)
 
 
 def _fop_with_rate(word: str) -> str:
@@ -49,7 +61,7 @@ def _words_of(value: Any) -> Iterable[str]:
     return [f"{name}:{rate}" for name, rate in value.items()] if isinstance(value, Mapping) else value
 
 
-_names = _list_of(fop_name)
+_names = _list_of(_any_fop_name)
 _names_with_rates = _list_of(_fop_with_rate)
 
 fop_list = OptionType("comma list of fops", lambda text: _names(text.split(",")), _names)

@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
@@ -25,6 +25,13 @@ log = get_logger("trace")
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 TEXT_MAX = 200
 """Maximum number of characters shown for one argument or result."""
+
+
+def _foreign_fops(trace: Trace, key: str) -> list[str]:
+    names = trace.include_ops if key == "include-ops" else trace.exclude_ops
+    return [
+        f"option '{key}': '{name}' has no effect, because it is not a fop here" for name in names if name not in FOPS
+    ]
 
 
 @attrs.define(eq=False)
@@ -46,12 +53,20 @@ class Trace(Translator):
 
     log_level: str = option(one_of(*LEVELS), default="debug", help="the level at which lines are logged")
     history: int = option(integer(low=0, high=1_000_000), default=1000, help="the number of lines to keep in memory")
-    include_ops: Sequence[str] = option(fop_list, default=(), help="the fops to log; by default all")
-    exclude_ops: Sequence[str] = option(fop_list, default=(), help="the fops not to log")
+    include_ops: Sequence[str] = option(
+        fop_list, default=(), aliases=("include",), help="the fops to log; by default all", no_effect=_foreign_fops
+    )
+    exclude_ops: Sequence[str] = option(
+        fop_list, default=(), aliases=("exclude",), help="the fops not to log", no_effect=_foreign_fops
+    )
 
     lines: deque[str] = attrs.field(init=False, repr=False)
     _level: int = attrs.field(init=False, repr=False)
     _written: frozenset[str] = attrs.field(init=False, repr=False)
+
+    ignored_options: ClassVar[frozenset[str]] = frozenset(
+        ("debug", "force-log-level", "history-size", "log-file", "log-history")
+    )
 
     def __attrs_post_init__(self) -> None:
         self.lines = deque(maxlen=self.history)

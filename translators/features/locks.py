@@ -52,6 +52,7 @@ class Locks(Translator):
             "enforce-mandatory-lock",
             "mandatory",
             "mandatory-locking",
+            "mandatory-locks",
             "monkey-unlocking",
             "revocation-clear-all",
             "revocation-max-blocked",

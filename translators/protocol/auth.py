@@ -244,8 +244,15 @@ class Rules:
 
 OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem", "key", "ca"))
 """The default paths that GlusterFS uses."""
-UNUSED = tuple(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve"))
-"""GlusterFS options that OpenSSL's defaults make unnecessary."""
+UNUSED = (
+    *(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve")),
+    *(f"transport.socket.{name}" for name in ("keepalive*", "lowlat", "nodelay", "own-thread", "read-fail-log")),
+    *(f"transport.{name}" for name in ("address-family", "ib-verbs.*", "keepalive", "rdma.*", "tcp-user-timeout")),
+    *("tcp-window-size", "transport.window-size", "transport.socket.window-size", "window-size", "non-blocking-io"),
+    *("address-family", "ib-verbs-*", "limits.transaction-size", "event-threads", "own-thread", "grace-timeout"),
+    *("debug", "rpc-auth.*", "volume-id"),
+)
+"""The GlusterFS options that both clients and servers ignore. Most tune sockets, other transports or OpenSSL."""
 UNLESS_TLS = unless("transport.socket.ssl-enabled is on", lambda node: node.ssl_enabled)
 CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket.ssl-enabled"
 

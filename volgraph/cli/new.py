@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from volgraph.graph import host
-from volgraph.graph.registry import BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
+from volgraph.graph.registry import ALIASES, BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
 
 from . import new_program
 from .common import UsageError, add_command
@@ -185,7 +185,7 @@ def new(args: argparse.Namespace) -> None:
 def type_of(name: str) -> str:
     """Return a type name that is not already in use. A built-in type of the same name would shadow the new one."""
     plain = f"features/{name}"
-    return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *DATA_LAYOUT_TYPES) else plain
+    return f"features/my-{name}" if plain in (*BUILT_IN, *ALIASES, *KNOWN_TO_GLUSTERFS, *DATA_LAYOUT_TYPES) else plain
 
 
 def files_of(name: str) -> dict[str, str]:

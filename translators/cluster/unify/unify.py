@@ -143,6 +143,7 @@ class Unify(FileOps, LossReporter):
         kinds.words(),
         default=(),
         key="nufa.local-volume-name",
+        aliases=("scheduler.local-volume-name", "switch.nufa.local-volume-name"),
         help="for `nufa`: the preferred children; by default those on this machine",
         no_effect=kinds.unless("scheduler is nufa", lambda unify: unify.scheduler == "nufa"),
     )
@@ -150,6 +151,7 @@ class Unify(FileOps, LossReporter):
         kinds.text,
         default="",
         key="switch.case",
+        aliases=("scheduler.switch.case",),
         help="for `switch`: case-insensitive name patterns and their children, as in `*.jpg:a;*.mp3:b,c`",
         no_effect=kinds.unless("scheduler is switch", lambda unify: unify.scheduler == "switch"),
     )
@@ -180,8 +182,8 @@ class Unify(FileOps, LossReporter):
     needs: ClassVar[frozenset[Capability]] = frozenset((Capability.XATTRS, Capability.LOCKS))
     ignored_options: ClassVar[frozenset[str]] = frozenset(
         (
-            *("*.limits.min-free-disk", "*.limits.min-disk-free", "*.refresh-interval", "alu.*"),
-            *("inode-lru-limit", "optimist"),
+            *("*.limits.min-free-disk", "*.limits.min-disk-free", "*.refresh-interval", "alu.*", "scheduler.alu.*"),
+            *("debug", "inode-lru-limit", "optimist"),
         )
     )
 

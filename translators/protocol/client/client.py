@@ -205,6 +205,7 @@ class Client(
     remote_port: int | None = option(
         kinds.integer(1, 65535),
         default=None,
+        aliases=("transport.remote-port", "transport.socket.remote-port"),
         help="the port for hosts that specify none; by default the port mapper is queried",
         no_effect=kinds.unless(
             "a host in remote-host has no port",
@@ -322,18 +323,11 @@ class Client(
     leaf_capabilities: ClassVar[frozenset[Capability]] = EVERYTHING
     ignored_options: ClassVar[frozenset[str]] = frozenset(
         (
-            *("event-threads", "filter-O_DIRECT", "non-blocking-connect", "clnt-lk-version", "volume-id"),
-            *("transport.address-family", "transport.socket.own-thread", "transport.socket.read-fail-log"),
-            *("transport.socket.lowlat", "rpc-auth.*", *UNUSED),
-            *(
-                "transport.tcp-user-timeout",
-                "transport.socket.keepalive*",
-                "transport.socket.nodelay",
-                "tcp-window-size",
-            ),
-            *("testing.*", "dump-dicts", "opversion", "process-name", "fops-version", "volfile-*"),
+            *("filter-O_DIRECT", "non-blocking-connect", "clnt-lk-version", "client-bind-insecure", "inode-lru-limit"),
+            *("testing.*", "dump-dicts", "opversion", "process-name", "fops-version", "volfile-*", *UNUSED),
         )
     )
+    _unsupported_switches: ClassVar[frozenset[str]] = frozenset(("lk-heal",))
 
     if TYPE_CHECKING:  # for editors, which cannot derive the keywords from `option`
 

@@ -74,12 +74,7 @@ RESOLVE_SECONDS = 5.0
 """Time limit for resolving the host names in the address rules."""
 REPLY_OVERHEAD = 64 * 1024
 """Space in a reply for everything other than the data that was read."""
-FIXED_OPTIONS = frozenset(
-    (
-        *("listen_port", "bind_address", "record_size_max"),
-        *("ssl_enabled", "ssl_own_cert", "ssl_private_key", "ssl_ca_list", "ssl_cipher_list"),
-    )
-)
+FIXED_OPTIONS = frozenset(("listen_port", "bind_address", "record_size_max", "ssl_enabled", "ssl_cipher_list"))
 """The options of the listener and of open connections, which a reload cannot change."""
 LEAVING_SECONDS = 10.0
 """How long a reload waits for the calls of the clients that it disconnects."""
@@ -244,13 +239,12 @@ class Server(Translator, Listening, Frontend, HoldsSecrets, Diagnosable):
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     ignored_options: ClassVar[frozenset[str]] = frozenset(
         (
-            *("auth-path", "dynamic-auth", "inode-lru-limit", "event-threads", "statedump-path", "volume-id"),
-            *("rpc.outstanding-rpc-limit", "rpc-auth.*"),
-            *("transport.address-family", "transport.tcp-user-timeout", "transport.listen-backlog"),
-            *("transport.socket.keepalive*", "transport.socket.nodelay", "transport.socket.own-thread"),
-            *("transport.socket.listen-backlog", "transport.socket.read-fail-log", *UNUSED),
+            *("auth-path", "dynamic-auth", "inode-lru-limit", "statedump-path", "trace", "verify-volfile-checksum"),
+            *("rpc.outstanding-rpc-limit", "transport.listen-backlog", "transport.socket.listen-backlog", *UNUSED),
+            *("anongid", "anonuid", "gid-timeout"),  # they apply only with the switches below
         )
     )
+    _unsupported_switches: ClassVar[frozenset[str]] = frozenset(("all-squash", "lk-heal", "manage-gids", "root-squash"))
 
     def __attrs_post_init__(self) -> None:
         self._rules = self._configured_rules()

@@ -15,7 +15,7 @@ import attrs
 
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
-from volgraph.graph.registry import BUILT_IN, Types, is_overridden
+from volgraph.graph.registry import BUILT_IN, Types, is_built_in
 from volgraph.graph.translator import is_server
 from volgraph.opening import warn_of_options
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
@@ -148,7 +148,7 @@ def _is_leaf(spec: Spec, volume: Volume) -> bool:
 
 
 def _is_plugin(name: str, types: Mapping[str, type[Translator]]) -> bool:
-    return name in types or is_overridden(name) or (name not in BUILT_IN and name in Types())
+    return name in types or (name in Types() and not is_built_in(name))
 
 
 def _refusals(
