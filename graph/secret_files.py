@@ -16,10 +16,12 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
+from ._attrs import frozen
 from .errors import fail
 from .graph import children_first
-from .logs import get_logger
-from .options import options_of
+from .logs import get_logger, warn_lines
+from .options import Option, copy_option, options_of
+from .options import path as path_type
 from .runtime.seams import Blocking
 from .status import Problem, Remedy, refusal
 from .translator import Translator, implementation_of
@@ -48,6 +50,7 @@ class SecretFile(Generic[T]):
         self.on_rotation: list[Callable[[T], Awaitable[None]]] = []
         self._read = read
         self._value: T | None = None
+        self._is_unreadable = False
 
     async def get(self, threads: Blocking) -> T:
         """Return the secret, and read it unless that has been done. A node passes `self.seams.blocking`."""
@@ -59,9 +62,14 @@ class SecretFile(Generic[T]):
         """Read a secret that may have been rotated. If the file has become unusable, return the last value."""
         try:
             self._value = await threads.run(self._read)
-        except OSError:
+            self._is_unreadable = False
+        except OSError as error:
             if self._value is None:
                 raise
+            if not self._is_unreadable:
+                hint = "hint: if its directory was replaced, reload the spec"
+                warn_lines(log, [f"cannot reread {self.path}, so its last value stays in use ({error.strerror})", hint])
+            self._is_unreadable = True
         return self._value
 
     def forget(self) -> None:
@@ -71,6 +79,10 @@ class SecretFile(Generic[T]):
     def inherit(self, other: SecretFile[T]) -> None:
         """Take the value that another node of the same spec has read."""
         self._value = other._value
+
+    def _relocate(self, other: SecretFile[T]) -> None:
+        """From now on, read the files of the same secret in a newer spec."""
+        self.path, self.paths, self._read = other.path, other.paths, other._read
 
     def conflicts_with(self, value: T) -> bool:
         """Return whether a value differs from a key that is in use. Objects that define no equality never do."""
@@ -158,3 +170,52 @@ async def reread_secrets(top: Translator) -> None:
     if secrets := all_secrets(top):
         await adopt_secrets(await read_secrets(secrets, top.seams.blocking))
         log.info("%s: reread %s", top.name, ", ".join(paths_of(secrets)))
+
+
+# --- secrets that move ------------------------------------------------------------------------------------------------
+# Relative paths start at the spec's real directory. If that is replaced by switching a symlink, as Kubernetes does,
+# the same text names other files.
+
+
+def _own_secrets(node: Translator) -> Sequence[SecretFile[Any]]:
+    holder = implementation_of(node, HoldsSecrets)
+    return () if holder is None else holder.secret_files()
+
+
+def _moved_paths(node: Translator, new: Translator) -> list[Option]:
+    paths = (each for each in options_of(type(node)) if each.type is path_type)
+    return [each for each in paths if getattr(node, each.field) != getattr(new, each.field)]
+
+
+def moves_only_secrets(node: Translator, new: Translator) -> bool:
+    """Return whether two nodes of the same text name the same files and directories, apart from their secrets."""
+    return all(getattr(node, each.field) in paths_of(_own_secrets(node)) for each in _moved_paths(node, new))
+
+
+@frozen
+class Renewal:
+    """The secrets of the nodes that keep running through a reload, read from where the new spec has them."""
+
+    nodes: Mapping[Translator, Translator]
+    """Each running node, and its counterpart in the new spec, which is never started."""
+    secrets: Mapping[SecretFile[Any], SecretFile[Any]]
+    values: Mapping[SecretFile[Any], Any]
+
+    @classmethod
+    async def read(cls, nodes: Mapping[Translator, Translator], threads: Blocking) -> Renewal:
+        """Raise the errors of `read_secrets`. No running node is changed."""
+        secrets = dict[SecretFile[Any], SecretFile[Any]]()
+        for node, counterpart in nodes.items():
+            secrets.update(zip(_own_secrets(node), _own_secrets(counterpart), strict=False))
+        for in_use, new in secrets.items():
+            new.inherit(in_use)  # so that a changed key is refused
+        values = await read_secrets(secrets.values(), threads)
+        return cls(nodes, secrets, {in_use: values[new] for in_use, new in secrets.items()})
+
+    def relocate(self) -> None:
+        """Point the running nodes at the new files. Then pass `values` to `adopt_secrets`."""
+        for node, counterpart in self.nodes.items():
+            for option in _moved_paths(node, counterpart):
+                copy_option(node, counterpart, option)
+        for in_use, new in self.secrets.items():
+            in_use._relocate(new)

@@ -41,12 +41,14 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
+from volgraph.graph.link import used_nodes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.secret_files import (
-    SecretFile,
+    Renewal,
     adopt_secrets,
     all_secrets,
     expiring_secrets,
+    moves_only_secrets,
     paths_of,
     read_secrets,
     reread_secrets,
@@ -264,12 +266,12 @@ class ReloadableGraph(Graph):
         return await self.tasks.start(in_turn())  # a cancelled caller must not leave it half done
 
     async def _reconfigure(self, spec: Spec, top: str | None, anyway: bool, warn: Warn) -> bool:
-        if not self._is_offline:
-            if self.origin.has(spec):
-                await reread_secrets(self.top)
-                for warning in expiry_warnings(expiring_secrets(self.top), self):
-                    warn(warning)
-                return False
+        if not self._is_offline and self.origin.has(spec):
+            await reread_secrets(self.top)
+            for warning in expiry_warnings(expiring_secrets(self.top), self):
+                warn(warning)
+            return False
+        if spec != self.origin.spec:
             self._refuse_unsupported()
         new, old = await self._linked(spec, None if is_server(self.top) else top), await self._relinked()
         for check in self.reload_checks:
@@ -278,8 +280,10 @@ class ReloadableGraph(Graph):
         self._refuse_other_server(new.top)
         _refuse_mode_change(old, new)
         donor = new.top
-        keeps_nodes = self._server and not self._is_offline and _differs_only_in_top(self.origin.spec, spec, donor.name)
-        kept_secrets = await self._read_secrets(None if keeps_nodes else new, warn)
+        keeps_nodes = self._can_keep_nodes(spec, new)
+        if not keeps_nodes:
+            self._refuse_unsupported()
+        renewal = await self._read_secrets(new, keeps_nodes, warn)
         for warning in await spec_warnings(new):
             warn(warning)
         if not anyway and (change := volume_change(old.top, new.top)):
@@ -291,9 +295,10 @@ class ReloadableGraph(Graph):
                 await self._replace_nodes(new, old, samples, warn)
             if isinstance(self._server, Frontend):
                 await self._server.adopt_options(donor)
+            renewal.relocate()
             self.origin = attrs.evolve(self.origin, spec=spec)
             self.spec, self.warnings = new.spec, new.warnings
-        await adopt_secrets(kept_secrets)
+        await adopt_secrets(renewal.values)
         if paths := paths_of(all_secrets(self.top)):
             log.info("%s: reread %s", self.top.name, ", ".join(paths))
         return True
@@ -333,22 +338,41 @@ class ReloadableGraph(Graph):
                 secret.inherit(in_use)
         return graph
 
-    async def _read_secrets(self, new: Graph | None, warn: Warn) -> dict[SecretFile[Any], Any]:
+    def _can_keep_nodes(self, spec: Spec, new: Graph) -> bool:
+        """Return whether a spec changes only the options of the server at the top, and the directory of secrets."""
+        if self._is_offline or new.top.name != self.top.name:
+            return False
+        volumes, running = dict(spec.volumes), self.origin.spec.volumes
+        if self._server is not None:
+            name = self._server.name
+            volumes[name] = attrs.evolve(volumes[name], options=running[name].options)
+        return volumes == running and all(
+            node is self._server or moves_only_secrets(node, other) for node, other in self._counterparts(new).items()
+        )
+
+    def _counterparts(self, new: Graph) -> dict[Translator, Translator]:
+        by_name = {node.name: node for node in used_nodes(new.nodes)}
+        return {node: by_name[node.name] for node in used_nodes(self.nodes) if node.name in by_name}
+
+    async def _read_secrets(self, new: Graph, keeps_nodes: bool, warn: Warn) -> Renewal:
         """Give the next generation its secrets, if there is one. Return those of the nodes that keep running."""
         threads, in_use = self.seams.blocking, all_secrets(self.top)
-        if new is None:
-            return await read_secrets(in_use, threads)
-        secrets, kept = secrets_of(new.top), list[SecretFile[Any]]()
-        if self._server is not None and secrets.pop(self._server.name, None) is not None:
-            kept += secrets_of(self._server)[self._server.name]
+        if keeps_nodes:
+            return await Renewal.read(self._counterparts(new), threads)
+        secrets, kept = secrets_of(new.top), dict[Translator, Translator]()
+        if self._server is not None:
+            secrets.pop(self._server.name, None)
+            kept[self._server] = new.top
         values = await read_secrets(chain.from_iterable(secrets.values()), threads)
         await adopt_secrets(values)
         for secret, value in values.items():
             if any(old.path == secret.path and old.conflicts_with(value) for old in in_use):
                 warn(f"{secret.path} holds another key than before; data encrypted with the old one still needs it")
-        return await read_secrets(kept, threads)
+        return await Renewal.read(kept, threads)
 
     def _refuse_unsupported(self) -> None:
+        if self._is_offline:
+            return
         if self.top.exchanges_child:
             raise refusal(errno.EOPNOTSUPP, f"{self.top.name} follows the spec of its cluster by itself")
         for node in self.nodes:
@@ -549,12 +573,6 @@ def _refuse_mode_change(old: Graph, new: Graph) -> None:
         if isinstance(node, ModeUser) and before.get(node.name, node.strict_writes) != node.strict_writes:
             convert = Remedy("stop all clients; then", ("volgraph", "convert", SPEC))
             raise refusal(errno.EINVAL, f"{node.name}: a reload cannot change option strict-writes", convert)
-
-
-def _differs_only_in_top(old: Spec, new: Spec, top: str) -> bool:
-    """Return whether two specs differ at most in the options of the volume `top`."""
-    same_top = attrs.evolve(new.volumes[top], options=old.volumes[top].options)
-    return old.folder == new.folder and old.volumes == {**new.volumes, top: same_top}
 
 
 @attrs.frozen(eq=False)

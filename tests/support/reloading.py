@@ -2,8 +2,10 @@
 
 import re
 import shlex
+import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 from contextlib import contextmanager
 from pathlib import Path
@@ -139,3 +141,15 @@ def follow_recipe(title: str, workdir: Path, writer: Writer, capfd, name: str = 
                 writer.advance()
             assert output.startswith(shown.partition("...\n")[0]), f"$ {line}\n{output}"
             writer.advance()
+
+
+def publish(link, files):
+    """Switch a symlink to a new directory with these files, and remove the old one, as Kubernetes does."""
+    old, new = link.resolve(), Path(tempfile.mkdtemp(dir=link.parent))
+    for name, contents in files.items():
+        (new / name).touch(0o600)
+        (new / name).write_bytes(contents)
+    if link.is_symlink():
+        link.unlink()
+        shutil.rmtree(old)
+    link.symlink_to(new.name)

@@ -122,8 +122,15 @@ class TlsFiles(SecretFile[LoadedTls]):
     ) -> None:
         load = partial(tls_context, server, own_cert, private_key, ca_list, ciphers, check_host)
         super().__init__(private_key, partial(self._load, load), rotates=True)
-        self._own_cert, self._ca_list = own_cert, ca_list
         self.paths = (own_cert, private_key, ca_list)
+
+    @property
+    def _own_cert(self) -> str:
+        return self.paths[0]
+
+    @property
+    def _ca_list(self) -> str:
+        return self.paths[2]
 
     def _load(self, load_context: Callable[[], SSLContext]) -> LoadedTls:
         # The dates are read first, so that a concurrent renewal cannot hide the expiry of what was loaded.

@@ -14,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.protocol.authority import Authority
-from tests.support.reloading import service
+from tests.support.reloading import publish, service
 from tests.support.waiting import HANG_SECONDS, until, wait_until
 from volgraph.graph import State
 from volgraph.graph.runtime.seams import Clock
@@ -109,6 +109,27 @@ async def test_reload_of_edited_spec_renews_server_certificate(server, tmp_path,
     )
     async with volgraph.open(client_spec(server.graph.top.port)) as vol:
         assert await expiry(vol) == [(EXPIRING, "127.0.0.1")] * 3
+
+
+@pytest.mark.parametrize("of_brick", [[], ["io-timeout 9"]], ids=["same-spec", "edited-spec"])
+@pytest.mark.parametrize("spec", ["current/server.vol", "linked.vol"])
+async def test_server_loads_certificates_from_switched_directory(authority, tmp_path, spec, of_brick):
+    def release(of_brick=()):
+        text = Path(server_spec(of_brick=of_brick)).read_bytes().replace(b"directory ", b"directory ../")
+        files = {name: Path(name).read_bytes() for name in ("server.pem", "server.key", "ca.pem")}
+        publish(tmp_path / "current", {"server.vol": text, **files})
+
+    release()
+    Path("linked.vol").symlink_to("current/server.vol")
+    async with volgraph.open(spec, reloadable=True) as server:
+        brick = server.graph.node("a")
+        issued(Authority(tmp_path))
+        release(of_brick)
+        await server.reconfigure()
+        await server.reconfigure()  # rereads the files that the running server names
+        assert (server.graph.node("a") is brick) == (not of_brick)
+        async with volgraph.open(client_spec(server.graph.top.port)) as vol:
+            assert await expiry(vol) == []
 
 
 async def test_client_reconnects_with_renewed_certificate(server, tmp_path):

@@ -9,10 +9,13 @@ import pytest
 
 import volgraph
 from tests.support.protocol.authority import Authority
-from tests.support.reloading import service
+from tests.support.reloading import publish, service
 from tests.support.small_s3 import SmallS3
 from volgraph.daemon.reloads import Reloader
 from volgraph.graph import Translator, fail, secret_files
+from volgraph.opening import graph_of
+from volgraph.sharing.fingerprint import described
+from volgraph.testing.runtime.network import Inline
 from volgraph.translators.common.encryption import new_key_file
 
 pytestmark = pytest.mark.anyio
@@ -91,6 +94,49 @@ async def test_missing_secret_refuses_reload_and_rollback_reuses_old_one(stack):
             broken = text.replace(str(secret), str(moved)) + volume("broken", "test/broken", "top")
             await assert_refused(vol, broken, errno.EDOM)
             await assert_works(vol, f"/after-{attempt}")
+
+
+async def test_reload_follows_secret_into_switched_directory_and_keeps_nodes(stack, tmp_path):
+    text, secret = stack
+    link, spec = tmp_path / "current", {"data.vol": text.replace(str(secret), "secret").encode()}
+    publish(link, files := {**spec, "secret": secret.read_bytes()})
+    async with volgraph.open(link / "data.vol", reloadable=True) as vol:
+        await assert_works(vol, "/before")
+        top = vol.graph.top
+        publish(link, spec)
+        await assert_refused(vol, None, errno.ENOENT)
+        if secret.name == "key":
+            publish(link, {**spec, "secret": new_key_file()})
+            await assert_refused(vol, None, errno.EINVAL)
+
+        publish(link, files)
+        await vol.reconfigure()
+        await vol.reconfigure()  # rereads the files that the running nodes name
+        assert vol.graph.top is top
+        assert described(top) == described(graph_of(link / "data.vol").top)  # so a new process can attach
+        await assert_works(vol, "/after")
+
+
+async def test_brick_in_switched_directory_counts_as_another_brick(tmp_path):
+    for version in "12":
+        (tmp_path / version / "brick").mkdir(parents=True)
+        (tmp_path / version / "data.vol").write_text(volume("top", "storage/posix", directory="brick"))
+    (link := tmp_path / "current").symlink_to("1")
+    async with volgraph.open(link / "data.vol", reloadable=True) as vol:
+        await vol.write_bytes("/f", b"data")
+        link.unlink()
+        link.symlink_to("2")
+        await assert_refused(vol, None, errno.EINVAL)
+        assert await vol.read_bytes("/f") == b"data"
+
+
+async def test_vanished_credentials_stay_in_use_with_one_warning(tmp_path, caplog):
+    (path := tmp_path / "login").write_text("old")
+    secret = secret_files.SecretFile(str(path), path.read_text, rotates=True)
+    await secret.get(Inline())
+    path.unlink()
+    assert [await secret.refresh(Inline()) for _ in range(2)] == ["old", "old"]
+    assert caplog.text.count(str(path)) == 1
 
 
 async def test_secret_whose_read_hangs_does_not_block_the_event_loop(stack, tmp_path, monkeypatch):

@@ -78,6 +78,8 @@ class VolumeTarget(Target):
     def __init__(self, top: Translator, owner: Translator) -> None:
         """`owner` is the node whose graph provides the seams, and outlives the target's."""
         self._top, self._owner = top, owner
+        self._template = top
+        """The nodes that a reload knows, which have the current paths of their secrets."""
         self._secrets = all_secrets(top)
         """Those that a reload knows. They pass new values on to the nodes that are rebuilt."""
         self._running: ReplyFuture[Graph] | None = None
@@ -105,7 +107,7 @@ class VolumeTarget(Target):
 
     async def _run(self, running: ReplyFuture[Graph]) -> None:
         if self._was_used:  # a node can be started only once, even if that failed
-            self._top = _rebuilt(self._top, {})
+            self._top = _rebuilt(self._template, {})
             for known, in_use in zip(self._secrets, all_secrets(self._top), strict=False):
                 known.on_rotation = [in_use.adopt]
         self._was_used, seams = True, self._owner.seams
