@@ -55,6 +55,8 @@ class Code(StrEnum):
     """Waiting does not help: the spec has to be corrected, and the process restarted."""
     FORGOTTEN = "forgotten"
     """The operator has removed the member, and the spec still names it."""
+    TWO_HISTORIES = "two-histories"
+    """The bricks of a mirror were also used as a separate mirror with another name."""
     LEFT_OUT = "left-out"
     """A cluster has a member that the spec does not name."""
     MAY_BE_NEWER = "may-be-newer"

@@ -574,6 +574,12 @@ async def _stale_warning(admin: Admin) -> str:
     return f"the available replicas were last changed at {when(newest // 10**9)}" if newest else ""
 
 
+async def _is_history(admin: Admin, name: str) -> bool:
+    """Return whether `name` is another mirror of the same bricks, and not a member."""
+    problems = [each for each in await admin.needs_decision() if each.code == Code.TWO_HISTORIES]
+    return any(remedy.argv[-1:] == (name,) for each in problems for remedy in each.remedies)
+
+
 async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int:
     """Forget a replica or disk.
 
@@ -585,6 +591,7 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
     replicas = children_of_mirrors(in_spec)
     async with entered(in_spec, args.wait, brief=True) as graph:
         admin = admin_of(graph)
+        is_history = name not in replicas and await _is_history(admin, name)
         left = await admin.forget(name, args.anyway)
         last_change = await _stale_warning(admin)
     if not left.is_whole and not args.anyway:
@@ -592,6 +599,8 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
         raise _refused(name, left)
     remove = Remedy(f"remove {name} from {SPEC}")
     print(printable(f"{name} is forgotten"))
+    if is_history:
+        return 0
     if name in children_of_pools(in_spec) or not replicas:
         print_hints(spec, remove, Remedy.run("if it had files, their entries remain; to list them", "heal"))
         return 0

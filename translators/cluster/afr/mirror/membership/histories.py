@@ -10,7 +10,7 @@ import errno
 
 from volgraph.graph import ROOT_LOC
 from volgraph.graph.logs import get_logger
-from volgraph.graph.status import SPEC, Problem, Remedy, refusal
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.translators.common.cluster import synced
 
 from .. import superblock
@@ -63,7 +63,7 @@ async def history_problem(afr: ReplicaSet, other: Names) -> Problem:
         Remedy.run("to compare all files, and list those that differ as conflicts", "scrub"),
         Remedy.run(f"after that, to keep only {afr.stored_name}", "forget", other.mirror),
     )
-    return Problem("two-histories", afr.name, fact, remedies)
+    return Problem(Code.TWO_HISTORIES, afr.name, fact, remedies)
 
 
 async def forget_history(afr: ReplicaSet, other: Names) -> None:
