@@ -65,7 +65,7 @@ from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
-from .spec_checks import dropped_parts, expiry_warnings, kept_names, spec_warnings, volume_change
+from .spec_checks import dropped_parts, expiry_warnings, inherited_stale, kept_names, spec_warnings, volume_change
 from .text import spec_words
 
 log = get_logger()
@@ -83,8 +83,8 @@ SAMPLE_FILES = 16
 SAMPLE_SECONDS = 10.0
 """How long a reload spends on finding such files, and on opening them."""
 
-Stale: TypeAlias = Mapping[str, Mapping[str, Sequence[str]]]
-"""`Handover.stale_replicas` of each mirror, by name."""
+Stale: TypeAlias = Mapping[Translator, Mapping[str, Sequence[str]]]
+"""`Handover.stale_replicas` of each mirror."""
 
 RESTART = Remedy("restart the process to apply this change")
 TRY_AGAIN = Remedy("reload again when it has finished")
@@ -429,7 +429,8 @@ class ReloadableGraph(Graph):
         samples = await _reachable(samples, lambda each: each.old_volume)
         may_be_down = {node.name for node in self._generation.volumes if node.state is not State.UP}
         if not self._is_offline:
-            self._stale = {node.name: each.stale_replicas() for node, each in find_all(self.nodes, Handover).items()}
+            mirrors = find_all(self.nodes, Handover).items()
+            self._stale = {node: stale for node, each in mirrors if (stale := each.stale_replicas())}
         with ExitStack() as locks:
             for disk in find_all(self.nodes, LocalDisk).values():
                 locks.enter_context(disk.reserved())
@@ -491,7 +492,7 @@ class ReloadableGraph(Graph):
         if any(volume.state is not State.UP for volume in generation.volumes):
             await graph.heard_from_all(START_SECONDS - QUIET_SECONDS)
         for node, mirror in find_all(graph.nodes, Handover).items():
-            mirror.inherit_stale_replicas(self._stale.get(node.name, {}))
+            mirror.inherit_stale_replicas(inherited_stale(self._stale, node))
 
     def _refuse_down(self, may_be_down: set[str]) -> None:
         """Raise ENOTCONN unless the volume is up. Of several exports, those that were down before may stay down."""

@@ -11,7 +11,8 @@ import errno
 import os
 import shlex
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import NamedTuple
 
 import anyio
@@ -113,6 +114,18 @@ def kept_names(old: Translator, new: Translator) -> set[str]:
     names = {node.name for node in children_first(new)}
     locations = _locations_below(new)
     return {node.name for node in children_first(old) if node.name in names or _locations_below(node) & locations}
+
+
+def inherited_stale(stale: Mapping[Translator, Mapping[str, Sequence[str]]], new: Translator) -> dict[str, list[str]]:
+    """Return the `Handover.stale_replicas` of the old mirrors that apply to `new`, under the names of its children."""
+    inherited = {}
+    for old, replicas in stale.items():
+        pairs = product(old.children, new.children)
+        names = {was.name: now.name for was, now in pairs if _locations_below(was) == _locations_below(now)}
+        if names or old.name == new.name:
+            for name, newer in replicas.items():
+                inherited[names.get(name, name)] = [names.get(each, each) for each in newer]
+    return inherited
 
 
 def dropped_parts(old: Translator, new: Translator) -> Iterator[Translator]:
