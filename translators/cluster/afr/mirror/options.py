@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import ClassVar
@@ -136,6 +136,12 @@ _UNLESS_READS_HAVE_A_CHOICE = unless(
 )
 
 
+def _read_hash_warnings(afr: AfrSettings, key: str) -> Iterator[str]:
+    yield from _UNLESS_READS_HAVE_A_CHOICE(afr, key)
+    if afr.read_hash_mode > 3:
+        yield f"option '{key}': {afr.read_hash_mode} acts like 3, because network latency is not measured"
+
+
 @attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
 class AfrSettings(Translator, ModeUser):
     """The options of `Afr`."""
@@ -160,11 +166,12 @@ class AfrSettings(Translator, ModeUser):
         no_effect=_UNLESS_READS_HAVE_A_CHOICE,
     )
     read_hash_mode: int = option(
-        kinds.integer(low=0, high=3),
+        kinds.integer(low=0, high=5),
         default=1,
         help="how reads of file data are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and"
-        " client; 3: the one with the fewest outstanding reads. Attributes and listings always come from the first",
-        no_effect=_UNLESS_READS_HAVE_A_CHOICE,
+        " client; 3: the one with the fewest outstanding reads; 4, 5: like 3, with a warning. Attributes and listings"
+        " always come from the first",
+        no_effect=_read_hash_warnings,
     )
     strict_reads: bool = option(
         kinds.boolean,
@@ -230,8 +237,10 @@ class AfrSettings(Translator, ModeUser):
     favorite_child_policy: str = option(
         kinds.text,
         default="",
+        aliases=("favorite-child",),
         help="which version wins a split-brain: `source=CHILD`, `newest`, `largest` or `majority`. The other"
-        " versions are saved as conflict copies. By default the operator decides each case",
+        " versions are saved as conflict copies. By default the operator decides each case. `favorite-child`"
+        " takes only the name of a child",
     )
     known_children: bool = option(
         kinds.boolean,
@@ -293,9 +302,12 @@ class AfrSettings(Translator, ModeUser):
             *("locking-scheme", "granular-entry-heal", "consistent-metadata", "iam-self-heal-daemon", "node-uuid"),
             *("iam-nfs-daemon", "heal-timeout", "shd-max-threads", "shd-wait-qlength", "use-anonymous-inode"),
             *("volume-id", "strict-readdir", "*-lock-server-count", "halo-*"),
-            *("use-compound-fops", "self-heal-readdir-size", "read-subvolume-index"),
+            *("use-compound-fops", "self-heal-readdir-size", "read-subvolume-index", "entrylk-trace", "inodelk-trace"),
+            *("self-heal-window-size", "inode-lru-limit"),
         )
     )
+    _unsupported_switches: ClassVar[frozenset[str]] = frozenset(("consistent-io", "metadata-splitbrain-forced-heal"))
+    _alias_prefixes: ClassVar[Mapping[str, str]] = {"favorite-child": "source="}
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         """Return (option, problem, hint) for each option that does not fit the children."""

@@ -98,7 +98,7 @@ class ReadChoice:
         if afr.arbiter_count:
             holding = frozenset(range(len(names) - 1))
             near = near & holding or holding
-        return cls(preferred, near, HashMode(afr.read_hash_mode), len(names), shared)
+        return cls(preferred, near, HashMode(min(afr.read_hash_mode, HashMode.FEWEST_READS)), len(names), shared)
 
     def of(self, copies: Collection[int], gfid: Gfid = NULL_GFID, spread: bool = False) -> int:
         """Return the child to read from. Set `spread` only if no caller uses the times in the reply."""
