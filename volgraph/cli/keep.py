@@ -102,6 +102,7 @@ def add_http_option(parser: argparse.ArgumentParser) -> None:
 
 async def keep(args: argparse.Namespace) -> int:
     from ..daemon.daemon import monitored, until_idle
+    from ..sharing.successor import detach_from_launcher
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
     warn_of_options(graph)
@@ -116,6 +117,7 @@ async def keep(args: argparse.Namespace) -> int:
                 graph = acquired
             graph = made_reloadable(graph)
             async with keeping(args, graph, monitor):
+                detach_from_launcher()
                 print(f"keeping {graph.top.name}", flush=True)
                 idle = [] if args.until_idle is None else [partial(until_idle, graph, args.until_idle)]
                 await _first(signalled, *idle)

@@ -294,6 +294,8 @@ class FailoverClient(Translator, Attached):
 
     def notify(self, event: Event) -> None:
         self._closing = self._closing or isinstance(event, ParentDown)
+        if self._successor is not None and self.client.has_owner:
+            self._successor.owner_found()
         if isinstance(event, ChildUp):
             if self.state is not State.UNKNOWN:  # at the first start, `volgraph.open` warns
                 self.tasks.start_daemon(self._warn_of_missing_replicas())
@@ -370,13 +372,19 @@ class FailoverClient(Translator, Attached):
 
     def _take_over(self, graph: Graph, lock: int) -> None:
         """Run `graph` as the next owner until this node stops. This process remains a client like the others."""
-        if not graph.tasks.closed and not self._is_taking_over:
+        if _can_run(graph) and not self._is_taking_over:
             self.tasks.start_guard(self._own(graph, io.FileIO(os.dup(lock))))
 
     async def _own(self, graph: Graph, lock: io.FileIO) -> None:
         ended = self._takeover = ReplyFuture[None]()
         try:
-            if await self._claim(graph, lock):
+            try:
+                graph = await _startable(graph)
+                is_claimed = await self._claim(graph)
+            finally:
+                with lock:
+                    fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked
+            if is_claimed:
                 async with graph:
                     start_listener(graph)
                     await self._stopped
@@ -388,21 +396,17 @@ class FailoverClient(Translator, Attached):
         finally:
             ended.resolve(None)
 
-    async def _claim(self, graph: Graph, lock: io.FileIO) -> bool:
-        """Lock the bricks as soon as they are free, unless another owner appears. Then release the successor's lock."""
+    async def _claim(self, graph: Graph) -> bool:
+        """Lock the bricks as soon as they are free, unless another owner appears."""
         clock = self.seams.clock
         until = clock.monotonic() + OWNER_SECONDS
-        try:
-            prepare_sharing(graph)
-            while not (self._closing or self.client.has_owner) and clock.monotonic() < until:
-                with suppress(DiskBusy):
-                    graph.claim()
-                    return True
-                await clock.sleep(LOOK_AGAIN_SECONDS)
-            return False
-        finally:
-            with lock:
-                fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked
+        prepare_sharing(graph)
+        while not (self._closing or self.client.has_owner) and clock.monotonic() < until:
+            with suppress(DiskBusy):
+                graph.claim()
+                return True
+            await clock.sleep(LOOK_AGAIN_SECONDS)
+        return False
 
     async def stop(self) -> None:
         self._stopped.resolve(None)
@@ -535,6 +539,21 @@ class AttachedGraph(Graph):
         self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new, take_over)
 
 
+def _can_run(graph: Graph) -> bool:
+    """A brick that is new or may hang is found locked only during the start, and nodes start only once."""
+    return not graph.tasks.closed or graph.origin is not None
+
+
+async def _startable(graph: Graph) -> Graph:
+    """Return a graph, or new nodes of its spec if it has been started before."""
+    if not graph.tasks.closed or graph.origin is None:
+        return graph
+    new = await graph.seams.blocking.run(graph.origin.link, graph.origin.spec, None)
+    new.origin, new.options = graph.origin, graph.options
+    wrap: Callable[[Any], Graph] = type(graph)
+    return wrap(new) if graph.is_reloadable else new
+
+
 def _warn_of_takeover(graph: Graph, pid: str) -> None:
     """Warn of the consequences for a graph that `volgraph keep` cannot take over."""
     problem = why_no_command(graph)
@@ -543,7 +562,7 @@ def _warn_of_takeover(graph: Graph, pid: str) -> None:
             "%s: %s, so volgraph keep cannot open this volume, and a client must take over when pid %s exits\nhint: %s",
             *(problem.volume, problem.message, pid, problem.hint),
         )
-    if graph.tasks.closed:  # a brick that may hang is found locked only during the start, and nodes start only once
+    if not _can_run(graph):
         log.warning(
             "%s: this process cannot take over when pid %s exits\nhint: reopen the volume if calls fail with ENOTCONN",
             *(graph.top.name, pid),

@@ -2,13 +2,15 @@
 
 One client, chosen by a lock beside the first brick, starts `volgraph keep`, which inherits the lock and holds it until
 it exits. A client is a worse owner, because it might compute for a minute or exit immediately. So it takes over itself
-only if `volgraph keep` cannot build the graph from a spec and installed types. Importing the application's modules
-there would run its start-up code, which may open the volume.
+only if `volgraph keep` does not start, or cannot build the graph from a spec and installed types. Importing the
+application's modules there would run its start-up code, which may open the volume.
 """
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -17,7 +19,7 @@ from contextlib import suppress
 from weakref import WeakSet
 
 from volgraph.graph import Graph
-from volgraph.graph._attrs import frozen
+from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.host import IS_LINUX
@@ -37,9 +39,43 @@ log = get_logger()
 LOCK_NAME = "volgraph.next"
 IDLE_SECONDS = 10
 """How long a successor runs without clients."""
+LAUNCHES_MAX = 3
+"""How often `volgraph keep` may end without an error of its own, as when it is killed, before a client takes over."""
+LAUNCHED_VARIABLE = "_VOLGRAPH_SUCCESSOR"
+"""Set for a `volgraph keep` whose stderr is a pipe to a client."""
 
 
-@frozen
+@define(eq=False)
+class _Launch:
+    """One attempt to run `volgraph keep`."""
+
+    status: int | None = None
+    stderr: bytes = b""
+
+    def follow(self, process: subprocess.Popen[bytes], spec: bytes) -> None:
+        self.stderr = process.communicate(spec)[1]
+        self.status = process.returncode
+
+    def __str__(self) -> str:
+        output = " ".join(self.stderr[-500:].decode(errors="replace").split())
+        return f"exit status {self.status}" + (f": {output}" if output else "")
+
+
+def detach_from_launcher() -> None:
+    """In a successor that has started, discard the log. Its reader is a client, which may exit or be suspended."""
+    if os.environ.pop(LAUNCHED_VARIABLE, None):
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), 2)
+
+
+def _interpreter() -> str:
+    """Return the path of Python. Where it is embedded, `sys.executable` would start the application again."""
+    if getattr(sys, "frozen", False) or not re.search("(?i)python|pypy", os.path.basename(sys.executable or "")):
+        raise OSError(errno.ENOEXEC, "sys.executable is not Python", sys.executable)
+    return sys.executable
+
+
+@define(eq=False)
 class Successor:
     spec: Spec | None
     """The spec for `volgraph keep`, or None if it cannot build the graph."""
@@ -47,7 +83,9 @@ class Successor:
     directories: Sequence[str]
     """The directories of the bricks that cannot hang."""
     take_over: Callable[[int], None] | None = None
-    """Makes this process the owner, if there is no spec. It gets the descriptor of the held lock."""
+    """Makes this process the owner. It gets the descriptor of the held lock."""
+    _launches: list[_Launch] = field(init=False, factory=list)
+    """The attempts since this process last had an owner, or tried to become it."""
 
     @classmethod
     def of(cls, graph: Graph, take_over: Callable[[int], None] | None = None) -> Successor:
@@ -64,16 +102,35 @@ class Successor:
             return False
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if self.spec is not None:
-                self._start(self.spec, lock, os.stat(state_dir))
-            elif self.take_over is not None:
+            if not self._launch(lock, os.stat(state_dir)) and self.take_over is not None:
                 self.take_over(lock)
         except BlockingIOError:
             return True
         except OSError as error:
-            log.warning("%s has no owner: cannot start volgraph keep: %s", self.top, error)
+            log.warning("%s has no owner: cannot start a successor: %s", self.top, error)
         finally:
             os.close(lock)
+        return False
+
+    def owner_found(self) -> None:
+        """Forget the attempts so far: a `volgraph keep` that ends from now on has not failed to start."""
+        self._launches.clear()
+
+    def _launch(self, lock: int, state_dir: os.stat_result) -> bool:
+        """Run `volgraph keep`, or return False if it does not work here. The earlier ones have released `lock`."""
+        if self.spec is None:
+            return False
+        failed = [each for each in self._launches if (each.status or 0) > 0]
+        if failed or len(self._launches) >= LAUNCHES_MAX:
+            cause = str((failed or self._launches)[0])
+            self._launches.clear()
+        else:
+            try:
+                self._launches.append(self._spawn(self.spec, lock, state_dir))
+                return True
+            except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
+                cause = str(error)
+        log.warning("%s: this process takes over the bricks, because volgraph keep does not start: %s", self.top, cause)
         return False
 
     def has_available_brick(self) -> bool:
@@ -103,26 +160,33 @@ class Successor:
                 log_ignored(log, error)
         return "", -1
 
-    def _start(self, spec: Spec, lock: int, state_dir: os.stat_result) -> None:
+    def _spawn(self, spec: Spec, lock: int, state_dir: os.stat_result) -> _Launch:
         """Spawn the successor.
 
         The spec goes through a pipe, because it may contain passwords and every user can see process arguments. Root
         starts the process as the brick's user, who otherwise could not open new files.
         """
-        words = [sys.executable, "-P", "-m", "volgraph", "keep", "--until-idle", str(IDLE_SECONDS), "--top", self.top]
+        words = [_interpreter(), "-P", "-m", "volgraph", "keep", "--until-idle", str(IDLE_SECONDS), "--top", self.top]
         user = {"user": state_dir.st_uid, "group": state_dir.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
         process = subprocess.Popen(  # type: ignore[call-overload]
             [*words, "-"],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            env={**os.environ, LAUNCHED_VARIABLE: "1"},
             cwd=spec.folder,
             start_new_session=True,
             pass_fds=(lock,),
             **user,
         )
-        text = spec.to_vol().encode(errors="surrogateescape")
-        threading.Thread(target=process.communicate, args=(text,), name="volgraph keep", daemon=True).start()
+        launch, text = _Launch(), spec.to_vol().encode(errors="surrogateescape")
+        try:
+            threading.Thread(target=launch.follow, args=(process, text), name="volgraph keep", daemon=True).start()
+        except RuntimeError:
+            with process:
+                process.kill()
+            raise
+        return launch
 
 
 def _spec_for_keep(graph: Graph) -> Spec | None:

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -148,11 +149,40 @@ def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path)
             first.kill()
             file.write(b"text")
             assert " keep --until-idle " in record.read_text()
+            stderr = f"/proc/{vol.graph.top.client.pid}/fd/2"
+            wait_until(lambda: os.readlink(stderr) == os.devnull, "the keeper to close the pipe to its client")
             assert command("status", spec).returncode == 0
         wait_until(lambda: "clean 1" in record.read_text(), "the keeper to exit")
     with volgraph.open_sync(spec) as vol:  # the disks are free again
         assert vol.read_bytes("/f") == b"text"
         assert str(os.getpid()) in record.read_text()
+
+
+@on_recommended
+@pytest.mark.parametrize(
+    ("program", "script", "cause", "io_mode"),
+    [
+        ("uwsgi", "exit 0", "uwsgi", "inline"),
+        ("python", "echo no such module >&2; exit 1", "no such module", "worker"),
+        ("python", "kill -9 $$", "-9", "inline"),
+        ("python", None, "No such file", "inline"),
+    ],
+    ids=["embedded", "fails", "killed", "missing"],
+)
+def test_volgraph_keep_that_does_not_start_leaves_bricks_to_client(
+    spec, tmp_path, monkeypatch, caplog, program, script, cause, io_mode
+):
+    Path(spec).write_text(Path(spec).read_text().replace("storage/posix", f"storage/posix option io-mode {io_mode}"))
+    executable = tmp_path / program
+    if script is not None:
+        executable.write_text(f"#!/bin/sh\n{script}\n")
+        executable.chmod(0o755)
+    with client_process(spec) as first, volgraph.open_sync(spec) as vol, vol.open("/f", "wb") as file:
+        monkeypatch.setattr(sys, "executable", str(executable))
+        first.finish()
+        file.write(b"text")
+        assert (vol.read_bytes("/f"), vol.graph.top.client.pid) == (b"text", os.getpid())
+    assert cause in caplog.text
 
 
 @on_recommended
