@@ -296,10 +296,11 @@ async def opened(
     children: Collection[int] = (0, 1),
     names: Sequence[str] = ("b0", "b1"),
     seed: int = 0,
+    mirror: str = "mirror",
 ) -> AsyncIterator[Afr]:
     """Open a mirror over the selected stores."""
     bricks = [Memory(names[child], store=stores[child]) for child in children]
-    afr = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
+    afr = Afr(mirror, bricks, quorum_type="none", self_heal_daemon=False)
     async with Graph(afr, simulated(seed)) as graph:
         await graph.heard_from_all(30)
         yield afr
@@ -333,13 +334,21 @@ def blame_follows_spec_name() -> AbstractContextManager[object]:
     return mock.patch.object(monitor, "known_keys", lambda children, stored: tuple(children))
 
 
-async def replica_renamed_in_spec() -> None:
+def history_follows_spec_name() -> AbstractContextManager[object]:
+    return mock.patch.object(monitor, "choose_names", lambda spec, roots, above: spec)
+
+
+async def mirror_renamed_in_spec() -> None:
+    await replica_renamed_in_spec("photos")
+
+
+async def replica_renamed_in_spec(mirror: str = "mirror") -> None:
     stores = [MemoryStore(), MemoryStore()]
     async with opened(stores) as afr:
         await make_directory(afr, 1)
     async with opened(stores, [0]) as afr:
         await make_directory(afr, 2)
-    async with opened(stores, names=("b0", "usb-disk")) as afr:
+    async with opened(stores, names=("b0", "usb-disk"), mirror=mirror) as afr:
         await afr.lookup(Call(), ROOT_LOC)
         require(
             afr.replicas.known_readable(ROOT_GFID) == {0},
@@ -574,5 +583,11 @@ OUT_OF_BAND_CHANGES = (
         "renaming a replica in the spec drops its blame",
         blame_follows_spec_name,
         by_scenario(replica_renamed_in_spec),
+    ),
+    Mutant(
+        "L131",
+        "renaming the mirror in the spec starts a second history",
+        history_follows_spec_name,
+        by_scenario(mirror_renamed_in_spec),
     ),
 )
