@@ -21,6 +21,7 @@ from stat import S_ISDIR, S_ISLNK
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+import anyio
 from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem, _run_coros_in_chunks
 from fsspec.callbacks import DEFAULT_CALLBACK
@@ -55,7 +56,10 @@ def on_volume_loop(method: M) -> M:
         shared = self._shared
         opened = shared.ready()
         if opened is None:
-            opened = await asyncio.to_thread(shared.open)
+            # Not in the loop's executor, which accepts no work once the main thread has ended.
+            opened = await anyio.to_thread.run_sync(
+                shared.open, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)
+            )
         loop = opened.volume._portal.loop
         if running_loop() is not loop:
             with shared.call(opened):
