@@ -17,11 +17,14 @@ import sys
 from collections.abc import Iterable
 from types import FrameType
 
+from .log_queue import defer
+
 
 def get_logger(area: str = "") -> logging.Logger:
     """Return the logger `volgraph.AREA`, or `volgraph` itself. It escapes the arguments of its messages."""
     log = logging.getLogger(f"volgraph.{area}" if area else "volgraph")
     log.addFilter(_escape_arguments)  # on each logger, because filters are not inherited
+    log.addFilter(defer)
     return log
 
 

@@ -19,7 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 import anyio
 
-from .. import host
+from .. import host, log_queue
 from .._attrs import define, field
 from ..net.asyncio import Sockets
 from ..net.base import Network
@@ -85,7 +85,8 @@ class Pool:
     def _start_thread(self) -> None:
         if not self._threads:
             self._wake = self._waker()
-        thread = threading.Thread(target=self._work, name=f"volgraph-pool-{len(self._threads)}", daemon=True)
+        work = partial(self._work, log_queue.this_thread.defers)
+        thread = threading.Thread(target=work, name=f"volgraph-pool-{len(self._threads)}", daemon=True)
         thread.start()  # first: later calls would wait forever for a thread that failed to start
         self._threads.append(thread)
 
@@ -99,7 +100,9 @@ class Pool:
         token = trio.lowlevel.current_trio_token()
         return lambda: _unless_ended(lambda: token.run_sync_soon(self._drain))
 
-    def _work(self) -> None:
+    def _work(self, defers_records: bool) -> None:
+        if defers_records:
+            log_queue.defer_this_thread()
         if hasattr(signal, "pthread_sigmask") and hasattr(signal, "SIG_BLOCK"):
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
         for work in iter(self._todo.get, None):
