@@ -128,7 +128,31 @@ def _id_from(variable: str) -> Callable[[], int]:
 geteuid: Callable[[], int] = getattr(os, "geteuid", _id_from("VOLGRAPH_UID"))
 getegid: Callable[[], int] = getattr(os, "getegid", _id_from("VOLGRAPH_GID"))
 getgroups: Callable[[], list[int]] = getattr(os, "getgroups", list)
-register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
+
+_child_hooks: list[Callable[[], object]] = []
+_hooks_pid = os.getpid()
+"""The last process that has run the hooks, or that needs none."""
+_hooks_lock = threading.Lock()
+
+
+def register_at_fork(*, after_in_child: Callable[[], object]) -> None:
+    """Like `os.register_at_fork`, but `notice_fork` runs the hook too."""
+    _child_hooks.append(after_in_child)
+
+
+def notice_fork() -> None:
+    """Run the hooks if this process was forked and has not run them. uWSGI forks without informing Python."""
+    global _hooks_pid
+    if _hooks_pid != os.getpid():
+        with _hooks_lock:
+            if _hooks_pid != os.getpid():
+                for hook in _child_hooks:
+                    hook()
+                _hooks_pid = os.getpid()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=notice_fork)
 
 
 _umask_lock = threading.Lock()

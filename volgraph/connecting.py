@@ -12,27 +12,37 @@ from __future__ import annotations
 import asyncio
 import atexit
 import errno
+import os
+import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import anyio
 
-from volgraph.graph import Graph, ReplyFuture, Translator, host
+from volgraph.graph import Graph, ReplyFuture, Translator, host, log_queue
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.logs import get_logger
 from volgraph.graph.render import options_set
 from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.translator import is_server
 
 from .errors import CLOSED
-from .opening import Source, Types, chosen_user, linked, seconds, started
+from .forking import PerProcess
+from .opening import SCHEME, Source, Types, address_of, chosen_user, graph_of, linked, seconds, started
 from .sharing.plugins import Setting, settings_of, warn_of_uncompared
+from .sync.connection import Connection
 from .sync.volume import VolumeSync
+from .text import spec_file
+from .vfs.bricks import in_process_leaves
+from .vfs.client import Caller
 from .vfs.file_ops import VolumeFiles
-from .vfs.portal import LoopThread
+from .vfs.portal import LoopThread, require_native_threads
+from .vfs.refusals import note_refusal
 from .volume import Volume
 
 if TYPE_CHECKING:
@@ -66,6 +76,8 @@ class Keeper:
     _running: Graph = field(init=False)
     """The graph that volumes use. It differs from `graph` if another process owns the bricks."""
     _volumes: WeakSet[VolumeFiles] = field(init=False, factory=WeakSet)
+    _watched: dict[Caller, ref[Volume]] = field(init=False, factory=dict)
+    """The volumes to close when they are dropped. Each stays here until that is done."""
     _coming: int = field(init=False, default=0)
     """The number of callers waiting for a volume."""
     _opening: anyio.CancelScope | None = field(init=False, default=None)
@@ -117,6 +129,16 @@ class Keeper:
         volume._leave = self._left
         return volume
 
+    def volume_sync(self) -> Volume | None:
+        """Call `volume` from another thread. The thread of a closing graph may stop before it replies."""
+        assert self.thread is not None
+        try:
+            return self.thread.wait(self.volume)
+        except OSError as error:
+            if error.errno == errno.ENOTCONN and self._unused.settled and self._opened.error is None:
+                return None
+            raise
+
     @property
     def over(self) -> bool:
         return self._ended.settled
@@ -126,9 +148,25 @@ class Keeper:
         if self.over and self.thread is not None:
             self.thread.stop()
 
+    def close_when_dropped(self, volume: Volume) -> None:
+        """Close a blocking volume once nothing refers to it. Its open files do."""
+        assert self.thread is not None
+        finalize, close = self.thread.finalize, partial(self._dropped, volume._caller)
+        self._watched[volume._caller] = ref(volume, lambda _: finalize(close))
+
+    async def _dropped(self, caller: Caller) -> None:
+        await caller.release_leaked()
+        del self._watched[caller]
+        if not self.over:
+            caller.close()
+            self._close_if_unused()
+        if self._unused.settled or self.over:
+            self._ended.when_settled(self.stop_thread)
+
     async def _left(self, volume: VolumeFiles) -> None:
         """Unregister a closed volume. If it was the last, wait for the graph to close."""
         self._volumes.discard(volume)
+        self._watched.pop(volume._caller, None)
         self._close_if_unused()
         if self._unused.settled:
             await self._ended
@@ -140,7 +178,7 @@ class Keeper:
             return  # the error was raised where the last volume was closed
 
     def _close_if_unused(self) -> None:
-        if self._coming or self._volumes:
+        if self._coming or self._watched or any(self._volumes):
             return
         if self._opened.settled:
             self._unused.resolve(None)
@@ -195,6 +233,7 @@ def stop_threads() -> None:
     """Stop every thread that was started for a graph. That closes the graph."""
     for keeper in list(_graph_holders):
         if keeper.thread is not None:
+            keeper.thread.finish_cleanups()
             keeper.thread.stop()
 
 
@@ -228,6 +267,83 @@ def _in_forked_child() -> None:
 
 _inherited: list[Keeper] = []
 host.register_at_fork(after_in_child=_in_forked_child)
+
+
+# --- connections of blocking volumes ----------------------------------------------------------------------------------
+
+Link: TypeAlias = Callable[[Source], Awaitable[Graph]]
+
+
+@define(eq=False)
+class Connector:
+    """Connects a blocking volume, once in each process that uses it."""
+
+    source: Source
+    link: Link
+    wait: float
+    user: tuple[int, int] | None
+    has_seams: bool
+    _graph: Graph | None = field(init=False, default=None)
+    """The latest graph. The next one gets its spec, since a forked worker may be unable to read the file."""
+    _process: int = field(init=False, factory=os.getpid)
+    _why_unforkable: str = field(init=False, default="")
+
+    def connect(self) -> Connection:
+        host.notice_fork()
+        unused = None
+        while True:
+            thread, keeper = LoopThread(), None
+            try:
+                graph = unused or graph_in_use(self.source, self.user) or thread.wait(self._linked)
+                keeper = Keeper.of(graph, self.wait, shared=not self.has_seams, thread=thread)
+                if (volume := keeper.volume_sync()) is not None:
+                    return self._connection(keeper, volume, graph)
+                unused = None if keeper.graph is graph else graph
+            finally:
+                if keeper is None or keeper.thread is not thread or keeper.over:
+                    thread.stop()
+
+    def _connection(self, keeper: Keeper, volume: Volume, graph: Graph) -> Connection:
+        assert keeper.thread is not None
+        self.remember(graph)
+        if volume.graph.is_reloadable:
+            self._graph = volume.graph
+        if not isinstance(self.source, Translator) and not is_server(graph.top):  # those outlive their volumes
+            keeper.close_when_dropped(volume)
+        connection = Connection(volume, keeper.thread, keeper.stop_thread)
+        _connections.add(connection)
+        if "multiprocessing.util" in sys.modules:
+            _hook_worker_exit(os.getpid())
+        return connection
+
+    def remember(self, graph: Graph) -> None:
+        """Record a graph that was linked from the source, for the connections that follow."""
+        self._graph = graph
+        if leaves := in_process_leaves(graph):
+            self._why_unforkable = f"{leaves[0].name} ({leaves[0].type_name}) may keep its files only in the parent"
+        elif isinstance(self.source, Translator):
+            self._why_unforkable = "its translators belong to the parent; open volgraph.to_spec(stack) instead"
+
+    async def _linked(self) -> Graph:
+        origin = None if self._graph is None else self._graph.origin
+        if origin is None or origin.source.startswith(SCHEME):
+            return await self.link(origin.source if origin else self.source)
+        graph = await self.link(origin.spec)
+        graph.origin = origin
+        return graph
+
+    def connect_in_call(self) -> Connection:
+        """Connect for a call of the volume. A failure is ENOTCONN, lest a missing brick pass for a missing file."""
+        require_native_threads()
+        why = "its seams belong to the parent" if self.has_seams else self._why_unforkable
+        if why and os.getpid() != self._process:
+            raise OSError(errno.ENOTCONN, f"this volume cannot be used in a forked process: {why}")
+        try:
+            return self.connect()
+        except OSError as error:
+            failed = error if error.errno == errno.ENOTCONN else OSError(errno.ENOTCONN, f"cannot connect: {error}")
+            note_refusal(failed)
+            raise failed from (error.__cause__ if failed is error else error)
 
 
 # --- entry points -----------------------------------------------------------------------------------------------------
@@ -278,6 +394,7 @@ def connect_sync(
     reloadable: bool = False,
     uid: int | None = None,
     gid: int | None = None,
+    lazy: bool = False,
 ) -> VolumeSync:
     """Open a volume for blocking use: `vol = volgraph.connect_sync("mirror.vol")`.
 
@@ -285,26 +402,30 @@ def connect_sync(
     exits. A second `connect_sync` from any thread with the same spec shares the first one's local bricks, unless
     `seams` is given.
 
-    The arguments and errors are those of `open`.
+    A volume from a spec connects again in a forked child, and is closed when it and its files are garbage-collected.
+    With `lazy`, the spec is only checked now, so an application can start while its servers are down. Each call then
+    tries to connect until one succeeds, and raises ENOTCONN if it cannot.
+
+    The other arguments and errors are those of `open`. Under gevent's monkey patches this raises EOPNOTSUPP.
     """
+    require_native_threads()
     user = chosen_user(uid, gid)
-    unused = None
-    while True:
-        thread, keeper = LoopThread(), None
-        try:
-            graph = unused or graph_in_use(source, user)
-            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams, reloadable, user)
-            keeper = Keeper.of(graph, seconds(wait), shared=seams is None, thread=thread)
-            assert keeper.thread is not None
-            volume = keeper.thread.wait(keeper.volume)
-            if volume is not None:
-                blocking = VolumeSync(volume, keeper.thread, keeper.stop_thread)
-                _volumes.add(blocking)
-                return blocking
-            unused = None if keeper.graph is graph else graph
-        finally:
-            if keeper is None or keeper.thread is not thread or keeper.over:
-                thread.stop()
+
+    def link(source: Source) -> Awaitable[Graph]:
+        return linked(source, top, wait, params, types, dialect, seams, reloadable, user)
+
+    connector, connection = Connector(source, link, seconds(wait), user, seams is not None), None
+    if not lazy:
+        connection = connector.connect()
+        name = connection._wrapped._caller.volume_name
+    elif isinstance(source, Translator):
+        raise TypeError("lazy needs a spec, since a translator starts only once: pass volgraph.to_spec(stack)")
+    elif isinstance(source, str) and source.startswith(SCHEME):
+        address_of(name := source)  # only to check it
+    else:
+        connector.remember(graph := graph_of(source, top, params, types, dialect, seams))
+        name = spec_file(graph) or graph.top.name
+    return VolumeSync._connecting(name, connection, connector.connect_in_call)
 
 
 class OpenedSync(AbstractContextManager[VolumeSync]):
@@ -338,25 +459,69 @@ def open_sync(
     reloadable: bool = False,
     uid: int | None = None,
     gid: int | None = None,
+    lazy: bool = False,
 ) -> OpenedSync:
     """Open a volume for blocking use, as a context manager: `with volgraph.open_sync("mirror.vol") as vol`.
 
-    The event loop runs in its own thread. The arguments and errors are those of `open`.
+    The event loop runs in its own thread. The arguments and errors are those of `connect_sync`.
     """
     return OpenedSync(
-        lambda: connect_sync(source, top, wait, params, types, dialect, seams, reloadable=reloadable, uid=uid, gid=gid)
+        lambda: connect_sync(
+            source, top, wait, params, types, dialect, seams, reloadable=reloadable, uid=uid, gid=gid, lazy=lazy
+        )
     )
 
 
-_volumes: WeakSet[VolumeSync] = WeakSet()
+# --- the end of the process -------------------------------------------------------------------------------------------
+
+_connections: WeakSet[Connection] = WeakSet()
 
 
 @atexit.register
 def _close_all() -> None:
     """Close the volumes still open at exit, so that buffers are flushed and bricks record a clean shutdown."""
-    for volume in list(_volumes):
+    if connections := [each for each in _connections if not each.closed and not each.is_inherited]:
+        log_queue.flush_handlers()
+    for connection in connections:
         try:
-            volume.close()
+            connection.close()
         except Exception as error:
             log.warning("a volume was left open, and its last writes may be lost: %s", error)
     stop_threads()
+    log_queue.wait_for_delivery()
+
+
+@cache
+def _hook_worker_exit(pid: int) -> None:
+    """Use the exit hook of `multiprocessing`, once per process. Its forked workers skip `atexit`."""
+    from multiprocessing import util
+
+    def register(close: Callable[[], None]) -> None:
+        util.Finalize(None, close, exitpriority=-sys.maxsize)
+
+    register(_close_in_worker)
+    util.register_after_fork(_close_in_worker, register)  # a worker clears the hooks after importing `__main__`
+
+
+def _close_in_worker() -> None:
+    """Close the volumes when `atexit` would: after the threads that the process waits for."""
+    import multiprocessing
+
+    def others() -> list[threading.Thread]:
+        ours = threading.main_thread(), threading.current_thread()
+        return [each for each in threading.enumerate() if not each.daemon and each.is_alive() and each not in ours]
+
+    def close_last() -> None:
+        while threads := others():
+            threads[0].join()
+        _close_all()
+
+    if multiprocessing.parent_process() is None or multiprocessing.get_start_method() == "spawn":
+        return  # `atexit` runs
+    if not others():
+        _close_all()
+    elif _closer_started.get().acquire(blocking=False):  # two would wait for each other
+        threading.Thread(target=close_last, name="volgraph-exit", daemon=False).start()
+
+
+_closer_started = PerProcess(threading.Lock)

@@ -18,7 +18,8 @@ StrPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 """A path inside a volume, of any type that `os` accepts."""
 
 CLOSED = "the volume is closed: open it again"
-FORKED = "a volume cannot be used in a forked process: open one there"
+FORKED = "an inherited file, iterator or async volume cannot be used in a forked process: open it again there"
+GEVENT = "a blocking volume needs native threads, which gevent has patched: use a threaded worker, or mount the volume"
 OTHER_LOOP = (
     "a volume works only on the event loop that opened it: open it with `volgraph.connect_sync` for all threads, or"
     " send the call to that loop with `asyncio.run_coroutine_threadsafe`"

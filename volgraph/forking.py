@@ -1,23 +1,44 @@
-"""Waiting for other threads' imports before a fork.
-
-volgraph imports many modules lazily, in whichever thread needs them. A forked child lacks those threads but inherits
-their half-initialised modules and import locks, so it would deadlock or hit a missing name.
-"""
+"""Surviving a fork: values that each process creates for itself, and the wait for other threads' imports."""
 
 from __future__ import annotations
 
+import os
 import sys
 import time
+from collections.abc import Callable
 from threading import get_ident
 from types import FrameType
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
 
 SECONDS_MAX = 60.0
 """The limit on the wait. An import that takes longer is itself blocked, perhaps on this fork."""
 LOOK_SECONDS = 0.0005
 
 
+class PerProcess(Generic[T]):
+    """A value that each process creates on first use.
+
+    A child keeps its parent's value, since collecting that would run its cleanup. `create` must have no side effect:
+    concurrent threads may all call it.
+    """
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._values: dict[int, T] = {}
+
+    def get(self) -> T:
+        pid = os.getpid()
+        return self._values[pid] if pid in self._values else self._values.setdefault(pid, self._create())
+
+
 def finish_imports() -> None:
-    """Wait until no other thread is importing a module for volgraph, for at most `SECONDS_MAX`."""
+    """Wait until no other thread is importing a module for volgraph, for at most `SECONDS_MAX`.
+
+    volgraph imports many modules lazily, in whichever thread needs them. A forked child lacks those threads but
+    inherits their half-initialised modules and import locks, so it would deadlock or hit a missing name.
+    """
     until = time.monotonic() + SECONDS_MAX
     while _others_import() and time.monotonic() < until:
         time.sleep(LOOK_SECONDS)

@@ -57,7 +57,7 @@ from volgraph.graph.secret_files import (
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
-from volgraph.graph.translator import implementation_of, is_server
+from volgraph.graph.translator import is_server
 from volgraph.graph.walk import visit_tree
 from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.translators.storage.strict_mode import ModeUser
@@ -67,6 +67,7 @@ from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
 from .spec_checks import dropped_parts, expiry_warnings, inherited_stale, kept_names, spec_warnings, volume_change
 from .text import spec_words
+from .vfs.bricks import in_process_leaves
 
 log = get_logger()
 
@@ -375,10 +376,9 @@ class ReloadableGraph(Graph):
             return
         if self.top.exchanges_child:
             raise refusal(errno.EOPNOTSUPP, f"{self.top.name} follows the spec of its cluster by itself")
-        for node in self.nodes:
-            if not (node.below or node.remote) and implementation_of(node, LocalDisk) is None:
-                fact = f"{node.name} ({node.type_name}) may keep its files only in this process"
-                raise refusal(errno.EOPNOTSUPP, f"{fact}, so a reload would lose them")
+        for node in in_process_leaves(self):
+            fact = f"{node.name} ({node.type_name}) may keep its files only in this process"
+            raise refusal(errno.EOPNOTSUPP, f"{fact}, so a reload would lose them")
 
     def _refuse_other_server(self, new: Translator) -> None:
         if self._server is None and not is_server(new):

@@ -336,7 +336,7 @@ def attempt(use):
 """
 
 
-def test_forked_child_cannot_use_or_damage_inherited_volume(tmp_path: Path) -> None:
+def test_forked_child_cannot_use_or_damage_inherited_translators(tmp_path: Path) -> None:
     """The child leaves its parent's `with` block and exits. A volume that it opens itself attaches to the parent."""
     (tmp_path / "a").mkdir()
     code = """
@@ -354,7 +354,7 @@ if pid:
 """
     lines = run(FORK + code, tmp_path).splitlines()
 
-    assert len([line for line in lines if "a volume cannot be used in a forked process: open one there" in line]) == 2
+    assert len([line for line in lines if "cannot be used in a forked process" in line]) == 2
     assert lines[2:] == ["no error b'text'"] * 2
 
 
@@ -371,7 +371,7 @@ async def main():
 asyncio.run(main())
 """
 
-    assert "a volume cannot be used in a forked process" in run(FORK + code, tmp_path)
+    assert "async volume cannot be used in a forked process" in run(FORK + code, tmp_path)
 
 
 async def test_pickling_volume_or_file_fails_with_hint(anyio_backend: str) -> None:

@@ -31,8 +31,8 @@ INNER |= {"admin"}  # the commands are built on it: tests/integration/cli
 INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/reload
 
 
-OF_IO = set(dir(io.RawIOBase)) - set(dir(File)) | {"mode"}
-"""The members that `FileSync` inherits from `io`, in addition to those of `File`."""
+OF_IO = set(dir(io.RawIOBase)) - set(dir(File)) | {"mode", "size"}
+"""The members that `FileSync` has as a Python file, in addition to those of `File`."""
 
 
 def public(cls: type) -> set[str]:

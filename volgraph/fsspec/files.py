@@ -13,14 +13,15 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from types import TracebackType
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol, cast
 
 from volgraph.graph import host
 from volgraph.graph.local_names import NO_SUCH_NAME, LocalNames, NameCollision, require_storable
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..copy.trees import require_free_space
-from ..sync.file import BUFFER_BYTES, Writer, buffered, layers_above
+from ..errors import FORKED
+from ..sync.file import BUFFER_BYTES, BufferedReader, FileSync, Writer, buffered, finalize_in_order, layers_above
 from ..sync.volume import VolumeSync
 from ..vfs.file import IO_BYTES_MAX, File
 from ..vfs.portal import await_on
@@ -44,19 +45,14 @@ WRITTEN_UNSEEN = (
 )
 
 
-class Reader(io.BufferedReader):
+class Reader(BufferedReader):
     """A file open for reading. Unpickling reopens it at the same position."""
 
     def __init__(self, fs: FileSystem, path: str, buffering: int = -1, position: int = 0) -> None:
-        self._file = fs.volume.open(path)
-        buffered(super().__init__, self._file, buffering if buffering > 1 else BUFFER_BYTES)
+        buffered(super().__init__, fs.volume.open(path), buffering if buffering > 1 else BUFFER_BYTES)
         self.fs, self.path, self._buffering = fs, path, buffering
         if position:
             self.seek(position)
-
-    @property
-    def size(self) -> int:
-        return self._file.stat().st_size
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Reader, (self.fs, self.path, self._buffering, self.tell())
@@ -68,22 +64,28 @@ class Reader(io.BufferedReader):
 def closing_below(top: io.IOBase, file: io.IOBase) -> io.IOBase:
     """Make a compressing file close the underlying file too.
 
-    Otherwise that one would just be dropped, and its buffer flushed only by the next call on the volume.
+    Otherwise that one would just be dropped, and an error of its last write only logged.
     """
     with suppress(TypeError):  # a C type such as zstandard's, which does this itself
         top.__class__ = _closing_below(type(top))
         top._below = file  # type: ignore[attr-defined]
+        finalize_in_order(top, file)
     return top
 
 
 @cache
 def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
     def close(self: Any) -> None:
+        if getattr(self, "_finalizing", False):  # set by `io`
+            self._dealloc_warn(self)
         kind.close(self)
-        if not getattr(self, "_finalizing", False):  # set by `io`; a finalizer must not wait for the volume
-            self._below.close()
+        self._below.close()
 
-    return type(kind.__name__, (kind,), {"close": close})
+    def _dealloc_warn(self: Any, source: object) -> None:
+        with suppress(ResourceWarning):  # a filter has made it an error, which `io` ignores too
+            self._below._dealloc_warn(source)
+
+    return type(kind.__name__, (kind,), {"close": close, "_dealloc_warn": _dealloc_warn})
 
 
 HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
@@ -115,6 +117,11 @@ class PendingWrite:
         self.shared, self.volume, self.path, self.mode = shared, volume, path, mode
         self.leave = shared.in_use_by(self)
         self.temp = hidden_sibling(path)
+        self._connection = volume._target()
+
+    def _require_own_process(self) -> None:
+        if self._connection.is_inherited:
+            raise OSError(errno.ENOTCONN, FORKED, self.path)
 
     async def check(self) -> None:
         """Raise EEXIST or EISDIR as an immediate write would.
@@ -131,6 +138,7 @@ class PendingWrite:
             raise IsADirectoryError(errno.EISDIR, host.strerror(errno.EISDIR), self.path)
 
     def commit(self) -> None:
+        self._require_own_process()
         if not self.is_whole:
             self.discard()
             return
@@ -162,6 +170,7 @@ class PendingWrite:
         raise OSError(errno.ELOOP, host.strerror(errno.ELOOP), self.path)
 
     def discard(self) -> None:
+        self._require_own_process()
         was_made, self.is_whole = self.is_whole, False
         if self.file is not None:
             with best_effort(log), suppress(ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
@@ -180,9 +189,12 @@ class PendingWrite:
 
 def close_all_layers(held: Iterable[PendingWrite]) -> None:
     """Close the files that the application left open, starting with their text and compression layers."""
-    files = [each.file for each in held if each.file is not None and not each.file.closed]
-    for layer in reversed([*files, *layers_above(files)]):
+    files = [each.file for each in held if each.file is not None]
+    left_open = [file for file in files if not file.closed]
+    for layer in reversed([*left_open, *layers_above(left_open)]):
         layer.close()
+    for file in files:
+        cast(FileSync, file.raw)._raise_late_error()
 
 
 class Uncommitted(Writer):

@@ -32,6 +32,8 @@ from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 
 from ..copy import LocalTree, VolumeTree
 from ..copy.copy import ONTO_ITSELF, refuse_aliased_source, refuse_brick
+from ..forking import PerProcess
+from ..sync.file import TextIOWrapper, finalize_in_order
 from ..sync.volume import VolumeSync
 from ..text import encoded, text_defaults
 from ..vfs.dirs import stat_result
@@ -162,9 +164,9 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         """The volume's event loop, on which fsspec runs this class's coroutines for blocking callers."""
-        volume = self.volume
-        volume._catch_up()
-        return volume._portal.loop
+        portal = self.volume._portal
+        portal.finish_cleanups()
+        return portal.loop
 
     def close(self) -> None:
         """Close the volume for the whole process, releasing its bricks. The next use reopens it."""
@@ -172,9 +174,9 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
 
     @property
     def _shared(self) -> SharedVolume:
-        key = os.getpid(), self.spec, self._how
+        volumes, key = _volumes.get(), (self.spec, self._how)
         top, wait, params, uid, gid = self._how
-        return _volumes.get(key) or _volumes.setdefault(key, SharedVolume(self.spec, top, wait, dict(params), uid, gid))
+        return volumes.get(key) or volumes.setdefault(key, SharedVolume(self.spec, top, wait, dict(params), uid, gid))
 
     @property
     def _vol(self) -> Volume:
@@ -625,9 +627,11 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         """
         kind = get_compression(path, compression)
         if "b" not in mode:
-            kwargs["encoding"], kwargs["newline"] = text_defaults(mode, kwargs.get("encoding"), kwargs.get("newline"))
-            encoded("", kwargs["encoding"], kwargs.get("errors"), kwargs["newline"])
-        elif kind is not None:
+            encoding, newline = text_defaults(mode, kwargs.pop("encoding", None), kwargs.pop("newline", None))
+            encoded("", encoding, errors := kwargs.pop("errors", None), newline)
+            file = self.open(path, mode.replace("t", "") + "b", block_size, cache_options, compression, **kwargs)
+            return finalize_in_order(TextIOWrapper(file, encoding, errors, newline), file)
+        if kind is not None:
             file = self.open(path, mode, block_size, cache_options, **kwargs)
             return closing_below(compr[kind](file, mode=mode[0]), file)
         return super().open(path, mode, block_size, cache_options, compression, **kwargs)
@@ -728,8 +732,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         return None
 
 
-_volumes: dict[tuple[object, ...], SharedVolume] = {}
-"""Keyed by pid, spec and open options. A forked child finds none and leaves its parent's alone."""
+_volumes: PerProcess[dict[tuple[object, ...], SharedVolume]] = PerProcess(dict)
+"""Keyed by spec and open options. A forked child must not continue its parent's calls and rollbacks."""
 
 
 def raise_unless_gone(error: OSError) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-from volgraph.graph import Translator, host
+from volgraph.graph import Translator, host, log_queue
 from volgraph.graph._attrs import define, field
 from volgraph.graph.options import options_of
 from volgraph.graph.render import options_set
@@ -60,10 +60,9 @@ class Opened:
     def uses(self) -> list[str]:
         """Describe what still uses the volume: its open files, or else calls.
 
-        Files that the application has dropped are closed first. Their buffers defer that to the next call on the
-        volume, which never comes after a spec edit.
+        Files that the application has dropped are closed first.
         """
-        self.volume._catch_up()
+        self.volume._portal.finish_cleanups()
         files = [host.fsdecode(file.name) for file in self.volume._wrapped._files]
         return ["a call or a transaction"] if self.users and not files else files
 
@@ -126,7 +125,7 @@ class SharedVolume:
         return self._open()
 
     def _open(self) -> Opened:
-        with self._opening:
+        with log_queue.delivering_after(), self._opening:
             self._finish()
             if (found := self._up_to_date()) is not None:
                 return found
@@ -181,7 +180,7 @@ class SharedVolume:
 
     def close(self) -> None:
         if self._unfinished:
-            with self._opening:
+            with log_queue.delivering_after(), self._opening:
                 self._finish()
         opened, self._opened = self._opened, []
         for each in opened:

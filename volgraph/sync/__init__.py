@@ -1,1 +1,1 @@
-"""Blocking wrappers: `VolumeSync` in `volume`, and `FileSync` in `file`."""
+"""Blocking wrappers: `VolumeSync` in `volume`, its state in one process in `connection`, and `FileSync` in `file`."""

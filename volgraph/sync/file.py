@@ -8,14 +8,17 @@ import gc
 import io
 import os
 import sys
+import threading
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import partial
 from operator import attrgetter, index
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast
 from weakref import ref
 
+from volgraph.graph import host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.quorum_wait import QuorumWait
@@ -23,7 +26,7 @@ from volgraph.graph.quorum_wait import QuorumWait
 from ..errors import StrPath, Unpicklable
 from ..text import text_defaults
 from ..vfs.file import IO_BYTES_MAX, File, octets
-from ..vfs.portal import Blocking, blocking
+from ..vfs.portal import Blocking, OtherLoop, blocking
 from ..vfs.refusals import note_possible_change
 
 if TYPE_CHECKING:
@@ -43,16 +46,38 @@ BufferedFile: TypeAlias = io.BufferedReader | io.BufferedWriter | io.BufferedRan
 
 
 class OwningVolume(Protocol):
-    """What a file needs from its volume."""
+    """What a file needs from its volume's connection."""
+
+    portal: OtherLoop
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Queue work to run before the next call on the volume, or when it is closed."""
-
     @property
-    def _is_inherited(self) -> bool:
-        """Whether this process was forked from the one that opened the volume."""
+    def is_inherited(self) -> bool: ...
+
+
+_below: dict[ref[Any], object] = {}
+"""The object under each layer of an open file."""
+
+
+def finalize_in_order(layer: R, below: object) -> R:
+    """Keep `below` reachable while `layer` is, and return the layer.
+
+    The garbage collector finalizes a cycle in any order, and would close a buffer before its text layer has written to
+    it. The callback is not Python code, in which Ctrl-C would be lost.
+    """
+    _below[ref(layer, _below.pop)] = below
+    return layer
+
+
+def _in_forked_child() -> None:
+    """Replace the locks that the parent's other threads may hold, so that inherited files refuse instead of hanging."""
+    for each in list(_below):
+        if isinstance(file := each(), FileSync):
+            file._turn = threading.RLock()
+
+
+host.register_at_fork(after_in_child=_in_forked_child)
 
 
 def keep_interrupt(error: Exception, handled: BaseException | None, waits: QuorumWait) -> None:
@@ -76,13 +101,15 @@ class Ended:
 class FileSync(Unpicklable, Blocking, io.RawIOBase):
     """A blocking, unbuffered binary file, as returned by `VolumeSync.open`. Close it, or use it in `with`.
 
-    Each call reads from one replica or writes to all. For small reads and writes, and for lines, open the file with
-    `buffering=-1`. The errors are those of `File`.
+    Each call reads from one replica or writes to all, except that `for line in file` reads ahead. For small reads and
+    writes, open the file with `buffering=-1`. Threads share it as tasks share a `File`, and the errors are the same.
     """
 
     _wrapped: File
     _left_behind: list[tuple[int, bytes]] | None = None
     """The (offset, data) pairs that a buffer flushed while it was being garbage-collected."""
+    _late_error: OSError | None = None
+    """Why `_left_behind` could not be written."""
     _layers: tuple[ref[BufferedFile | io.TextIOWrapper], ...] = ()
     """The buffer and the text layer that `VolumeSync.open` has stacked on this file, lowest first."""
 
@@ -90,12 +117,22 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         self._wrapped = file
         self._seen: File | type[Ended] = file
         self._owner = volume
+        self._turn = threading.RLock()  # guards the position, which some calls change without the event loop
+        self._was_interrupted = False  # the loop may still be running a call that no longer holds `_turn`
+        finalize_in_order(self, file)
 
     def __repr__(self) -> str:
         return f"<{'closed' if self.closed else 'open'} FileSync {self.name!r}>"
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._owner._wait(function, *args, **kwargs)
+        try:
+            return self._owner._wait(function, *args, **kwargs)
+        except BaseException as error:
+            self._was_interrupted |= getattr(error, "errno", None) is None
+            raise
+
+    def _target(self) -> Self:
+        return self
 
     @property
     def name(self) -> StrPath:
@@ -104,6 +141,11 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     @property
     def mode(self) -> str:
         return str(self._wrapped._mode)
+
+    @property
+    def size(self) -> int:
+        """The current size in bytes. Without it, Django would measure the local file that has the same `name`."""
+        return self.stat().st_size
 
     closed = property(attrgetter("_seen.closed"))
     """Deliberately not Python code, which Ctrl-C could interrupt.
@@ -128,34 +170,53 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
 
     def read(self, size: int | None = -1) -> bytes:
         """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
-        return self._wait(self._wrapped.read, size)
+        with self._turn:
+            return self._wait(self._wrapped.read, size)
 
     def readall(self) -> bytes:
         return self.read()
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         """Read into `buffer` from the current position. Return the number of bytes read."""
-        view = memoryview(buffer).cast("B")
-        start = self.tell()
-        data = self._wait(self._wrapped.pread_buffer, len(view), start)
-        view[: len(data)] = data  # copy in this thread: after an interrupt the buffer may be gone
-        self.seek(start + len(data))
-        return len(data)
+        view, done = memoryview(buffer).cast("B"), 0
+        with self._turn:
+            start = self.tell()
+            while True:
+                piece = self._wait(self._wrapped._read, min(len(view) - done, IO_BYTES_MAX), start + done)
+                view[done : done + len(piece)] = piece  # copy in this thread: after an interrupt the buffer may be gone
+                done += len(piece)
+                if len(piece) < IO_BYTES_MAX or done == len(view):
+                    self.seek(start + done)
+                    return done
 
     def readline(self, size: int | None = -1) -> bytes:
         """Read to the end of the line, but at most `size` bytes. Each line costs at least one call to the volume."""
-        start, line = self.tell(), bytearray()
         most = -1 if size is None or size < 0 else size
-        while most < 0 or len(line) < most:
-            piece = self.pread(LINE_BYTES, start + len(line))
-            end = piece.find(b"\n") + 1
-            line += piece[:end] if end else piece
-            if end or len(piece) < LINE_BYTES:
-                break
-        if most >= 0:
-            del line[most:]
-        self.seek(start + len(line))
+        with self._turn:
+            start, line = self.tell(), bytearray()
+            while most < 0 or len(line) < most:
+                piece = self.pread(LINE_BYTES, start + len(line))
+                end = piece.find(b"\n") + 1
+                line += piece[:end] if end else piece
+                if end or len(piece) < LINE_BYTES:
+                    break
+            if most >= 0:
+                del line[most:]
+            self.seek(start + len(line))
         return bytes(line)
+
+    def __iter__(self) -> Self:
+        self.seek(0, os.SEEK_CUR)  # a new loop reads again
+        return self
+
+    def __next__(self) -> bytes:
+        with self._turn:
+            if self._was_interrupted or not (line := self._wrapped._take_buffered_line()):
+                self.tell()
+                line = self._wait(self._wrapped._next_line)
+        if not line:
+            raise StopIteration
+        return line
 
     # --- writing ---------------------------------------------------------------------------------------------------
 
@@ -166,11 +227,24 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             self._left_behind.append((self.tell(), kept))
             self.seek(len(kept), os.SEEK_CUR)
             return len(kept)
-        return self._write_pieces(immutable_chunks(data))
+        with self._turn:
+            start = self.tell()
+            try:
+                return self._write_pieces(immutable_chunks(data))
+            except OSError:
+                self._wrapped._move_to(start)
+                raise
 
     def writelines(self, lines: Iterable[ReadableBuffer], /) -> None:
         self._wrapped._tell()  # raises ValueError if closed
-        self._write_pieces(piece for line in lines for piece in immutable_chunks(line))
+        done = 0
+        try:
+            for line in lines:
+                done += self.write(line)
+        except OSError as error:
+            if done:
+                note_possible_change(error)
+            raise
 
     def pwrite(self, data: ReadableBuffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes."""
@@ -193,7 +267,8 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     def truncate(self, size: int | None = None) -> int:
         """Resize the file to `size`, by default the current position, and return the size. The position stays."""
         try:
-            return self._wait(self._wrapped.truncate, size)
+            with self._turn:
+                return self._wait(self._wrapped.truncate, size)
         except OSError as error:
             if self._layers:  # a buffer writes its data first
                 note_possible_change(error)
@@ -202,14 +277,19 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     # --- position and locks ----------------------------------------------------------------------------------------
 
     def tell(self) -> int:
-        return self._wrapped._tell()
+        with self._turn:
+            if self._was_interrupted and self._left_behind is None and not self.closed:
+                self._wait(self._wrapped.tell)
+                self._was_interrupted = False
+            return self._wrapped._tell()
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Set the position and return it. See `File.seek`."""
-        if whence in (os.SEEK_SET, os.SEEK_CUR):
-            start = self._wrapped._tell()
+        with self._turn:
+            if whence != os.SEEK_SET and whence != os.SEEK_CUR:
+                return self._wait(self._wrapped.seek, offset, whence)
+            start = self.tell() if self._was_interrupted else self._wrapped._tell()
             return self._wrapped._move_to(index(offset) + (start if whence == os.SEEK_CUR else 0))
-        return self._wait(self._wrapped.seek, offset, whence)
 
     @contextmanager
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
@@ -276,10 +356,10 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         if self.closed:
             return
         self._seen = Ended  # set first, or after a failure a buffer would close it again and fail too
-        if self._owner._is_inherited:
+        if self._owner.is_inherited:
             self._wrapped._mark_closed()  # the parent still has it open
         elif self._left_behind is not None:
-            self._owner._later(partial(_write_and_close, self._wrapped, self._left_behind))
+            self._owner.portal.finalize(self._write_left_behind, self._wrapped._mode.writable)
         else:
             handled = None
             try:
@@ -289,32 +369,41 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
                 raise
             except BaseException:  # an interrupt, perhaps before anything was done
-                self._owner._later(self._wrapped.close)
+                self._owner.portal.finalize(self._wrapped.close)
                 raise
 
     __del__ = object.__init__
     """A no-op, since the default finalizer would close the file and so wait for the event loop.
 
-    `File` warns and releases the fd instead. This is not Python code, in which Ctrl-C would be lost.
+    `File` warns, flushes and releases the fd instead. This is not Python code, in which Ctrl-C would be lost.
     """
 
     def _dealloc_warn(self, source: object) -> None:
         """Prepare for the final flush of a buffer that is being garbage-collected. `io` calls this first.
 
-        A finalizer must not block: it may run on the event loop's thread, or hold something the loop waits for, or the
-        loop may have ended. So the data is kept until the next call on the volume.
+        A finalizer cannot make an ordinary call: it may run on the event loop's thread, or hold something that the loop
+        waits for. So the data is collected, and `close` hands it to `OtherLoop.finalize`.
         """
-        if not self.closed:
+        if not self.closed and self._left_behind is None:
             self._left_behind = []
             warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=1, source=source)
 
+    async def _write_left_behind(self) -> None:
+        if self._wrapped.closed and not self._left_behind:
+            return  # its volume has closed it, and nothing is lost
+        try:
+            async with self._wrapped as file:
+                for offset, data in self._left_behind or ():
+                    await file.pwrite(data, offset)
+        except OSError as error:
+            self._late_error = copy(error)  # without the traceback, which refers to this file
+            raise
 
-async def _write_and_close(file: File, pieces: list[tuple[int, bytes]]) -> None:
-    if file.closed and not pieces:
-        return  # both were collected together, and nothing is lost
-    async with file:
-        for offset, data in pieces:
-            await file.pwrite(data, offset)
+    def _raise_late_error(self) -> None:
+        """Raise an error if a layer above this file was dropped, and its data is lost."""
+        self._owner.portal.finish_cleanups()
+        if self._late_error is not None:
+            raise self._late_error
 
 
 def layers_above(files: Sequence[object]) -> list[io.IOBase]:
@@ -325,10 +414,11 @@ def layers_above(files: Sequence[object]) -> list[io.IOBase]:
     """
     found: list[io.IOBase] = []
     level: Sequence[Any] = files
+    kinds = io.IOBase, getattr(sys.modules.get("zipfile"), "ZipFile", io.IOBase)  # it too closes when it is dropped
     while level:
         holders = gc.get_referrers(*level)
         holders += gc.get_referrers(*(each for each in holders if type(each) is dict))  # via an object's __dict__
-        level = [each for each in holders if issubclass(type(each), io.IOBase) and each not in found]
+        level = [each for each in holders if issubclass(type(each), kinds) and each not in found]
         found += level
     return found
 
@@ -348,7 +438,31 @@ def immutable_chunks(data: ReadableBuffer) -> Iterator[bytes]:
         yield bytes(view[start : start + IO_BYTES_MAX])
 
 
-class Writer(io.BufferedWriter):
+class BufferedReader(io.BufferedReader):
+    """This and the next three classes add `FileSync.size` to those of `io`."""
+
+    size = property(attrgetter("raw.size"))
+
+
+def _flushed_size(layer: Any) -> int:
+    if layer.writable():
+        layer.flush()
+    return int((layer.buffer if isinstance(layer, io.TextIOWrapper) else layer.raw).size)
+
+
+class BufferedWriter(io.BufferedWriter):
+    size = property(_flushed_size)
+
+
+class BufferedRandom(io.BufferedRandom):
+    size = property(_flushed_size)
+
+
+class TextIOWrapper(io.TextIOWrapper):
+    size = property(_flushed_size)
+
+
+class Writer(BufferedWriter):
     """A buffered writer without a `name`.
 
     pandas 2 reopens a buffer by its name on the local disk, which would leave this file empty and overwrite another.
@@ -421,14 +535,14 @@ class Layers:
     def over(self, raw: FileSync) -> FileSync | BufferedFile | io.TextIOWrapper:
         if not self.buffer:
             return raw
-        writer = Writer if self.encoding is None else io.BufferedWriter
-        kind = io.BufferedRandom if "+" in self.mode else io.BufferedReader if raw.readable() else writer
+        writer = Writer if self.encoding is None else BufferedWriter
+        kind = BufferedRandom if "+" in self.mode else BufferedReader if raw.readable() else writer
         buffer = cast(BufferedFile, buffered(kind, raw, self.buffer))
         raw._layers = (ref(buffer),)
         if self.encoding is None:
             return buffer
-        text = io.TextIOWrapper(
+        text = TextIOWrapper(
             buffer, self.encoding, self.errors, self.newline, self.by_line, write_through="+" in self.mode
         )
         raw._layers = (ref(buffer), ref(text))
-        return text
+        return finalize_in_order(text, buffer)

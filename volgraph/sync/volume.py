@@ -11,23 +11,24 @@ import errno
 import io
 import os
 import sys
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
+import threading
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager
+from copy import copy
+from typing import TYPE_CHECKING, AnyStr, Literal, ParamSpec, Self, TypeAlias, TypeVar, overload
 
-from volgraph.graph import Graph, State
+from volgraph.graph import Graph, State, log_queue
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.graph.quorum_wait import QuorumWait
-from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status.tree import NodeStatus
 
-from ..errors import StrPath, Unpicklable
+from ..errors import CLOSED, StrPath, Unpicklable
+from ..forking import PerProcess
 from ..vfs.file import File
 from ..vfs.file_ops import warn_of_buffer_size
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
 from ..volume import WATCHED_ENTRIES_MAX, Volume
-from .file import BufferedFile, FileSync, Layers, keep_interrupt, layers_above
+from .connection import Connection
+from .file import BufferedFile, FileSync, Layers, keep_interrupt
 
 if TYPE_CHECKING:
     from anyio.from_thread import BlockingPortal
@@ -46,26 +47,47 @@ TextMode: TypeAlias = Literal[
 ]
 
 
+class _ProcessState:
+    connection: Connection | None = None
+    error: OSError | None = None
+    """Why the last attempt to connect failed."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+
+
 class VolumeSync(Unpicklable, Blocking):
     """A `Volume` with blocking methods: `with volgraph.open_sync("mirror.vol") as vol`.
 
     Any thread may use it. Parameters, results and errors are those of `Volume`. Callbacks such as `progress` run on the
-    volume's thread, where calling the same volume raises EDEADLK.
+    volume's thread, where calling the same volume raises EDEADLK. If it was opened from a spec, a forked child
+    connects again on its first call.
     """
 
-    _wrapped: Volume
+    _connect: Callable[[], Connection]
+    """Returns the connection for a process that has none."""
+    _closed = False
 
     def __init__(
         self, volume: Volume, portal: OtherLoop | BlockingPortal, when_closed: Callable[[], None] | None = None
     ) -> None:
-        self._wrapped = volume
-        self._portal = portal if isinstance(portal, OtherLoop) else OtherLoop(portal.call(asyncio.get_running_loop))
-        self._when_closed = when_closed
-        self._closed = False
-        self._todo: deque[Callable[[], Coroutine[Any, Any, None]]] = deque()
+        loop = portal if isinstance(portal, OtherLoop) else OtherLoop(portal.call(asyncio.get_running_loop))
+        connection = Connection(volume, loop, when_closed)
+        self._set_up(volume._caller.volume_name, connection, lambda: connection)
+
+    @classmethod
+    def _connecting(cls, name: str, connection: Connection | None, connect: Callable[[], Connection]) -> Self:
+        volume = cls.__new__(cls)
+        volume._set_up(name, connection, connect)
+        return volume
+
+    def _set_up(self, name: str, connection: Connection | None, connect: Callable[[], Connection]) -> None:
+        self._name, self._connect = name, connect
+        self._process = PerProcess(_ProcessState)
+        self._process.get().connection = connection
 
     def __repr__(self) -> str:
-        return f"<{'closed' if self.closed else 'open'} VolumeSync {self._wrapped._caller.volume_name!r}>"
+        return f"<{'closed' if self.closed else 'open'} VolumeSync {self._name!r}>"
 
     @property
     def graph(self) -> Graph:
@@ -75,7 +97,38 @@ class VolumeSync(Unpicklable, Blocking):
     @property
     def closed(self) -> bool:
         """Whether `close` has been called."""
-        return self._closed
+        connection = self._process.get().connection
+        return self._closed if connection is None else connection.closed
+
+    def _target(self) -> Connection:
+        """Return this process's connection. Threads that need one concurrently share an attempt, and its error."""
+        state = self._process.get()
+        if state.connection is not None:
+            return state.connection
+        earlier = state.error
+        with log_queue.delivering_after(), state.lock:
+            if state.connection is None:
+                if self._closed:
+                    raise OSError(errno.ENOTCONN, CLOSED)
+                if state.error is not None and state.error is not earlier:
+                    raise copy(state.error)
+                try:
+                    state.connection = self._connect()
+                except OSError as error:
+                    state.error = copy(error)  # without the traceback, which refers to this volume
+                    raise
+            return state.connection
+
+    @property
+    def _wrapped(self) -> Volume:
+        return self._target()._wrapped
+
+    @property
+    def _portal(self) -> OtherLoop:
+        return self._target().portal
+
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._target()._wait(function, *args, **kwargs)
 
     def walk(
         self,
@@ -101,13 +154,14 @@ class VolumeSync(Unpicklable, Blocking):
         """Like `Volume.watch`: `with vol.watch("/inbox") as changes`, then `for paths in changes`."""
         from .watch import ChangesSync
 
-        block = self._wrapped.watch(path, max_entries=max_entries)
-        changes = self._wait(block.__aenter__)
+        connection = self._target()
+        block = connection._wrapped.watch(path, max_entries=max_entries)
+        changes = connection._wait(block.__aenter__)
         try:
-            yield ChangesSync(changes, self)
+            yield ChangesSync(changes, connection)
         finally:
             with ignoring(log, errno.ENOTCONN):  # the watch has ended with its volume
-                self._portal.wait(block.__aexit__, None, None, None)
+                connection.portal.wait(block.__aexit__, None, None, None)
 
     @overload
     def open(  # type: ignore[overload-overlap]
@@ -168,7 +222,7 @@ class VolumeSync(Unpicklable, Blocking):
         return layers.over(self._opened(lambda: opening))
 
     def _opened(self, opening: Callable[[], Awaitable[File]]) -> FileSync:
-        return FileSync(self._wait(opening), self)
+        return FileSync(self._wait(opening), self._target())
 
     def __enter__(self) -> VolumeSync:
         return self
@@ -185,55 +239,13 @@ class VolumeSync(Unpicklable, Blocking):
         """Close the volume, with its files and locks.
 
         Buffered data is written first, including that in any text or compression layer that the application has put on
-        a file. Closing twice is allowed. In a forked child this does nothing.
+        a file. Closing twice is allowed. A forked child closes only what it has opened itself.
         """
-        if self._closed or self._is_inherited:
-            return
-        self._closed = True
-        with ExitStack() as steps:  # run in reverse order, each even if others fail
-            if self._when_closed is not None:
-                steps.callback(self._when_closed)
-            steps.callback(self._wait, self._wrapped.aclose)
-            for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
-                if not isinstance(layer, FileSync):  # it buffers nothing
-                    steps.callback(layer.close)
-            self._end_waits(QuorumWait.close)
-
-    @property
-    def _is_inherited(self) -> bool:
-        return os.getpid() != self._portal.process
-
-    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self._todo:
-            self._catch_up()
-        try:
-            return self._portal.wait(function, *args, **kwargs)
-        except KeyboardInterrupt:  # the files that the application now closes must not wait for the quorum again
-            self._end_waits(QuorumWait.give_up)
-            raise
-
-    def _end_waits(self, end: Callable[[QuorumWait], None]) -> None:
-        if (waits := self._wrapped._caller.quorum_wait).is_enabled:
-            with ignoring(log, errno.ENOTCONN):  # the loop has closed
-                self._portal._soon(lambda: end(waits))
-
-    def _catch_up(self) -> None:
-        """Write the buffered data of garbage-collected files.
-
-        In a callback on the volume's loop, which cannot wait, this is left to the next call.
-        """
-        while self._todo and running_loop() is not self._portal.loop:
-            try:
-                work = self._todo.popleft()
-            except IndexError:  # another thread got there first
-                return
-            try:
-                self._portal.wait(work)
-            except (OSError, ValueError) as error:
-                log.warning("what the buffer of an unclosed file held is lost: %s", error)
-
-    def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._todo.append(work)
+        state = self._process.get()
+        with state.lock:
+            self._closed = True
+        if state.connection is not None:
+            state.connection.close()
 
     def status(self) -> NodeStatus:
         """Like `Volume.status`, but if another process owns the bricks, query it now as `probe` does."""
@@ -253,13 +265,14 @@ class VolumeSync(Unpicklable, Blocking):
         async def on_loop(switch: Callable[[], None]) -> None:
             switch()
 
-        profile = self._wrapped.profile()
-        self._wait(on_loop, profile.start)
+        connection = self._target()
+        profile = connection._wrapped.profile()
+        connection._wait(on_loop, profile.start)
         try:
             yield profile
         finally:
             with ignoring(log, errno.ENOTCONN):
-                self._wait(on_loop, profile.stop)
+                connection._wait(on_loop, profile.stop)
             profile.stop()  # if the volume was closed in the block, its loop has ended
 
     write_bytes = blocking(Volume.write_bytes)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import AnyStr, Generic, Self
 
-from ..vfs.portal import Blocking
+from ..vfs.portal import Target
 from ..vfs.watch import Changes
 
 
 class ChangesSync(Generic[AnyStr]):
     """The changes that `VolumeSync.watch` reports: `for paths in changes`. Any thread may iterate."""
 
-    def __init__(self, changes: Changes[AnyStr], volume: Blocking) -> None:
+    def __init__(self, changes: Changes[AnyStr], volume: Target) -> None:
         self._changes: Changes[AnyStr] = changes
         self._volume = volume
 

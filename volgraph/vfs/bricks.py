@@ -9,8 +9,9 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, Translator
 from volgraph.graph.admin import Attached, LocalDisk, find_all
+from volgraph.graph.translator import implementation_of
 
 
 class Overlap(NamedTuple):
@@ -62,3 +63,10 @@ def _identity(path: str) -> object:
     except OSError:
         return path
     return st.st_dev, st.st_ino
+
+
+def in_process_leaves(graph: Graph) -> list[Translator]:
+    """Return the leaves that may keep their files in this process, so that another graph would not have them."""
+    return [
+        node for node in graph.nodes if not (node.below or node.remote) and implementation_of(node, LocalDisk) is None
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import warnings
 from collections import deque
@@ -20,7 +21,7 @@ from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.logs import get_logger
 from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.running import RunningChanges, scope_of
 from volgraph.graph.runtime.futures import all_settled, running_loop
@@ -29,7 +30,7 @@ from volgraph.graph.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
 from volgraph.graph.xdata import fresh_gfid_xdata
 
-from ..errors import OTHER_LOOP, StrPath, detail_of, with_detail
+from ..errors import OTHER_LOOP, StrPath, at_path, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
 from .refusals import current_attempt, note_possible_change, wind_while_down
 
@@ -82,8 +83,10 @@ class Caller:
     """All fops go to other processes, so other tasks run during each of them."""
     files: dict[Fd, ref[Any]] = field(init=False, factory=dict)
     """The open files. `forget` is called when one is garbage-collected."""
-    leaked: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
-    """The fds of files that were collected while open, each with the call that owns its locks."""
+    leaked: deque[tuple[Call, Fd, StrPath]] = field(init=False, factory=deque)
+    """The fds of files that were collected while open, each with the call that owns its locks, and its path."""
+    finalize: Callable[[Callable[[], Awaitable[None]], bool], None] | None = field(init=False, default=None)
+    """The `OtherLoop.finalize` of a blocking volume. Without it, a leaked fd is released by the next open."""
     locking: set[Fd] = field(init=False, factory=set)
     """The open files on which a lock has been requested."""
     running_changes: RunningChanges = field(init=False, factory=RunningChanges)
@@ -220,11 +223,15 @@ class Caller:
             return True
         return not self.all_remote and self._now() > self._yield_at
 
-    async def yield_now(self) -> None:
+    def require_own_loop(self) -> None:
+        """Raise ENOTCONN if the volume has ended, and EDEADLK in another thread."""
         if self._ended:
             raise OSError(errno.ENOTCONN, self._ended)
         if get_ident() != self._thread:  # the reply would wake a task on the wrong loop, or none
             raise OSError(errno.EDEADLK, OTHER_LOOP)
+
+    async def yield_now(self) -> None:
+        self.require_own_loop()
         await self.checkpoint()
         if self.has_remote:
             await self._stalls.wait()
@@ -275,7 +282,9 @@ class Caller:
     def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[Any]) -> None:
         """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""
         if self.files.pop(fd, None) is not None:
-            self.leaked.append((call, fd))
+            self.leaked.append((call, fd, name))
+            if self.finalize is not None:
+                self.finalize(self.release_leaked, _is_writable(fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
     def changes_ended(self) -> Awaitable[None]:
@@ -284,19 +293,39 @@ class Caller:
         self.running_changes.after_client(self.client, partial(ended.resolve, None))
         return ended
 
-    def release_leaked(self) -> None:
-        """Release each leaked fd, after a flush that drops its locks."""
+    def release_leaked(self) -> Awaitable[None]:
+        """Start to release each leaked fd, after a flush that completes its writes and drops its locks."""
+        releases = []
         while self.leaked:
-            self.graph.tasks.start(self._flush_and_release(*self.leaked.popleft()))
+            releases.append(self.graph.tasks.start(self._flush_and_release(*self.leaked.popleft())))
+        return all_settled(releases)
 
-    async def _flush_and_release(self, call: Call, fd: Fd) -> None:
+    async def _flush_and_release(self, call: Call, fd: Fd, name: StrPath) -> None:
         self.locking.discard(fd)
         try:
             await self.changes_ended()
-            with best_effort(log):
-                await self.top.flush(call, fd)
+            await self.top.flush(call, fd)
+        except OSError as error:
+            level = logging.WARNING if _is_writable(fd) else logging.DEBUG
+            log.log(level, "flush of an unclosed file failed: %s", at_path(error, self.named(name)))
         finally:
             self.top.release(fd)
+
+    def open_files(self) -> list[Any]:
+        return [file for each in list(self.files.values()) if (file := each()) is not None]
+
+    def close(self) -> None:
+        """Release every open file and lock, without flushing."""
+        self.quorum_wait.close()
+        for file in self.open_files():
+            file.drop()
+        while self.leaked:
+            self.graph.front.release(self.leaked.popleft()[1])
+        self.running_changes.after_client(self.client, lambda: self.graph.front.disconnect(self.client))
+
+
+def _is_writable(fd: Fd) -> bool:
+    return bool(fd.flags & (os.O_WRONLY | os.O_RDWR))
 
 
 def is_mode(mode: int) -> bool:

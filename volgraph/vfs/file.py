@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from functools import lru_cache, partial
 from operator import index
@@ -24,8 +26,8 @@ from volgraph.graph import (
     LockCommand,
     LockType,
     NewAttributes,
+    ReplyFuture,
     State,
-    Translator,
     fail,
     host,
 )
@@ -51,7 +53,9 @@ IO_BYTES_MAX = 1 << 20
 OFFSET_MAX = (1 << 63) - 1
 """The largest offset of a byte in a file."""
 ITERATION_BYTES = 128 << 10
-"""How much `async for` reads at a time."""
+"""How much an iteration over lines reads at a time."""
+
+CLOSED_FILE = "I/O operation on closed file"
 
 KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE, for fallocate."""
@@ -115,6 +119,9 @@ class File(Unpicklable):
     file.close()`. If a file is garbage-collected while open, the volume closes it and issues a ResourceWarning. A
     block that is left by cancellation does not wait: the file is flushed in the background, and an error is logged.
 
+    Tasks may share a file. Calls that use or move the position run one at a time, in order, and one that fails or is
+    cancelled leaves the position unchanged. `pread` and `pwrite` run concurrently.
+
     `async for line in file` yields lines from the current position on. It reads ahead, so it may miss what other open
     files write during the loop, until this one seeks, writes or locks.
 
@@ -126,17 +133,21 @@ class File(Unpicklable):
     _volume: object = None
     """Keeps the volume alive while the file is in use."""
     _read_ahead: tuple[int, bytes] | None = None
-    """The offset and the data of the last block that `async for` has read."""
+    """The offset and the data of the last block that an iteration has read."""
+    _queue: deque[ReplyFuture[None]] | None = None
+    """The calls that wait for the position."""
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
         self._caller = caller
+        self._top = caller.top
         self._fd = fd
         self._mode = mode
         self._call: Call = caller.call.owned_by(caller.new_owner())
         self._has_locked = False
         self._call.attributes = mode.append  # only appends need the post-op size
         self._position = 0
+        self._is_busy = False  # a call is using the position
         self._end = 0  # the size of the file after the last append
         self._must_flush = mode.writable
         self.size_at_open = IO_BYTES_MAX
@@ -152,11 +163,10 @@ class File(Unpicklable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not is_cancellation(error):
+        if is_cancellation(error):
+            self._close_without_waiting()
+        else:
             await self.close()
-        elif not self.closed:
-            self._mark_closed()
-            self._close_in_background()
 
     def __aiter__(self) -> File:
         self._check(self._mode.readable)
@@ -164,31 +174,57 @@ class File(Unpicklable):
         return self
 
     async def __anext__(self) -> bytes:
-        self._check(self._mode.readable)
-        line = bytearray()
-        while not line.endswith(b"\n"):
-            offset = self._position + len(line)
-            start, block = self._read_ahead or (0, b"")
-            if not start <= offset < start + len(block):
-                start, block = self._read_ahead = offset, await self.pread(ITERATION_BYTES, offset)
-                if not block:
-                    break
-            line += block[offset - start : block.find(b"\n", offset - start) + 1 or None]
+        if self._is_busy or not (line := self._take_buffered_line()):
+            line = await self._next_line()
         if not line:
             raise StopAsyncIteration
+        return line
+
+    def _take_buffered_line(self) -> bytes:
+        """Consume the next line if all of it has been read ahead. Otherwise return `b""`."""
+        start, block = self._read_ahead or (0, b"")
+        first = self._tell() - start
+        line = block[first : block.find(b"\n", first) + 1] if first >= 0 else b""
         self._position += len(line)
-        return bytes(line)
+        return line
+
+    async def _next_line(self) -> bytes:
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            self._check(self._mode.readable)
+            line = bytearray()
+            while not line.endswith(b"\n"):
+                offset = self._position + len(line)
+                start, block = await self._block_around(offset)
+                if not block:
+                    break
+                line += block[offset - start : block.find(b"\n", offset - start) + 1 or None]
+            self._position += len(line)
+            return bytes(line)
+        finally:
+            self._end_turn()
+
+    async def _block_around(self, offset: int) -> tuple[int, bytes]:
+        """Return `_read_ahead`, after reading it if it lacks this offset. The block is empty at the end of the file."""
+        start, block = self._read_ahead or (0, b"")
+        if not start <= offset < start + len(block):
+            self._read_ahead = offset, b""
+            start, block = offset, await self.pread(ITERATION_BYTES, offset)
+            if self._read_ahead is not None:  # no `pwrite` or lock has discarded it meanwhile
+                self._read_ahead = start, block
+        return start, block
 
     # --- reading and writing ---------------------------------------------------------------------------------------
 
     async def pread(self, size: int, offset: int) -> bytes:
         """Read `size` bytes at `offset`, or fewer at the end of the file. The position does not change."""
-        return _joined(await self._pieces(size, offset))
+        return bytes(await self._read(size, offset))
 
     async def pread_buffer(self, size: int, offset: int) -> Buffer:
         """Like `pread`, but avoid a copy: the result may also be a bytearray or a memoryview."""
-        pieces = await self._pieces(size, offset)
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return await self._read(size, offset)
 
     async def pwrite(self, data: Buffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes.
@@ -217,50 +253,77 @@ class File(Unpicklable):
 
     async def read(self, size: int | None = -1) -> bytes:
         """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
-        data = _joined(await self._pieces(None if size is None or size < 0 else size, self._position))
-        self._position += len(data)
-        return data
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            data = bytes(await self._read(None if size is None or size < 0 else size, self._position))
+            self._position += len(data)
+            return data
+        finally:
+            self._end_turn()
 
     async def readinto(self, buffer: bytearray | memoryview) -> int:
         """Read into `buffer` from the current position. Return the number of bytes read."""
         view = memoryview(buffer).cast("B")
-        done = 0
-        for piece in await self._pieces(len(view), self._position):
-            view[done : done + len(piece)] = piece
-            done += len(piece)
-        self._position += done
-        return done
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            done = 0
+            while True:
+                piece = await self._read(min(len(view) - done, IO_BYTES_MAX), self._position + done)
+                view[done : done + len(piece)] = piece
+                done += len(piece)
+                if len(piece) < IO_BYTES_MAX:
+                    self._position += done
+                    return done
+        finally:
+            self._end_turn()
 
     async def write(self, data: Buffer) -> int:
         """Write all of `data` at the current position, or at the end in append mode. Return its length in bytes.
 
         The position moves to the end of the written data. The errors are those of `pwrite`.
         """
-        count = await self.pwrite(data, self._position)
-        if not self._mode.append:
-            self._position += count
-        elif count:
-            self._position = self._end
-        return count
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            count = await self.pwrite(data, self._position)
+            if not self._mode.append:
+                self._position += count
+            elif count:
+                self._position = self._end
+            return count
+        finally:
+            self._end_turn()
 
-    async def _pieces(self, size: int | None, offset: int) -> list[Buffer]:
+    async def _read(self, size: int | None, offset: int) -> Buffer:
         """Read with as many readv fops as needed. If `size` is None, read to the end of the file."""
         self._check(self._mode.readable, 0 if size is None else size, offset)
-        pieces: list[Buffer] = []
-        while size is None or size > 0:
-            wanted = IO_BYTES_MAX if size is None else min(size, IO_BYTES_MAX)
+        if size == 0:
+            return b""
+        joined = None  # a BytesIO grows in place and gives its buffer away, whereas `join` would hold the data twice
+        while True:
+            wanted = IO_BYTES_MAX if size is None or size > IO_BYTES_MAX else size
             if size is None and offset <= self.size_at_open < IO_BYTES_MAX:
                 wanted = self.size_at_open - offset + 1  # one byte more than expected, so that the reply signals EOF
             reply = await self._wind(self._top.readv, self._fd, wanted, offset)
-            if len(reply.data) > wanted:
-                raise self._named(fail(errno.EIO, f"{len(reply.data)} bytes returned for a read of {wanted}"))
-            pieces.append(reply.data)
-            offset += len(reply.data)
+            count = len(reply.data)
+            if count > wanted:
+                raise self._named(fail(errno.EIO, f"{count} bytes returned for a read of {wanted}"))
+            is_last = reply.end or count in (0, size)
+            if joined is None:
+                if is_last:
+                    return reply.data
+                joined = io.BytesIO()
+            joined.write(reply.data)
+            if is_last:
+                return joined.getvalue()
+            offset += count
             if size is not None:
-                size -= len(reply.data)
-            if reply.end or not reply.data:
-                break
-        return pieces
+                size -= count
 
     # --- position and size -----------------------------------------------------------------------------------------
 
@@ -271,20 +334,26 @@ class File(Unpicklable):
         Raise EINVAL if the position would be negative or above `OFFSET_MAX`, and ENXIO if there is no data, or no hole,
         from `offset` on.
         """
-        self._check(True)
         offset = index(offset)
-        if whence in (host.SEEK_DATA, host.SEEK_HOLE):
-            sought = SEEK_DATA if whence == host.SEEK_DATA else SEEK_HOLE
-            target = (await self._wind(self._top.seek, self._fd, offset, sought)).offset
-        elif whence == os.SEEK_SET:
-            target = offset
-        elif whence == os.SEEK_CUR:
-            target = self._position + offset
-        elif whence == os.SEEK_END:
-            target = (await self.stat()).st_size + offset
-        else:
-            raise ValueError(f"invalid whence: {whence}")
-        return self._move_to(target)
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            start = self._tell()
+            if whence == os.SEEK_SET:
+                target = offset
+            elif whence == os.SEEK_CUR:
+                target = start + offset
+            elif whence == os.SEEK_END:
+                target = (await self.stat()).st_size + offset
+            elif whence in (host.SEEK_DATA, host.SEEK_HOLE):
+                sought = SEEK_DATA if whence == host.SEEK_DATA else SEEK_HOLE
+                target = (await self._wind(self._top.seek, self._fd, offset, sought)).offset
+            else:
+                raise ValueError(f"invalid whence: {whence}")
+            return self._move_to(target)
+        finally:
+            self._end_turn()
 
     def _move_to(self, target: int) -> int:
         if not 0 <= target <= OFFSET_MAX:
@@ -293,18 +362,27 @@ class File(Unpicklable):
         return target
 
     async def tell(self) -> int:
+        if self._is_busy:
+            await self._wait_for_earlier_calls()
         return self._tell()
 
     def _tell(self) -> int:
-        self._check(True)
+        if self.closed:
+            raise ValueError(CLOSED_FILE)
         return self._position
 
     async def truncate(self, size: int | None = None) -> int:
         """Resize the file to `size`, by default the current position, and return the size. The position stays."""
-        self._check(self._mode.writable)
-        wanted = self._position if size is None else index(size)
-        await self._change(self._top.ftruncate, self._fd, wanted)
-        return wanted
+        if self._is_busy:
+            await self._wait_for_turn()
+        self._is_busy = True
+        try:
+            self._check(self._mode.writable)
+            wanted = self._position if size is None else index(size)
+            await self._change(self._top.ftruncate, self._fd, wanted)
+            return wanted
+        finally:
+            self._end_turn()
 
     async def allocate(self, offset: int, length: int, keep_size: bool = False) -> None:
         """Reserve disk space for a range, so that later writes to it do not run out.
@@ -340,6 +418,8 @@ class File(Unpicklable):
 
         This keeps the file's locks, and does not make data durable: use `fsync` for that.
         """
+        if self._is_busy:
+            await self._wait_for_earlier_calls()
         self._check(True)
         caller = self._caller
         try:  # use the volume's call, since a flush releases its owner's locks
@@ -349,6 +429,8 @@ class File(Unpicklable):
 
     async def fsync(self, datasync: bool = False) -> None:
         """Make everything written so far survive a power loss. With `datasync`, act like fdatasync(2)."""
+        if self._is_busy:
+            await self._wait_for_earlier_calls()
         self._check(True)
         await self._wind(self._top.fsync, self._fd, int(datasync))
 
@@ -389,8 +471,15 @@ class File(Unpicklable):
     async def close(self) -> None:
         """Flush and close the file, releasing its locks. Closing twice is allowed.
 
-        A flush error is raised. The fd is released even then, and even if the caller is cancelled.
+        The writes that other tasks have begun finish first. A flush error is raised. The fd is released even then, and
+        even if the caller is cancelled.
         """
+        if self._is_busy and self._mode.writable:
+            try:
+                await self._wait_for_earlier_calls()
+            except anyio.get_cancelled_exc_class():
+                self._close_without_waiting()
+                raise
         if self.closed:
             return
         self._mark_closed()
@@ -410,6 +499,11 @@ class File(Unpicklable):
     async def aclose(self) -> None:
         """An alias of `close`, as `contextlib.aclosing` expects."""
         await self.close()
+
+    def _close_without_waiting(self) -> None:
+        if not self.closed:
+            self._mark_closed()
+            self._close_in_background()
 
     def _close_in_background(self) -> None:
         if self._must_flush:
@@ -438,15 +532,40 @@ class File(Unpicklable):
         self._caller.files.pop(self._fd, None)
         self._caller.locking.discard(self._fd)
 
-    # --- internals -------------------------------------------------------------------------------------------------
+    # --- taking turns ----------------------------------------------------------------------------------------------
+    # `_is_busy` is a FIFO lock on the position. Its users set it inline, since an `async with` would slow a small read.
 
-    @property
-    def _top(self) -> Translator:
-        return self._caller.top
+    async def _wait_for_turn(self) -> None:
+        """Wait until the lock is handed to this call, which must pass it on with `_end_turn`."""
+        self._caller.require_own_loop()
+        if self._queue is None:
+            self._queue = deque()
+        self._queue.append(turn := ReplyFuture[None]())
+        try:
+            await turn
+        except BaseException:  # a cancellation
+            if turn.settled:
+                self._end_turn()
+            else:
+                turn.resolve(None)  # `_end_turn` skips it
+            raise
+
+    def _end_turn(self) -> None:
+        while self._queue:
+            if not (turn := self._queue.popleft()).settled:
+                turn.resolve(None)
+                return
+        self._is_busy = False
+
+    async def _wait_for_earlier_calls(self) -> None:
+        await self._wait_for_turn()
+        self._end_turn()
+
+    # --- internals -------------------------------------------------------------------------------------------------
 
     def _check(self, allowed: bool, *amounts: int) -> None:
         if self.closed:
-            raise ValueError("I/O operation on closed file")
+            raise ValueError(CLOSED_FILE)
         if not allowed:
             raise self._named(fail(errno.EBADF))
         for amount in amounts:
@@ -460,16 +579,34 @@ class File(Unpicklable):
         self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         """Like `_wind`, for a fop that changes the file. Only a volume that is down can show that it was refused."""
-        caller, self._read_ahead = self._caller, None
+        caller = self._caller
         if caller.graph.top.state is State.DOWN:
             return self._change_while_down(fop, *args, **kwargs)
-        return caller.changing(self._wind)(fop, *args, **kwargs)
+        return caller.changing(self._wind_change)(fop, *args, **kwargs)
 
     @reports_refusal
     async def _change_while_down(
         self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        return await self._wind(self._caller.changing(fop), *args, **kwargs)
+        return await self._wind_change(self._caller.changing(fop), *args, **kwargs)
+
+    async def _wind_change(
+        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """If the caller is cancelled, later changes wait for the request. A mirror orders its changes by itself."""
+        try:
+            if self._caller.yield_due():
+                await self._caller.yield_now()
+            reply = fop(self._call, *args, **kwargs)
+            try:
+                return await reply
+            except BaseException:
+                self._caller.leave_unfinished(reply, {self._fd.gfid})
+                raise
+        except OSError as error:
+            raise self._named(error)  # noqa: B904 (it is the same error)
+        finally:
+            self._read_ahead = None
 
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Caller.wind`, with this file's call. Errors name the file."""
@@ -505,13 +642,17 @@ class Locking:
     ) -> None:
         if self._file.closed:  # close has released the lock
             return
-        unlock = self._file._clean_up(self._file._change_lock(LockCommand.SET, self._unlock))
+        try:
+            if self._file._is_busy and not is_cancellation(error):
+                await self._file._wait_for_earlier_calls()  # first, since changes wait for an unlock that has begun
+        finally:
+            unlock = self._file._clean_up(self._file._change_lock(LockCommand.SET, self._unlock))
         if is_cancellation(error):
             return
         try:
             await unlock
         except OSError:
-            if error is None:  # an error from the `async with` body takes precedence
+            if error is None and not self._file.closed:  # an error from the `async with` body takes precedence
                 raise
 
     async def _withdraw(self) -> None:
@@ -523,10 +664,6 @@ class Locking:
         with best_effort(log):
             for _ in range(2):
                 await self._file._change_lock(LockCommand.SET, self._unlock)
-
-
-def _joined(pieces: list[Buffer]) -> bytes:
-    return bytes(pieces[0]) if len(pieces) == 1 else b"".join(pieces)
 
 
 class Opening:

@@ -252,20 +252,14 @@ class VolumeFiles(Unpicklable, VolumeEntries):
     @property
     def _files(self) -> list[File]:
         """The open files."""
-        return [file for each in list(self._caller.files.values()) if (file := each()) is not None]
+        return self._caller.open_files()
 
     def close(self) -> None:
         """Release every open file and lock, without flushing. Leaving the `volgraph.open` block does this.
 
         The graph keeps running. Use `aclose` for a volume from `volgraph.connect`.
         """
-        self._caller.quorum_wait.close()
-        for file in self._files:
-            file.drop()
-        while self._caller.leaked:
-            self.graph.front.release(self._caller.leaked.popleft()[1])
-        client = self._caller.client
-        self._caller.running_changes.after_client(client, lambda: self.graph.front.disconnect(client))
+        self._caller.close()
 
     async def __aenter__(self) -> Self:
         return self

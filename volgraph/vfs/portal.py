@@ -6,24 +6,27 @@ import asyncio
 import errno
 import functools
 import os
+import sys
 import threading
 from asyncio import AbstractEventLoop
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextvars import Context
 from importlib.util import find_spec
 from inspect import isawaitable
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 import anyio
 
-from volgraph.graph import Graph, host
+from volgraph.graph import Graph, host, log_queue
 from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.futures import running_loop
 
-from ..errors import CLOSED, FORKED, OWN_CALLBACK
+from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK
 
 log = get_logger()
 
@@ -57,6 +60,10 @@ R = TypeVar("R")
 
 POLL_SECONDS = 0.1 if host.IS_WINDOWS else 1.0
 """How often a waiting thread checks whether the loop has ended. On Windows, it notices Ctrl-C only then."""
+FINALIZER_SECONDS = 10.0
+"""How long a finalizer waits for the loop. It may have interrupted code that holds something which the loop needs."""
+
+host.register_at_fork(after_in_child=log_queue.reset_in_child)
 
 
 def loop_options() -> dict[str, bool]:
@@ -83,6 +90,10 @@ class OtherLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.process = os.getpid()
+        self.cleanups: deque[tuple[Callable[[], Awaitable[None]], threading.Lock]] = deque()
+        """The work of finalizers, each with a lock to release at its end. The first one stays here while it runs."""
+        self._cleaning: asyncio.Task[None] | None = None
+        self._is_overdue = False
 
     def wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Await `function(*args, **kwargs)` on the loop and return the result. Interrupting this thread cancels it.
@@ -131,6 +142,7 @@ class OtherLoop:
             if (blocked := running_loop()) is not None:
                 release_eager_locks(blocked)
             self._soon(start)
+            log_queue.lend_configuration_lock(lambda: not ended.locked() or self.loop.is_closed())
             while not ended.acquire(timeout=POLL_SECONDS):
                 if self.loop.is_closed():
                     raise OSError(errno.ENOTCONN, CLOSED)
@@ -142,6 +154,8 @@ class OtherLoop:
                 with ignoring(log, errno.ENOTCONN):  # the loop has just closed
                     self._soon(cancel)
             raise
+        if log_queue.pending:
+            log_queue.wait_for_delivery()
         if errors:
             raise errors.pop()  # pop to avoid a reference cycle with this frame
         return results.pop()
@@ -155,6 +169,47 @@ class OtherLoop:
 
         return self.wait(called)
 
+    def finalize(self, work: Callable[[], Awaitable[None]], has_data: bool = False) -> None:
+        """Start the cleanup of a dropped object, after all earlier ones. This is safe in a finalizer on any thread.
+
+        If it writes data, wait for a limited time: a forked worker may exit next, without running any more code.
+        """
+        if os.getpid() != self.process:
+            return
+        ended = threading.Lock()
+        ended.acquire()
+        self.cleanups.append((work, ended))
+        try:
+            self.loop.call_soon_threadsafe(self._start_cleanups, context=Context())
+        except RuntimeError:  # the loop has closed, and with it all files
+            self.cleanups.clear()
+            return
+        may_wait = not (self._is_overdue or log_queue.this_thread.defers or running_loop() is self.loop)
+        if has_data and may_wait:
+            self._is_overdue = not ended.acquire(timeout=FINALIZER_SECONDS) and bool(self.cleanups)
+            log_queue.wait_for_delivery()
+
+    def finish_cleanups(self) -> None:
+        """Wait for the work of finalizers. On the loop's own thread, which cannot wait, do nothing."""
+        if self.cleanups and running_loop() is not self.loop:
+            with ignoring(log, errno.ENOTCONN):  # the loop has closed
+                self.wait(lambda: asyncio.shield(self._start_cleanups()))
+
+    def _start_cleanups(self) -> asyncio.Task[None]:
+        if self._cleaning is None or self._cleaning.done():
+            self._cleaning = self.loop.create_task(self._run_cleanups())
+        return self._cleaning
+
+    async def _run_cleanups(self) -> None:
+        while self.cleanups:
+            try:
+                await self.cleanups[0][0]()
+            except Exception as error:
+                log.warning("what the buffer of an unclosed file held is lost: %s", error)
+            finally:
+                self._is_overdue = False
+                self.cleanups.popleft()[1].release()
+
     def _soon(self, call: Callable[[], object]) -> None:
         try:
             self.loop.call_soon_threadsafe(call)
@@ -164,10 +219,18 @@ class OtherLoop:
             raise OSError(errno.ENOTCONN, CLOSED) from None
 
 
+def require_native_threads() -> None:
+    """Raise EOPNOTSUPP if threads are greenlets. Every caller would then seem to be on the event loop's thread."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        raise OSError(errno.EOPNOTSUPP, GEVENT)
+
+
 class LoopThread(OtherLoop):
-    """An event loop in a daemon thread, which runs until `stop`."""
+    """An event loop in a daemon thread, which runs until `stop`. It never runs a log handler."""
 
     def __init__(self) -> None:
+        require_native_threads()
         started: Future[asyncio.AbstractEventLoop] = Future()
         self._stop = asyncio.Event()
 
@@ -180,6 +243,7 @@ class LoopThread(OtherLoop):
             await self._stop.wait()
 
         def work() -> None:
+            log_queue.defer_this_thread()
             try:
                 anyio.run(run, backend="asyncio", backend_options=loop_options())
             except BaseException as error:
@@ -189,6 +253,7 @@ class LoopThread(OtherLoop):
 
         self._thread = threading.Thread(target=work, name="volgraph", daemon=True)
         self._thread.start()
+        log_queue.lend_configuration_lock(started.done)
         super().__init__(started.result())
 
     def stop(self) -> None:
@@ -196,7 +261,9 @@ class LoopThread(OtherLoop):
         if os.getpid() == self.process:
             with ignoring(log, errno.ENOTCONN):
                 self._soon(self._stop.set)
-            self._thread.join()
+            if running_loop() is not self.loop:
+                log_queue.lend_configuration_lock(self.loop.is_closed)
+                self._thread.join()
 
 
 # --- blocking wrappers of async methods -------------------------------------------------------------------------------
@@ -204,13 +271,20 @@ class LoopThread(OtherLoop):
 A = TypeVar("A", contravariant=True)
 
 
-class Blocking:
-    """The base class of blocking wrappers around an async object."""
+class Target(Protocol):
+    """An async object, and the way to its event loop."""
 
     _wrapped: Any
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run an async function on the object's event loop, and return its result."""
+
+
+class Blocking:
+    """The base class of blocking wrappers around an async object."""
+
+    def _target(self) -> Target:
+        """Return where a call goes. One of several steps keeps its target, which then refuses a forked child."""
         raise NotImplementedError
 
 
@@ -223,7 +297,8 @@ class blocking(Generic[A, P, R]):
     def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
         @functools.wraps(self._method)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            return owner._wait(self._method, owner._wrapped, *args, **kwargs)
+            target = owner._target()
+            return target._wait(self._method, target._wrapped, *args, **kwargs)
 
         return call
 
@@ -296,7 +371,8 @@ class iterating(Generic[A, P, R]):
 
     def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, Steps[R]]:
         def each(*args: P.args, **kwargs: P.kwargs) -> Generator[R, None, None]:
-            steps = [self._method(owner._wrapped, *args, **kwargs)]
+            target = owner._target()
+            steps = [self._method(target._wrapped, *args, **kwargs)]
 
             async def step() -> R | None:
                 value = await anext(steps[0], None)
@@ -306,7 +382,7 @@ class iterating(Generic[A, P, R]):
                     steps.clear()
                 return value
 
-            while (value := owner._wait(step)) is not None:
+            while (value := target._wait(step)) is not None:
                 yield value
 
         @functools.wraps(self._method)
@@ -326,11 +402,12 @@ class entering(Generic[A, P, R]):
         @functools.wraps(self._method)
         @contextmanager
         def entered(*args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-            inner = self._method(owner._wrapped, *args, **kwargs)
-            value = owner._wait(inner.__aenter__)
+            target = owner._target()
+            inner = self._method(target._wrapped, *args, **kwargs)
+            value = target._wait(inner.__aenter__)
             try:
                 yield value
             finally:
-                owner._wait(inner.__aexit__, None, None, None)
+                target._wait(inner.__aexit__, None, None, None)
 
         return entered

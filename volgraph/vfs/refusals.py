@@ -36,6 +36,11 @@ def note_possible_change(error: OSError) -> None:
     vars(error)["_nothing_changed"] = False
 
 
+def note_refusal(error: OSError) -> None:
+    """Make `nothing_changed` true, unless the error has another verdict."""
+    vars(error).setdefault("_nothing_changed", True)
+
+
 class Attempt:
     """One call of the application, including its retries, nested calls and tasks."""
 
@@ -63,7 +68,7 @@ def reports_refusal(method: Method) -> Method:
             if attempt.may_have_changed or current_attempt.get() is not attempt:
                 note_possible_change(error)
             else:
-                vars(error).setdefault("_nothing_changed", True)
+                note_refusal(error)
             raise
         finally:
             if current_attempt.get() is attempt:  # the garbage collector closes a coroutine in any context

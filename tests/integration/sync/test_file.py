@@ -14,10 +14,12 @@ import subprocess
 import sys
 import tarfile
 import threading
+import tracemalloc
 import zipfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -363,3 +365,64 @@ def test_several_threads_can_share_one_volume(vol: VolumeSync) -> None:
         thread.join()
 
     assert len({vol.read_bytes(f"/{number}") for number in range(4)}) == 1
+
+
+# --- large reads, lines and sizes -------------------------------------------------------------------------------------
+
+LARGE = 32 << 20
+LARGE_READS = {
+    "read": lambda vol, file: file.read(LARGE),
+    "read all": lambda vol, file: file.read(),
+    "readinto": lambda vol, file: file.readinto(bytearray(LARGE)),
+    "async readinto": lambda vol, file: vol._wait(file._wrapped.readinto, bytearray(LARGE)),
+}
+
+
+@pytest.mark.parametrize("read", LARGE_READS.values(), ids=LARGE_READS)
+def test_large_read_needs_no_second_copy(vol: VolumeSync, read) -> None:
+    with vol.open("/f", "w+") as file:
+        file.truncate(LARGE)
+        tracemalloc.start()
+        try:
+            read(vol, file)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert file.tell() == LARGE
+    assert peak < 1.4 * LARGE
+
+
+@pytest.mark.parametrize("read", LARGE_READS.values(), ids=LARGE_READS)
+def test_failed_large_read_keeps_the_position(vol: VolumeSync, read) -> None:
+    vol.graph.top.readv = mock.Mock(
+        wraps=vol.graph.top.readv, side_effect=[mock.DEFAULT, OSError(errno.EIO, "bad block")]
+    )
+    with vol.open("/f", "w+") as file:
+        file.truncate(LARGE)
+        file.seek(5)
+        with pytest.raises(OSError, match="bad block"):
+            read(vol, file)
+        assert file.tell() == 5
+
+
+@on_recommended
+def test_lines_share_a_read_until_the_file_is_locked(vol: VolumeSync) -> None:
+    vol.write_bytes("/f", b"old\n" * 1000)
+    vol.graph.top.readv = readv = mock.Mock(wraps=vol.graph.top.readv)
+    with vol.open("/f", "r+") as file:
+        assert ([next(file) for _ in range(999)], readv.call_count) == ([b"old\n"] * 999, 1)
+        vol.write_bytes("/f", b"new\n" * 1000)
+        with file.lock():
+            assert next(file) == b"new\n"
+
+
+@pytest.mark.parametrize(("kind", "buffering"), [("b", 0), ("b", -1), ("t", -1)])
+@pytest.mark.parametrize("mode", ["w", "w+"])
+def test_size_is_current_and_includes_buffered_data(vol: VolumeSync, mode, kind, buffering) -> None:
+    """Django's `File` prefers it to the size of the local file with the same name."""
+    with (
+        vol.open("/f", mode + kind, buffering=buffering) as file,
+        vol.open("/f", "r" + kind, buffering=buffering) as reader,
+    ):
+        file.write("hello" if kind == "t" else b"hello")
+        assert (file.size, reader.size) == (5, 5)

@@ -5,6 +5,8 @@ import select
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 
@@ -13,7 +15,7 @@ import attrs
 
 from tests.support.forked.process import start_python
 from tests.support.waiting import HANG_SECONDS
-from volgraph import Volume
+from volgraph import Volume, connect_sync, to_spec
 from volgraph.graph import State
 from volgraph.translators import Afr, Client
 
@@ -150,6 +152,19 @@ def client(name: str, server: ServerProcess, volume: str = "brick", timeout: flo
 def client_mirror(*servers: ServerProcess, **options: object) -> Afr:
     """Return an afr over one client per served brick. The clients are named c1, c2 and so on."""
     return Afr("mirror", [client(f"c{number}", server) for number, server in enumerate(servers, 1)], **options)
+
+
+@contextmanager
+def served_mirror(directory: Path) -> Iterator[list[ServerProcess]]:
+    """Serve the bricks a, b and c, and yield the servers. `data.vol` is their recommended mirror."""
+    with ExitStack() as stack:
+        servers = []
+        for name in "abc":
+            (directory / name).mkdir()
+            servers.append(stack.enter_context(ServerProcess.brick(directory / name)))
+        to_spec(Afr.recommended("mirror", [client(each.name, each) for each in servers])).save(directory / "data.vol")
+        connect_sync(directory / "data.vol").close()
+        yield servers
 
 
 async def until_state(volume: Volume, name: str, state: State) -> None:

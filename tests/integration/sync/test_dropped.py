@@ -1,0 +1,138 @@
+"""Files and blocking volumes that are dropped without `close`."""
+
+import errno
+import gc
+import gzip
+import os
+import threading
+import zipfile
+from contextlib import closing
+from unittest.mock import Mock
+
+import fsspec
+import pytest
+
+import volgraph
+from tests.support.mirror_kinds import RECOMMENDED
+from tests.support.scenarios.serving import served_mirror
+from tests.support.scripts import run_script
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.translators import DelayGen, Memory, Posix, WriteBehind
+
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+
+
+@pytest.fixture
+def spec(tmp_path):
+    RECOMMENDED.make_directories(tmp_path)
+    (tmp_path / "m.vol").write_text(RECOMMENDED.disk_volfile())
+    return tmp_path / "m.vol"
+
+
+@pytest.fixture
+def fs(spec):
+    with closing(fsspec.filesystem("volgraph", spec=spec)) as fs:
+        yield fs
+
+
+TEXT_FILES = {
+    "blocking": (lambda fs: fs.volume.open("/f", "wt"), bytes),
+    "fsspec": (lambda fs: fs.open("/f", "w"), bytes),
+    "gzip": (lambda fs: fs.open("/f", "w", compression="gzip"), gzip.decompress),
+}
+each_text_file = pytest.mark.parametrize(("open_file", "decode"), TEXT_FILES.values(), ids=TEXT_FILES)
+
+
+@each_text_file
+def test_dropped_file_is_on_the_bricks_immediately(fs, tmp_path, open_file, decode):
+    open_file(fs).write("held")
+    assert decode((tmp_path / "a/f").read_bytes()) == b"held"
+
+
+@each_text_file
+def test_file_in_a_cycle_is_written_when_the_event_loop_collects_it(fs, open_file, decode):
+    cycle = [open_file(fs)]
+    cycle[0].write("held")
+    cycle.append(cycle)
+    del cycle
+    fs.volume._portal.call(gc.collect)
+    assert decode(fs.cat("/f")) == b"held"
+
+
+def test_dropped_unbuffered_file_completes_its_deferred_writes(tmp_path):
+    slow = DelayGen("slow", [Posix("a", directory=tmp_path)], delay_percentage=100, enable=["writev"])
+    with volgraph.open_sync(WriteBehind("behind", [slow], active=True)) as vol:
+        vol.open("/f", "w").writelines([b"first", b" deferred"])
+        assert (tmp_path / "f").read_bytes() == b"first deferred"
+
+
+def test_finalizer_stops_waiting_for_a_blocked_loop(fs, monkeypatch):
+    monkeypatch.setattr("volgraph.vfs.portal.FINALIZER_SECONDS", 0.01)
+    files, resume, in_time = [fs.open("/f", "a") for _ in range(2)], threading.Event(), []
+    fs.loop.call_soon_threadsafe(lambda: in_time.append(resume.wait(HANG_SECONDS)))
+    for text in "ab":
+        files.pop().write(text)
+    resume.set()
+    assert (fs.cat("/f"), in_time) == (b"ab", [True])
+
+
+def test_failed_write_of_a_dropped_file_is_logged_and_not_committed(fs, caplog):
+    fs.pipe("/f", b"old")
+    fs.volume.graph.top.writev = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    with pytest.raises(OSError, match="full"), fs.transaction:
+        fs.open("/f", "w").write("new")
+    assert "unclosed file held is lost" in caplog.text
+    assert fs.cat("/*") == {"/f": b"old"}
+
+
+def test_dropped_file_of_a_failed_transaction_is_discarded(fs):
+    transaction = fs.start_transaction()
+    fs.open("/f", "w").write("new")
+    transaction.complete(commit=False)
+    assert fs.ls("/") == []
+
+
+def test_archive_that_is_left_open_is_complete_after_exit(spec, tmp_path):
+    code = """
+        import volgraph, zipfile
+        archive = zipfile.ZipFile(volgraph.connect_sync("m.vol").open("/f", "w"), "w")
+        archive.writestr("one", "1")
+    """
+    assert run_script(tmp_path, code) == ""
+    with zipfile.ZipFile(tmp_path / "a/f") as archive:
+        assert archive.read("one") == b"1"
+
+
+# --- volumes ----------------------------------------------------------------------------------------------------------
+
+
+def test_dropped_volume_releases_its_thread_and_sockets_after_its_files(tmp_path):
+    def resources():
+        gc.collect()
+        return {*threading.enumerate(), *os.listdir("/proc/self/fd")}
+
+    with served_mirror(tmp_path):
+        before = resources()
+        vol = volgraph.connect_sync(tmp_path / "data.vol")
+        assert vol.health().verdict == "healthy"
+        file = vol.open("/f", "wt")
+        del vol
+        assert len(resources()) > len(before)
+        file.write("held")
+        del file
+        wait_until(lambda: len(resources()) <= len(before), "the volume to close")
+    assert (tmp_path / "a/f").read_text() == "held"
+
+
+def test_connect_succeeds_while_a_dropped_volume_is_closing(spec):
+    for number in range(8):
+        volgraph.connect_sync(spec).open("/f", "at").write(str(number))
+    with volgraph.open_sync(spec) as vol:
+        assert vol.read_text("/f") == "01234567"
+
+
+def test_translator_objects_stay_open_for_the_next_connect():
+    brick = Memory("m")
+    volgraph.connect_sync(brick).write_text("/f", "kept")
+    with volgraph.open_sync(brick) as vol:
+        assert vol.read_text("/f") == "kept"
