@@ -1,13 +1,15 @@
-"""The web application of docs/guide/web-services.md runs under uvicorn with several workers."""
+"""The web applications of docs/guide/web-services.md run under uvicorn and gunicorn, with several workers."""
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 
 import pytest
@@ -16,6 +18,7 @@ import volgraph
 from tests.support.docs import code_blocks
 from tests.support.gluster.glusterd import is_alive
 from tests.support.paths import ROOT
+from tests.support.scenarios.serving import served_mirror
 from tests.support.sharing.stacks import owner_pid, stop_successor
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph import testing
@@ -26,6 +29,7 @@ pytest.importorskip("uvicorn")
 
 PAGE = "docs/guide/web-services.md"
 EXAMPLES = dict(code_blocks(PAGE))
+ASGI, WSGI = (text for language, text in code_blocks(PAGE) if language == "python")
 WORKERS = 3
 LOCAL_STACK = """
 import os
@@ -37,7 +41,7 @@ stack = Afr("mirror", [Posix(name, directory=os.path.abspath(name)) for name in 
 @pytest.fixture
 def workers(tmp_path):
     """The port of each worker, by pid. With a shared port, the test could not choose which worker replies."""
-    (tmp_path / "app.py").write_text(LOCAL_STACK + EXAMPLES["python"].replace('"data.vol"', "stack"))
+    (tmp_path / "app.py").write_text(LOCAL_STACK + ASGI.replace('"data.vol"', "stack"))
     for name in ("left", "right"):
         (tmp_path / name).mkdir()
     ports = {}
@@ -108,7 +112,7 @@ def test_service_stores_uploads_while_two_of_three_servers_run(reader, tmp_path,
 
 def test_cancelled_upload_leaves_the_old_or_the_new_contents():
     app, seen = {}, set()
-    exec(EXAMPLES["python"], app)
+    exec(ASGI, app)
 
     async def chunks():
         yield b"ne"
@@ -127,3 +131,73 @@ def test_cancelled_upload_leaves_the_old_or_the_new_contents():
     testing.run(main, seed=0)
 
     assert seen == {b"old", b"new"}
+
+
+# --- the blocking service, in forked workers --------------------------------------------------------------------------
+
+
+@contextmanager
+def gunicorn(directory):
+    """Run the guide's command, and yield its port."""
+    (command,) = re.findall(r"`(gunicorn .*?)`", (ROOT / PAGE).read_text())
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        argv = [sys.executable, "-m", *command.split(), "--bind", f"fd://{listener.fileno()}"]
+        env = os.environ | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(directory))
+        with subprocess.Popen(argv, cwd=directory, env=env, pass_fds=[listener.fileno()]) as master:
+            try:
+                yield listener.getsockname()[1]
+            finally:
+                master.terminate()
+
+
+def test_preloaded_workers_store_uploads_while_a_server_is_killed(tmp_path):
+    def upload(number):
+        if number == 10:
+            servers[0].kill()
+        return request(port, "PUT", f"/{number}", b"%d" % number), request(port, "GET", f"/{number}")
+
+    (tmp_path / "wsgi.py").write_text(WSGI + 'vol.exists("/")  # the master connects too\n')
+    with served_mirror(tmp_path) as servers, gunicorn(tmp_path) as port, ThreadPoolExecutor(4) as clients:
+        replies = list(clients.map(upload, range(24)))
+
+    assert replies == [((200, b"stored\n"), (200, b"%d" % number)) for number in range(24)]
+
+
+def test_service_starts_while_its_servers_are_down(tmp_path):
+    (tmp_path / "wsgi.py").write_text(WSGI)
+    with served_mirror(tmp_path) as servers:
+        for server in servers:
+            server.stop()
+        with gunicorn(tmp_path) as port:
+            assert request(port, "GET", "/1")[0] == 503
+            for server in servers:
+                server.start()
+            assert request(port, "GET", "/1")[0] == 404
+
+
+POOL = """
+import json, multiprocessing, os, sys
+from concurrent.futures import ProcessPoolExecutor
+from wsgi import app, vol
+
+def upload(number):
+    if number == 6:
+        os.kill(int(sys.argv[1]), 9)
+    status = app.test_client().put(f"/{number}", data=str(number)).status_code
+    json.dump(status, vol.open(f"/{number}.json", "wt"))
+
+vol.exists("/")
+with ProcessPoolExecutor(3, multiprocessing.get_context("fork")) as pool:
+    list(pool.map(upload, range(12)))
+"""
+
+
+def test_process_pool_stores_uploads_and_dropped_files_while_a_server_is_killed(tmp_path):
+    (tmp_path / "wsgi.py").write_text(WSGI)
+    with served_mirror(tmp_path) as servers:
+        argv = [sys.executable, "-c", POOL, str(servers[0].process.pid)]
+        subprocess.run(argv, cwd=tmp_path, check=True, timeout=HANG_SECONDS)
+        with volgraph.open_sync(tmp_path / "data.vol") as vol:
+            stored = [(vol.read_text(f"/{number}"), vol.read_text(f"/{number}.json")) for number in range(12)]
+
+    assert stored == [(str(number), "200") for number in range(12)]
