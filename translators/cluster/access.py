@@ -6,8 +6,11 @@ import stat
 from functools import reduce
 from operator import and_, or_
 
+import attrs
+
 from volgraph.graph import Call, Gfid, Iatt, Loc, LookedUp, Translator, Xdata
 from volgraph.graph._attrs import frozen
+from volgraph.graph.xdata import HOST_OWNED_KEY, HostOwned
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.permissions import (
     ACCESS,
@@ -38,6 +41,8 @@ class Access:
     mode: int
     acl: bytes | None = None
     default_acl: bytes | None = None
+    host_owned: HostOwned = HostOwned.NOTHING
+    """Set only if the lookup asked for it."""
 
     @classmethod
     def of(cls, reply: LookedUp) -> Access:
@@ -47,11 +52,11 @@ class Access:
     @classmethod
     def from_iatt(cls, iatt: Iatt, xattrs: Xdata) -> Access:
         acls = [bytes(each) if isinstance(each, (bytes, memoryview)) else None for each in map(xattrs.get, ACL_KEYS)]
-        return cls(iatt.uid, iatt.gid, stat.S_IMODE(iatt.mode), *acls)
+        return cls(iatt.uid, iatt.gid, stat.S_IMODE(iatt.mode), *acls, HostOwned.decode(xattrs.get(HOST_OWNED_KEY)))
 
     @classmethod
     async def read(cls, node: Translator, call: Call, gfid: Gfid) -> Access:
-        return cls.of(await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(gfid)))
+        return cls.of(await node.lookup(call.with_xdata({"list-xattr": 1, HOST_OWNED_KEY: 1}), Loc(gfid)))
 
     @property
     def acls(self) -> dict[str, bytes]:
@@ -63,9 +68,19 @@ class Access:
         """Whom the bits of the mode apply to."""
         return self.uid, self.gid, self.acl
 
+    def comparable_to(self, other: Access) -> Access:
+        """Return these permissions with the owner of a copy on another host, if either host determines the owner."""
+        is_unknown = HostOwned.OWNER in self.host_owned | other.host_owned
+        return attrs.evolve(self, uid=other.uid, gid=other.gid) if is_unknown else self
+
     def is_wider_than(self, other: Access) -> bool:
-        """Return whether this may grant a user a right that `other` denies. An owner's right to write is ignored."""
+        """Return whether this may grant a user a right that `other` denies. An owner's right to write is ignored.
+
+        The root of another user has to admit the brick's, so there it only counts whether everybody may read.
+        """
         mode, other_mode = self.mode, other.mode
+        if HostOwned.MODE in self.host_owned | other.host_owned:
+            return bool(mode & ~other_mode & READ_AND_SEARCH)
         public = 0 if other.acl else other_mode >> 3 & other_mode & 0o7
         if self.uid not in (0, other.uid) and READ_AND_SEARCH & mode >> 6 & ~public:
             return True

@@ -14,12 +14,13 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from itertools import permutations
 from typing import NamedTuple
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator, host
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator, children_first, host
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.xdata import HostOwned
 
 from .access import GROUP_AND_OTHERS, Access
 
@@ -33,12 +34,13 @@ def restricted_mode(mode: int, others: Collection[int]) -> int:
     return stat.S_IMODE(mode)
 
 
-def require_mergeable(path: str, found: Mapping[str, Access], volume: str = "") -> None:
+def require_mergeable(path: str, found: Mapping[str, Access], volume: str = "", remote: Collection[str] = ()) -> None:
     """Raise EPERM if one of the directories at `path` is more open than another, and its mode cannot correct that."""
     for (name, wide), (other, narrow) in permutations(found.items(), 2):
         is_overwritten = other == volume and path == "/"  # a new replica gets the attributes of the volume's root
-        can_restrict = name != volume and (is_overwritten or wide.principals == narrow.principals)
-        if wide.is_wider_than(narrow) and not can_restrict:
+        compared = wide.comparable_to(narrow) if name in remote or other in remote else wide
+        can_restrict = name != volume and (is_overwritten or compared.principals == narrow.principals)
+        if compared.is_wider_than(narrow) and (not can_restrict or HostOwned.MODE in wide.host_owned):
             raise refusal(
                 errno.EPERM,
                 f"merging would widen access to {path}: it has {narrow} on {other}, but {wide} on {name}",
@@ -67,15 +69,17 @@ async def prepare_merge(
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
     no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
     """
-    changes = list[_ModeChange]()
-    async for path, gfids in _common_directories([*([volume] if volume else []), *joining], call):
+    changes, nodes = list[_ModeChange](), [*([volume] if volume else []), *joining]
+    remote = [node.name for node in nodes if any(each.remote for each in children_first(node))]
+    async for path, gfids in _common_directories(nodes, call):
         progress(path)
         found = {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
-        require_mergeable(path, {node.name: each for node, each in found.items()}, volume.name if volume else "")
+        by_name = {node.name: each for node, each in found.items()}
+        require_mergeable(path, by_name, volume.name if volume else "", remote)
         modes = [each.mode for each in found.values()]
         for node, access in found.items():
             mode = restricted_mode(access.mode, modes)
-            if node is not volume and mode != access.mode:
+            if node is not volume and mode != access.mode and HostOwned.MODE not in access.host_owned:
                 changes.append(_ModeChange(node, path, gfids[node], access.mode, mode))
     for node, path, gfid, before, mode in changes:
         await checkpoint()

@@ -56,6 +56,8 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, lines, sh_quoted
+from volgraph.graph.xdata import HostOwned
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
 from volgraph.translators.cluster.merge import prepare_merge, restricted_mode
 from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
@@ -668,7 +670,7 @@ async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root],
 
 
 async def _warn_of_owners(graph: Graph) -> None:
-    """Name the bricks that cannot keep owners. Beside a brick of another user, a heal to one may fail with EPERM."""
+    """Name the bricks that cannot keep owners. Beside a brick of another user, even this user's own one counts."""
     bricks = await query_bricks(graph.nodes)
     users = {brick.status.uid for brick in bricks} - {None}
     for problem in owner_problems(bricks, shared=len(users) > 1):
@@ -709,11 +711,24 @@ async def _prepare_replicas(
                 raise no_space(name, needed, space.bfree * space.frsize)
         with at_work(f"{args.spec}: comparing permissions") as set_text:
             await prepare_merge([nodes[name] for name in filled], Call(pid=-1), progress=set_text)
-        modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}
-        for name in empty:
-            mode = restricted_mode(modes[name], [modes[each] for each in filled or names])
-            if mode != stat.S_IMODE(modes[name]):
+        await _restrict_empty_roots(nodes, filled)
+
+
+async def _restrict_empty_roots(nodes: Mapping[str, Translator], filled: Sequence[str]) -> None:
+    """Make each empty member as private as the others. Raise EPERM if one that cannot be changed would expose files."""
+    roots = {name: await Access.read(node, Call(pid=-1), ROOT_GFID) for name, node in nodes.items()}
+    models = [roots[name] for name in filled or nodes]
+    for name in sorted(nodes.keys() - filled):
+        root = roots[name]
+        if HostOwned.MODE not in root.host_owned:
+            if (mode := restricted_mode(root.mode, [each.mode for each in models])) != root.mode:
                 await nodes[name].setattr(Call(pid=-1), ROOT_LOC, NewAttributes(mode=mode))
+        elif any(map(root.is_wider_than, models)):
+            fact = f"everybody may read the directory of {name} ({root}), although another member is private"
+            remedy = Remedy("as root, give that directory to the brick's user with chown")
+            if filled:
+                raise refusal(errno.EPERM, fact, remedy)
+            report(f"warning: {fact}", [remedy])
 
 
 def _replicas_to_fill(nodes: Sequence[Translator], filled: Sequence[str]) -> list[str]:

@@ -86,3 +86,18 @@ def test_unreadable_directory_is_reported_not_treated_as_missing() -> None:
     assert "a/private" in output
     assert "/proc/" not in output
     assert [Path(name, "private/f").read_text() for name in "ab"] == ["text", "text"]
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_init_fills_a_directory_that_root_owns_unless_that_exposes_files(is_private: bool) -> None:
+    os.chmod("a", 0o700 if is_private else 0o755)
+    os.chown("b", 0, 0)
+    os.chmod("b", 0o777)
+    code, output = run("init", "m.vol", "a", "b")
+    if is_private:
+        assert (code, os.path.exists("b/d")) == (1, False), output
+        os.chown("b", USER.pw_uid, USER.pw_gid)
+        code, output = run("init", "--resume", "m.vol")
+    assert code == 0, output
+    assert Path("b/d/f").read_text() == "text"
+    assert stat.S_IMODE(os.stat("b").st_mode) == (0o700 if is_private else 0o777)

@@ -30,6 +30,7 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
+    children_first,
     fail,
     fan_out,
     host,
@@ -41,6 +42,7 @@ from volgraph.graph.healing import Conflict, NameChange
 from volgraph.graph.helpers import report_repair
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, Rewrite
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import (
     CONTENTS,
     NO_PRE_IMAGES,
@@ -391,6 +393,14 @@ class HealContext:
 
     def attributes(self, child: int) -> CopyAttributes:
         return CopyAttributes(self.found[child].iatt, self.xattrs[child])
+
+    def comparable(self, access: Mapping[int, Access], child: int, other: int) -> Access:
+        """Return the permissions of one copy, for a comparison with another. On one host, all owners are comparable."""
+        is_remote = any(node.remote for each in (child, other) for node in children_first(self.afr.children[each]))
+        return access[child].comparable_to(access[other]) if is_remote else access[child]
+
+    def is_more_open(self, access: Mapping[int, Access], child: int, other: int) -> bool:
+        return self.comparable(access, child, other).is_wider_than(access[other])
 
     def best_source(self, sources: Iterable[int]) -> int:
         """Return the first of these good copies, preferring one that knows its owner and mode."""

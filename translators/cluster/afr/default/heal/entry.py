@@ -186,10 +186,10 @@ class HealProber(Prober):
                 compared = await compare_bytes(healing.afr, healing.call, pair)
                 return whole in compared.superseding
             case IsMoreOpen(child, other, files):
-                one, two = [
-                    await Access.read(healing.child(each), self.call, files[each].gfid) for each in (child, other)
-                ]
-                return one.is_wider_than(two)
+                access = {
+                    each: await Access.read(healing.child(each), self.call, files[each].gfid) for each in (child, other)
+                }
+                return healing.is_more_open(access, child, other)
             case WrittenLater(child, iatt):
                 return await was_written_later(healing, Kind.ENTRY, child, iatt)
             case Locate(child, gfid):

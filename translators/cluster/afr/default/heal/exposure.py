@@ -16,13 +16,11 @@ from __future__ import annotations
 import posixpath
 from collections.abc import AsyncIterator, Iterable
 
-import attrs
-
 from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes, host
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import HostOwned
-from volgraph.translators.cluster.access import READ_AND_SEARCH, Access
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     attributes_for,
@@ -97,28 +95,13 @@ def _access(directory: HealContext, child: int) -> Access:
     return Access.from_iatt(directory.found[child].iatt, directory.xattrs[child])
 
 
-def _comparable_access(directory: HealContext, child: int, holder: int) -> Access:
-    """Return a replica's permissions with the owner that `holder` has, if the two owners cannot be compared."""
-    ours, theirs = _access(directory, child), _access(directory, holder)
-    is_same_user = ours.uid == theirs.uid and {child, holder}.isdisjoint(directory.afr.choice.shared)
-    if is_same_user or HostOwned.OWNER not in host_owned(directory.xattrs[child], directory.xattrs[holder]):
-        return ours
-    return attrs.evolve(ours, uid=theirs.uid, gid=theirs.gid)
-
-
-def _is_more_open(directory: HealContext, child: int, holder: int) -> bool:
-    ours, theirs = _comparable_access(directory, child, holder), _access(directory, holder)
-    if HostOwned.MODE in host_owned(directory.xattrs[child], directory.xattrs[holder]):
-        return bool(ours.mode & ~theirs.mode & READ_AND_SEARCH)
-    return ours.is_wider_than(theirs)
-
-
 def _more_open(directory: HealContext, holder: int) -> list[int]:
     """Return the replicas that grant more than `holder`, unless a missed or in-doubt change explains that."""
     current = directory.found.keys() - awaiting_attributes(directory) if directory.found else set()
     if holder not in current or directory.in_doubt(Kind.METADATA, current):
         return []
-    return [child for child in sorted(current) if _is_more_open(directory, child, holder)]
+    access = {child: _access(directory, child) for child in current}
+    return [child for child in sorted(current) if directory.is_more_open(access, child, holder)]
 
 
 async def _restrict(directory: HealContext, path: str, child: int, holder: int) -> str:
@@ -127,17 +110,17 @@ async def _restrict(directory: HealContext, path: str, child: int, holder: int) 
     wide, narrow = _access(directory, child), _access(directory, holder)
     difference = f"{narrow} on {directory.name(holder)}, but {wide} on {directory.name(child)}"
     ours, theirs = directory.attributes(child), directory.attributes(holder)
-    has_same_principals = _comparable_access(directory, child, holder).principals == narrow.principals
+    compared = directory.comparable({child: wide, holder: narrow}, child, holder)
     if HostOwned.MODE in host_owned(ours.xattrs, theirs.xattrs):
         return f"copying would widen access: {path} has {difference}; make both brick directories equally private first"
-    if has_same_principals and child not in directory.afr.choice.shared:
+    if compared.principals == narrow.principals and child not in directory.afr.choice.shared:
         await node.setattr(call, directory.loc, NewAttributes(mode=restricted_mode(wide.mode, [narrow.mode])))
     elif all(entry.name in NO_FILES for entry in await entries_of(node, call, directory.gfid)):
         new = attributes_for(ours, theirs, times=False)
         await set_attributes(directory, child, directory.loc, theirs.iatt, new, narrow.acls, wide.acls)
     else:
         is_conflict = wide.acls != narrow.acls or not have_same_access(ours, theirs)
-        step = "resolve that conflict" if is_conflict else "give both the same group"
+        step = "resolve that conflict" if is_conflict else "give both the same owner and group"
         return f"copying would widen access: {path} has {difference}; {step} first"
     log.warning("%s: restricted %r on %s: it had %s", directory.afr.name, path, node.name, difference)
     return ""

@@ -351,7 +351,7 @@ def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collec
     """Return whether the `longest` copies may overwrite the others, provided that those are their prefixes."""
     shorter = iatts.keys() - longest
     access = {child: Access.from_iatt(iatt, healing.xattrs[child]) for child, iatt in iatts.items()}
-    exposes = any(access[sink].is_wider_than(access[source]) for sink, source in product(shorter, longest))
+    exposes = any(healing.is_more_open(access, sink, source) for sink, source in product(shorter, longest))
     seems_truncated = newer_and_shorter(iatts) and not _all_lost_power(healing)
     return not exposes and shorter.isdisjoint(healing.afr.choice.shared) and not seems_truncated
 
