@@ -105,6 +105,7 @@ def test_idle_subscriber_detects_dead_server(backend: str) -> None:
             await anyio.sleep(1)
             events.clear()
             world.network.black_hole("client", "server")
+            world.network.partition("client", "server")  # or it would reconnect immediately
             await anyio.sleep(16)
             assert [event.objects for event in events] == [()]
 
