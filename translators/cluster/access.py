@@ -51,8 +51,9 @@ class Access:
 
     @classmethod
     def from_iatt(cls, iatt: Iatt, xattrs: Xdata) -> Access:
-        acls = [bytes(each) if isinstance(each, (bytes, memoryview)) else None for each in map(xattrs.get, ACL_KEYS)]
-        return cls(iatt.uid, iatt.gid, stat.S_IMODE(iatt.mode), *acls, HostOwned.decode(xattrs.get(HOST_OWNED_KEY)))
+        values, host_owned = map(xattrs.get, ACL_KEYS), HostOwned.decode(xattrs.get(HOST_OWNED_KEY))
+        acl, default_acl = (bytes(each) if isinstance(each, (bytes, memoryview)) else None for each in values)
+        return cls(iatt.uid, iatt.gid, stat.S_IMODE(iatt.mode), acl, default_acl, host_owned)
 
     @classmethod
     async def read(cls, node: Translator, call: Call, gfid: Gfid) -> Access:
