@@ -18,6 +18,7 @@ import threading
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import cache, partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 from weakref import WeakSet, ref
 
@@ -341,9 +342,10 @@ class Connector:
         try:
             return self.connect()
         except OSError as error:
-            failed = error if error.errno == errno.ENOTCONN else OSError(errno.ENOTCONN, f"cannot connect: {error}")
-            note_refusal(failed)
-            raise failed from (error.__cause__ if failed is error else error)
+            if error.errno != errno.ENOTCONN:
+                raise note_refusal(OSError(errno.ENOTCONN, f"cannot connect: {error}")) from error
+            note_refusal(error)
+            raise
 
 
 # --- entry points -----------------------------------------------------------------------------------------------------
@@ -415,6 +417,8 @@ def connect_sync(
         return linked(source, top, wait, params, types, dialect, seams, reloadable, user)
 
     connector, connection = Connector(source, link, seconds(wait), user, seams is not None), None
+    if lazy and threading.main_thread().is_alive():
+        import_module("concurrent.futures.thread")  # uvloop needs it, and it cannot be imported at exit
     if not lazy:
         connection = connector.connect()
         name = connection._wrapped._caller.volume_name
@@ -425,6 +429,7 @@ def connect_sync(
     else:
         connector.remember(graph := graph_of(source, top, params, types, dialect, seams))
         name = spec_file(graph) or graph.top.name
+    _connectors.add(connector)
     return VolumeSync._connecting(name, connection, connector.connect_in_call)
 
 
@@ -474,15 +479,16 @@ def open_sync(
 
 # --- the end of the process -------------------------------------------------------------------------------------------
 
+_connectors: WeakSet[Connector] = WeakSet()
 _connections: WeakSet[Connection] = WeakSet()
 
 
 @atexit.register
 def _close_all() -> None:
     """Close the volumes still open at exit, so that buffers are flushed and bricks record a clean shutdown."""
-    if connections := [each for each in _connections if not each.closed and not each.is_inherited]:
+    if _connectors or _connections:
         log_queue.flush_handlers()
-    for connection in connections:
+    for connection in list(_connections):
         try:
             connection.close()
         except Exception as error:

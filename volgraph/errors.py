@@ -83,6 +83,17 @@ def at_path(error: OSError, name: str | bytes, other: str | bytes | None = None)
     return error
 
 
+def duplicate(error: OSError) -> OSError:
+    """Return an equal error without a traceback. `copy.copy` would call its constructor, and lose a changed text."""
+    new = OSError.__new__(type(error))
+    chain = "__cause__", "__context__", "__suppress_context__"
+    for name in ("args", "errno", "strerror", "filename", "filename2", *chain):
+        if (value := getattr(error, name)) is not None:
+            setattr(new, name, value)
+    vars(new).update(vars(error))
+    return new
+
+
 def origin_notes(error: OSError) -> tuple[str, ...]:
     """Return the notes that `at_path` has added."""
     return getattr(error, "origin_notes", ())

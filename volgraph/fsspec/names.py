@@ -66,6 +66,7 @@ def on_volume_loop(method: M) -> M:
                 return await await_on(loop, method, self, *args, **kwargs)
         if (tasks := _begun.get(None)) is not None and (task := asyncio.current_task()) is not None:
             tasks.add(task)
+            del task  # it would form a cycle with this call's error
         return await method(self, *args, **kwargs)
 
     return run  # type: ignore[return-value]

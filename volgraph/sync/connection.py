@@ -14,7 +14,7 @@ from volgraph.graph.quorum_wait import QuorumWait
 
 from ..vfs.portal import OtherLoop
 from ..volume import Volume
-from .file import FileSync, layers_above
+from .file import FileSync, finalize_in_order, layers_above
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -34,6 +34,7 @@ class Connection:
         self.closed = self._is_closing = False
         self._when_closed = when_closed
         volume._caller.finalize = portal.finalize
+        finalize_in_order(self, volume)  # its owner's `__del__` may still use it
 
     @property
     def is_inherited(self) -> bool:

@@ -11,8 +11,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from copy import copy
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter, index
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast
@@ -23,7 +22,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.quorum_wait import QuorumWait
 
-from ..errors import StrPath, Unpicklable
+from ..errors import StrPath, Unpicklable, duplicate
 from ..text import text_defaults
 from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.portal import Blocking, OtherLoop, blocking
@@ -92,6 +91,22 @@ def keep_interrupt(error: Exception, handled: BaseException | None, waits: Quoru
         raise KeyboardInterrupt from error
 
 
+class Size:
+    """The current size of a file in bytes. Without it, Django would measure the local file that has the same `name`.
+
+    It is no `property`, so that an application can still assign a size of its own.
+    """
+
+    def __get__(self, layer: Any, kind: object = None) -> int:
+        if layer is None:
+            return cast(int, self)
+        if isinstance(layer, FileSync):
+            return layer.stat().st_size
+        if layer.writable():
+            layer.flush()
+        return int((layer.buffer if isinstance(layer, io.TextIOWrapper) else layer.raw).size)
+
+
 class Ended:
     """Stands in for a file that the application has closed."""
 
@@ -131,6 +146,11 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             self._was_interrupted |= getattr(error, "errno", None) is None
             raise
 
+    def _wait_after_writes(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `_wait`, but never between the chunks of another thread's write."""
+        with self._turn if self._wrapped._mode.writable else nullcontext():
+            return self._wait(function, *args, **kwargs)
+
     def _target(self) -> Self:
         return self
 
@@ -142,10 +162,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     def mode(self) -> str:
         return str(self._wrapped._mode)
 
-    @property
-    def size(self) -> int:
-        """The current size in bytes. Without it, Django would measure the local file that has the same `name`."""
-        return self.stat().st_size
+    size = Size()
 
     closed = property(attrgetter("_seen.closed"))
     """Deliberately not Python code, which Ctrl-C could interrupt.
@@ -228,12 +245,12 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             self.seek(len(kept), os.SEEK_CUR)
             return len(kept)
         with self._turn:
-            start = self.tell()
-            try:
+            if isinstance(data, (bytes, str)) or memoryview(data).nbytes <= IO_BYTES_MAX:  # one chunk
                 return self._write_pieces(immutable_chunks(data))
-            except OSError:
-                self._wrapped._move_to(start)
-                raise
+            start = self.tell()
+            count = self.pwrite(data, start)
+            self.seek(self._wrapped._end if self._wrapped._mode.append else start + count)
+            return count
 
     def writelines(self, lines: Iterable[ReadableBuffer], /) -> None:
         self._wrapped._tell()  # raises ValueError if closed
@@ -277,19 +294,22 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     # --- position and locks ----------------------------------------------------------------------------------------
 
     def tell(self) -> int:
-        with self._turn:
-            if self._was_interrupted and self._left_behind is None and not self.closed:
+        if self._was_interrupted and self._left_behind is None and not self.closed:
+            with self._turn:
                 self._wait(self._wrapped.tell)
                 self._was_interrupted = False
-            return self._wrapped._tell()
+        return self._wrapped._tell()  # needs no turn, since each call moves the position in one step
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Set the position and return it. See `File.seek`."""
         with self._turn:
-            if whence != os.SEEK_SET and whence != os.SEEK_CUR:
-                return self._wait(self._wrapped.seek, offset, whence)
-            start = self.tell() if self._was_interrupted else self._wrapped._tell()
-            return self._wrapped._move_to(index(offset) + (start if whence == os.SEEK_CUR else 0))
+            file = self._wrapped
+            start = self.tell() if self._was_interrupted or file.closed else file._position
+            if whence == os.SEEK_SET:
+                return file._move_to(index(offset))
+            if whence == os.SEEK_CUR:
+                return file._move_to(start + index(offset))
+            return self._wait(file.seek, offset, whence)
 
     @contextmanager
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
@@ -308,9 +328,9 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 self._flush_layers()
         except BaseException:
             with best_effort(log):  # the error from the `with` body takes precedence
-                self._wait(lock.__aexit__, None, None, None)
+                self._wait_after_writes(lock.__aexit__, None, None, None)
             raise
-        self._wait(lock.__aexit__, None, None, None)
+        self._wait_after_writes(lock.__aexit__, None, None, None)
 
     def _open_layers(self) -> list[BufferedFile | io.TextIOWrapper]:
         found = []
@@ -349,7 +369,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     def flush(self) -> None:
         """Raise any deferred write error. See `File.flush`; this object buffers nothing itself."""
         if self._left_behind is None:
-            self._wait(self._wrapped.flush)
+            self._wait_after_writes(self._wrapped.flush)
 
     def close(self) -> None:
         """Close the file. This does nothing if the file or its volume is already closed."""
@@ -364,7 +384,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             handled = None
             try:
                 handled = sys.exception()
-                self._wait(self._wrapped.close)
+                self._wait_after_writes(self._wrapped.close)
             except Exception as error:
                 keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
                 raise
@@ -396,7 +416,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 for offset, data in self._left_behind or ():
                     await file.pwrite(data, offset)
         except OSError as error:
-            self._late_error = copy(error)  # without the traceback, which refers to this file
+            self._late_error = duplicate(error)  # without the traceback, which refers to this file
             raise
 
     def _raise_late_error(self) -> None:
@@ -439,27 +459,19 @@ def immutable_chunks(data: ReadableBuffer) -> Iterator[bytes]:
 
 
 class BufferedReader(io.BufferedReader):
-    """This and the next three classes add `FileSync.size` to those of `io`."""
-
-    size = property(attrgetter("raw.size"))
-
-
-def _flushed_size(layer: Any) -> int:
-    if layer.writable():
-        layer.flush()
-    return int((layer.buffer if isinstance(layer, io.TextIOWrapper) else layer.raw).size)
+    size = Size()
 
 
 class BufferedWriter(io.BufferedWriter):
-    size = property(_flushed_size)
+    size = Size()
 
 
 class BufferedRandom(io.BufferedRandom):
-    size = property(_flushed_size)
+    size = Size()
 
 
 class TextIOWrapper(io.TextIOWrapper):
-    size = property(_flushed_size)
+    size = Size()
 
 
 class Writer(BufferedWriter):

@@ -14,14 +14,13 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
-from copy import copy
 from typing import TYPE_CHECKING, AnyStr, Literal, ParamSpec, Self, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State, log_queue
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status.tree import NodeStatus
 
-from ..errors import CLOSED, StrPath, Unpicklable
+from ..errors import CLOSED, StrPath, Unpicklable, duplicate
 from ..forking import PerProcess
 from ..vfs.file import File
 from ..vfs.file_ops import warn_of_buffer_size
@@ -111,11 +110,11 @@ class VolumeSync(Unpicklable, Blocking):
                 if self._closed:
                     raise OSError(errno.ENOTCONN, CLOSED)
                 if state.error is not None and state.error is not earlier:
-                    raise copy(state.error)
+                    raise duplicate(state.error)
                 try:
                     state.connection = self._connect()
                 except OSError as error:
-                    state.error = copy(error)  # without the traceback, which refers to this volume
+                    state.error = duplicate(error)  # without the traceback, which refers to this volume
                     raise
             return state.connection
 

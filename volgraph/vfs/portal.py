@@ -26,7 +26,8 @@ from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.futures import running_loop
 
-from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK
+from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK, duplicate
+from .refusals import has_verdict
 
 log = get_logger()
 
@@ -84,6 +85,16 @@ async def await_on(
     return await asyncio.wrap_future(future)
 
 
+def _detached(error: BaseException) -> BaseException:
+    """Return a volume's error as an object that is part of no reference cycle. A callback's error stays as it is.
+
+    Its traceback will include the caller's frames. In a cycle, it would keep their dropped files from being written.
+    """
+    if isinstance(error, OSError) and has_verdict(error):
+        return duplicate(error).with_traceback(error.__traceback__)
+    return error
+
+
 class OtherLoop:
     """An asyncio loop that runs in another thread. A call costs a fifth of one through anyio's portal."""
 
@@ -125,7 +136,7 @@ class OtherLoop:
             if task.cancelled():
                 errors.append(OSError(errno.ENOTCONN, CLOSED))
             elif (error := task.exception()) is not None:
-                errors.append(error)
+                errors.append(_detached(error))
             else:
                 results.append(task.result())
             ended.release()
@@ -263,7 +274,9 @@ class LoopThread(OtherLoop):
                 self._soon(self._stop.set)
             if running_loop() is not self.loop:
                 log_queue.lend_configuration_lock(self.loop.is_closed)
-                self._thread.join()
+                while not self.loop.is_closed():  # without a timeout, this hangs if gevent has patched it since
+                    self._thread.join(POLL_SECONDS)
+                self._thread.join(POLL_SECONDS)
 
 
 # --- blocking wrappers of async methods -------------------------------------------------------------------------------

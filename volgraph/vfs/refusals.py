@@ -31,14 +31,20 @@ def nothing_changed(error: BaseException) -> bool:
     return vars(error).get("_nothing_changed") is True
 
 
+def has_verdict(error: OSError) -> bool:
+    """Return whether a call of a volume has raised this error."""
+    return "_nothing_changed" in vars(error)
+
+
 def note_possible_change(error: OSError) -> None:
     """Make `nothing_changed` false. This is final, because several calls may raise the same error object."""
     vars(error)["_nothing_changed"] = False
 
 
-def note_refusal(error: OSError) -> None:
-    """Make `nothing_changed` true, unless the error has another verdict."""
+def note_refusal(error: OSError) -> OSError:
+    """Make `nothing_changed` true, unless the error has another verdict. Return the error."""
     vars(error).setdefault("_nothing_changed", True)
+    return error
 
 
 class Attempt:

@@ -63,7 +63,7 @@ def url(mirror_directory: Path) -> Iterator[str]:
     spec = mirror_directory / "mirror.vol"
     spec.write_text((mirror_directory / "m.vol").read_text().replace("${dir}", str(mirror_directory)))
     yield f"volgraph://{spec}:"
-    for volume in _volumes.values():
+    for volume in _volumes.get().values():
         volume.close()
 
 
@@ -134,7 +134,7 @@ def test_spec_can_be_passed_as_storage_option(url: str) -> None:
     options = {"spec": "${dir}", "params": {"dir": os.getcwd()}}
     with fsspec.open("volgraph:///f", "wb", **options | {"spec": "m.vol"}) as file:
         file.write(b"text")
-    for volume in _volumes.values():
+    for volume in _volumes.get().values():
         volume.close()
 
     assert fsspec.open(f"{url}/f").open().read() == b"text"
@@ -153,7 +153,7 @@ def two_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
         (directory / "mirror.vol").write_text(DEFAULT.disk_volfile())
     monkeypatch.chdir(directories[0])
     yield directories
-    for volume in _volumes.values():
+    for volume in _volumes.get().values():
         volume.close()
 
 

@@ -60,7 +60,7 @@ class Mirror:
 def mirror(tmp_path: Path, mirror_kind: MirrorKind) -> Iterator[Mirror]:
     with ExitStack() as stack:
         yield Mirror(tmp_path, mirror_kind, stack)
-        for each in _volumes.values():
+        for each in _volumes.get().values():
             each.close()
 
 

@@ -1,12 +1,13 @@
 """Files and blocking volumes that are dropped without `close`."""
 
+import asyncio
 import errno
 import gc
 import gzip
 import os
 import threading
 import zipfile
-from contextlib import closing
+from contextlib import closing, suppress
 from unittest.mock import Mock
 
 import fsspec
@@ -57,6 +58,28 @@ def test_file_in_a_cycle_is_written_when_the_event_loop_collects_it(fs, open_fil
     del cycle
     fs.volume._portal.call(gc.collect)
     assert decode(fs.cat("/f")) == b"held"
+
+
+FAILURES = {
+    "cat": lambda fs: fs.cat_file("/none"),
+    "open": lambda fs: fs.open("/none"),
+    "stat": lambda fs: fs.volume.stat("/none"),
+    "rmdir": lambda fs: (fs.pipe("/d/f", b""), fs.volume.rmdir("/d")),
+    "getxattr": lambda fs: fs.volume.getxattr("/", "user.none"),
+}
+
+
+@pytest.mark.parametrize("fail", FAILURES.values(), ids=FAILURES)
+def test_caught_error_does_not_keep_its_callers_file_alive(fs, tmp_path, fail):
+    def task():
+        file = fs.open("/f", "w")
+        file.write("held")
+        with suppress(OSError):
+            fail(fs)
+            pytest.fail("no error")
+
+    task()
+    assert (tmp_path / "a/f").read_text() == "held"
 
 
 def test_dropped_unbuffered_file_completes_its_deferred_writes(tmp_path):
@@ -136,3 +159,18 @@ def test_translator_objects_stay_open_for_the_next_connect():
     volgraph.connect_sync(brick).write_text("/f", "kept")
     with volgraph.open_sync(brick) as vol:
         assert vol.read_text("/f") == "kept"
+
+
+def test_owner_in_a_cycle_can_use_its_volume_while_it_is_finalized(spec, tmp_path):
+    class Owner:
+        def __del__(self):
+            self.vol._portal.finish_cleanups()
+            self.vol._portal.call(asyncio.sleep, 0.05)
+            self.vol.write_text("/f", "saved")
+
+    owner = Owner()
+    owner.vol, owner.cycle = volgraph.connect_sync(spec), owner
+    loop = owner.vol._portal.loop
+    del owner
+    wait_until(lambda: gc.collect() is not None and loop.is_closed(), "the volume to close")
+    assert (tmp_path / "a/f").read_text() == "saved"

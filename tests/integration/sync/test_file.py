@@ -17,6 +17,7 @@ import threading
 import tracemalloc
 import zipfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -426,3 +427,14 @@ def test_size_is_current_and_includes_buffered_data(vol: VolumeSync, mode, kind,
     ):
         file.write("hello" if kind == "t" else b"hello")
         assert (file.size, reader.size) == (5, 5)
+        file.size = 7
+        assert file.size == 7
+
+
+def test_close_waits_for_all_chunks_of_another_threads_write(vol: VolumeSync) -> None:
+    begun = threading.Event()
+    vol.graph.top.writev = mock.Mock(wraps=vol.graph.top.writev, side_effect=lambda *_: begun.set() or mock.DEFAULT)
+    with ThreadPoolExecutor() as threads, vol.open("/f", "w") as file:
+        written = threads.submit(file.write, bytearray(8 << 20))
+        assert begun.wait(HANG_SECONDS)
+    assert written.result() == vol.stat("/f").st_size == 8 << 20

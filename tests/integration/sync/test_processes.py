@@ -2,6 +2,7 @@
 
 import errno
 import socket
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.mirror_kinds import RECOMMENDED
 from tests.support.scripts import run_script
+from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Client, Memory
 
 PRELUDE = """
@@ -155,3 +157,10 @@ def test_volume_that_is_not_lazy_fails_while_its_server_is_down():
     with socket.socket() as unused, pytest.raises(OSError, match="far is not up"):
         unused.bind(("127.0.0.1", 0))
         volgraph.connect_sync(Client("far", remote_host=f"127.0.0.1:{unused.getsockname()[1]}", remote_subvolume="x"))
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="may start no thread at exit")
+def test_lazy_volume_can_connect_in_an_exit_handler(spec):
+    code = "import atexit, volgraph; atexit.register(volgraph.connect_sync('m.vol', lazy=True).write_text, '/f', 'x')"
+    subprocess.run([sys.executable, "-c", code], cwd=spec.parent, check=True, timeout=HANG_SECONDS)
+    assert (spec.parent / "a/f").read_text() == "x"
