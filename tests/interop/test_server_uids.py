@@ -59,7 +59,7 @@ def succeeds(*words):
     ("flags", "prefixes"),
     [
         pytest.param(["--recommended"], USERS, id="recommended"),
-        pytest.param([], USERS, id="default"),
+        pytest.param([], USERS, id="default", marks=pytest.mark.nightly),
         pytest.param(["--recommended"], MIXED, id="recommended-mixed", marks=pytest.mark.nightly),
         pytest.param([], MIXED, id="default-mixed", marks=pytest.mark.nightly),
     ],

@@ -195,6 +195,7 @@ def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_direc
 
         assert run_unprivileged(healed_by_user)[0] == "0"
         (directory / "a/f").write_text("made by root")
+        (directory / "a/f").chmod(0o600)
         status, *lines = run_unprivileged(healed_by_user).splitlines()
         (message,) = [line for line in lines if "belongs to root" in line]
         chown = message.partition(": sudo ")[2].partition(";")[0]
