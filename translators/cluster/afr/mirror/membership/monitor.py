@@ -31,6 +31,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import State as Link
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.errors import with_errno
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.reply_checks import describe_fault
@@ -546,7 +547,7 @@ class MembershipMonitor:
 
     def _has_turn(self) -> bool:
         """Return whether this client may initialize the roots. If not, request a turn, which decides again."""
-        if self._turn is not None or not self._has_servers:  # local bricks have one owner
+        if self._turn is not None or not find_all(children_first(self._afr), Remote):  # local bricks have one owner
             return True
         if not self._closed:
             self._turn = self._writing = object()

@@ -165,6 +165,7 @@ def choose_names(spec: Names, roots: Roots, above: Collection[str] = ()) -> Name
         return spec
     support = max(each.support(spec) for each in mirrors)
     best = tuple(each.names_for(spec) for each in mirrors if each.support(spec) == support)
-    if any(support) and len(best) == 1 and best[0].mirror not in above:
+    is_supported = any(support) or len(spec.pending) == 1  # an only child has no peer to wait for
+    if is_supported and len(best) == 1 and best[0].mirror not in above:
         return best[0]
     return Ambiguity(best, may_be_new=not support.has_peers)
