@@ -19,6 +19,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     heal                   getxattr of the root       JSON            admin             server
     final-ctime            stat, opendir, a change    any             mount             afr
     holder                 statfs                     child's name    copy              unify
+    host-owned             lookup, setattr            bits            afr               posix
     itself                 fsyncdir                   any             clusters, shard   posix
     last-equal             get/setxattr, setattr      baseline        afr               brick
     lazy-close             flush                      any             mount             afr

@@ -115,6 +115,22 @@ async def test_existing_sink_keeps_its_owner_and_gains_no_set_id_bit(stack, owne
 
 
 @on_both_protocols
+async def test_group_that_the_servers_share_is_healed_with_the_mode(stack, ownerless, monkeypatch):
+    """Otherwise the previous group would get the new group's access."""
+    monkeypatch.setattr(os, "getgroups", lambda: [ALICE])
+    ownerless.update("abc")
+    await create(stack)
+    for number, name in enumerate("abc"):
+        set_access(f"{name}/f", SERVER + number, 0o600)
+    async with opened(stack, offline="c") as vol:
+        await vol.chown("/f", -1, ALICE)
+        await vol.chmod("/f", 0o660)
+    await heal_and_scrub(stack)
+    st = os.stat("c/f")
+    assert (st.st_uid, st.st_gid, stat.S_IMODE(st.st_mode)) == (SERVER + 2, ALICE, 0o660)
+
+
+@on_both_protocols
 @pytest.mark.parametrize("owner", [0, SERVER])
 async def test_new_copy_of_unknown_ownership_gets_the_shown_owner_without_set_id_bits(stack, owner, ownerless):
     ownerless.update("ab")

@@ -90,17 +90,18 @@ def attributes_for(sink: CopyAttributes, source: CopyAttributes, times: bool = T
     """Return the owner, mode and times that a sink takes from a source. Send them with `SKIP_HOST_OWNED`.
 
     If the source does not know the owner, the sink keeps its own, and a file gains no set-id bits. Bricks that run as
-    the same user do share those bits and the group, which that user can set on both.
+    the same user do share those bits. A brick without root takes the group if its user belongs to that.
     """
     new, unknown = attributes_to_copy(source.iatt, times), host_owned(source.xattrs)
     if HostOwned.MODE in unknown:
         new.mode = new.gid = None
     if HostOwned.OWNER in unknown:
         new.uid = None
-        if HostOwned.OWNER not in host_owned(sink.xattrs) or sink.iatt.uid != source.iatt.uid:
+        if sink_knows_owner := HostOwned.OWNER not in host_owned(sink.xattrs):
             new.gid = None
-            if new.mode is not None and not source.iatt.is_dir:
-                new.mode &= sink.iatt.mode | ~SETID_BITS
+        is_other_user = sink_knows_owner or sink.iatt.uid != source.iatt.uid
+        if is_other_user and new.mode is not None and not source.iatt.is_dir:
+            new.mode &= sink.iatt.mode | ~SETID_BITS
     return new
 
 
