@@ -67,7 +67,7 @@ ALIASES = {
     **dict.fromkeys(("performance/stat-prefetch", "testing/performance/stat-prefetch"), "performance/md-cache"),
     # Types that only tune speed or collect statistics. Like their target, they forward every fop, with a warning.
     **dict.fromkeys(("performance/booster", "performance/decompounder", "performance/symlink-cache"), "meta"),
-    **dict.fromkeys(("features/changetimerecorder", "features/namespace"), "meta"),
+    **dict.fromkeys(("features/changetimerecorder", "features/namespace", "testing/performance/symlink-cache"), "meta"),
 }
 """Maps other GlusterFS type names to built-in ones. They are not listed, and yield to a plugin of the same name."""
 
