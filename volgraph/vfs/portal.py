@@ -114,6 +114,7 @@ class OtherLoop:
 
         Raise ENOTCONN if the loop has ended or this is a forked child, and EDEADLK if called on the loop's thread.
         """
+        require_native_threads()
         ended = threading.Lock()
         ended.acquire()
         tasks: list[asyncio.Task[R]] = []
@@ -230,10 +231,13 @@ class OtherLoop:
             raise OSError(errno.ENOTCONN, CLOSED) from None
 
 
+def _threads_are_greenlets() -> bool:
+    return "gevent.monkey" in sys.modules and sys.modules["gevent.monkey"].is_module_patched("threading")
+
+
 def require_native_threads() -> None:
     """Raise EOPNOTSUPP if threads are greenlets. Every caller would then seem to be on the event loop's thread."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    if _threads_are_greenlets():
         raise OSError(errno.EOPNOTSUPP, GEVENT)
 
 
@@ -268,15 +272,13 @@ class LoopThread(OtherLoop):
         super().__init__(started.result())
 
     def stop(self) -> None:
-        """Stop the loop and cancel its remaining tasks. In a forked child this does nothing."""
-        if os.getpid() == self.process:
+        """Stop the loop and cancel its remaining tasks. In a forked child or under gevent this does nothing."""
+        if os.getpid() == self.process and not _threads_are_greenlets():
             with ignoring(log, errno.ENOTCONN):
                 self._soon(self._stop.set)
             if running_loop() is not self.loop:
                 log_queue.lend_configuration_lock(self.loop.is_closed)
-                while not self.loop.is_closed():  # without a timeout, this hangs if gevent has patched it since
-                    self._thread.join(POLL_SECONDS)
-                self._thread.join(POLL_SECONDS)
+                self._thread.join()
 
 
 # --- blocking wrappers of async methods -------------------------------------------------------------------------------
