@@ -71,10 +71,8 @@ class Hosts:
     async def disconnect(self, client, hosts):
         for host in hosts:
             self.network.cut(client, host)
-        await anyio.sleep(0.1)
-        for host in hosts:
             self.network.partition(client, host)
-        await anyio.sleep(0.1)
+        await anyio.sleep(0.2)
 
     async def reconnect(self):
         self.network.mend()
