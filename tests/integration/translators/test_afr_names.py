@@ -3,7 +3,7 @@
 import errno
 import itertools
 import random
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from unittest import mock
 
 import anyio
@@ -310,7 +310,6 @@ async def test_two_histories_are_reported_until_healed_and_forgotten(hosts, repl
                     await vol.admin.forget("old")
                 async with site.open("old", "ab") as copy:
                     await copy.heal()
-            assert (await vol.heal(verify=True)).clean
             await vol.admin.forget("old")
             assert (await vol.health()).verdict == "healthy"
         async with site.open("old", "ab") as vol:
@@ -318,17 +317,93 @@ async def test_two_histories_are_reported_until_healed_and_forgotten(hosts, repl
         assert site.mirrors() == {"new"}
 
 
-async def test_remedy_keeps_both_versions_of_file_changed_in_each_history():
-    async with after_outage("ab") as site:
-        await start_second_history(site, "ab", "xy")
-        async with site.open("new", "ab", "xy", offline="b") as vol:
-            await vol.write_bytes("/file", b"other")
-        async with site.open("old", "ab") as vol:
+def busy(match):
+    return pytest.raises(OSError, match=match, check=lambda error: error.errno == errno.EBUSY)
+
+
+other_names = pytest.mark.parametrize(
+    ("hosts", "replicas"), [("ab", "xy"), ("ab", "ba"), ("ab", "xa"), ("abc", "xyz"), ("abc", "bac"), ("abc", "bca")]
+)
+
+
+@other_names
+async def test_unhealed_changes_of_other_history_survive_use_heal_and_scrub(hosts, replicas):
+    async with after_outage(hosts) as site:
+        await start_second_history(site, hosts, replicas)
+        before = [*map(site.files, hosts)]
+        async with site.open("new", hosts, replicas, self_heal_daemon=True) as vol:
+            with suppress(OSError):  # it may notice that the copies differ
+                await vol.read_bytes("/file")
             await vol.heal()
-        async with site.open("new", "ab", "xy") as vol:
-            await vol.heal(verify=True)
+            with busy("cannot be scrubbed"):
+                await vol.heal(verify=True)
+            assert [each.code for each in (await vol.health()).findings] == ["two-histories"]
+        assert [*map(site.files, hosts)] == before
+        async with site.open("old", hosts) as vol:
+            await vol.heal()
+            await vol.admin.forget("new")
+            await assert_heals(site, vol, hosts)
+
+
+@other_names
+@pytest.mark.parametrize("path", nightly_except(["/file", "/another"], ci=["/file"]))
+@pytest.mark.parametrize("step", nightly_except([1, -1], ci=[-1]))
+async def test_remedy_keeps_changes_of_two_unhealed_histories(hosts, replicas, path, step):
+    async with after_outage(hosts) as site:
+        await start_second_history(site, hosts, replicas)
+        async with site.open("new", hosts, replicas, offline=hosts[1:], quorum_type="none") as vol:
+            await vol.write_bytes(path, b"different")
+        for spec in [("old", hosts), ("new", hosts, replicas)][::step]:
+            async with site.open(*spec) as vol:
+                await vol.heal()
+        async with site.open("new", hosts, replicas) as vol:
             await vol.admin.forget("old")
-        assert {*site.files("a").values(), *site.files("b").values()} == {b"fresh", b"other"}
+        assert {b"fresh", b"different"} <= {data for host in hosts for data in site.files(host).values()}
+
+
+async def test_history_with_another_disk_is_not_forgotten():
+    async with after_outage("abc") as site:
+        await start_second_history(site, "ab", "xy")
+        async with site.open("new", "ab", "xy") as vol:
+            assert "keep old, which also has c" in hints((await vol.health()).findings, "two-histories")
+            with busy("it also has c"):
+                await vol.admin.forget("old")
+        async with site.open("old", "abc") as vol:
+            await vol.admin.forget("new")
+            await assert_heals(site, vol, "abc")
+
+
+async def test_forget_finds_differences_that_no_history_has_recorded():
+    async with servers("ab") as site:
+        async with site.open("old", "ab") as vol:
+            await vol.write_bytes("/file", b"one")
+        await start_second_history(site, "ab", "ab")
+        async with site.running(client("b", "b")) as brick:
+            await brick.write_bytes("/file", b"two")
+        async with site.open("old", "ab") as vol:
+            with busy("has conflicts"):
+                await vol.admin.forget("new")
+        assert site.mirrors() == {"old", "new"}
+
+
+@pytest.mark.parametrize("replicas", ["ab", "xy"])
+async def test_history_is_not_forgotten_while_its_client_runs(replicas):
+    async with after_outage("ab") as site:
+        await start_second_history(site, "ab", replicas)
+        async with site.open("old", "ab") as vol:
+            async with site.open("new", "ab", replicas):
+                with busy("another client"):
+                    await vol.admin.forget("new")
+            await vol.admin.forget("new")
+
+
+@pytest.mark.parametrize("replicas", ["ab", "xy"])
+async def test_adopted_spec_that_needs_both_disks_is_advised_to_rename(replicas):
+    async with after_outage("ab") as site:
+        async with site.open("new", "ab", replicas) as vol:
+            hint = hints(diagnose(vol.graph.top), "adopted-name")
+        async with site.open("new", "ab", replicas, offline="a") as vol:
+            assert ("no change is needed" in hint) == (vol.graph.top.state is State.UP)
 
 
 # --- first use -------------------------------------------------------------------------------------------------------

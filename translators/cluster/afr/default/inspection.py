@@ -18,7 +18,7 @@ from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import XATTROP_KEY
 
-from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind
+from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind, hide_foreign_blame
 from ..mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
 from ..mirror.replica_set import ReplicaSet
@@ -164,7 +164,9 @@ async def lookup_move_counters(afr: DefaultMirror, call: Call, gfid: Gfid) -> Lo
 
 def moved_copies(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:
     """Return the copies in these replies, with their counters for missed moves."""
-    return {child: Copy(reply.iatt, Changelog.of_moves(keys, reply.xdata)) for child, reply in found.items()}
+    records = {child: Changelog.of_moves(keys, reply.xdata) for child, reply in found.items()}
+    hide_foreign_blame(keys, records)
+    return {child: Copy(reply.iatt, records[child]) for child, reply in found.items()}
 
 
 def placing_copies(keys: Keys, outcomes: Lookups) -> dict[int, Copy]:

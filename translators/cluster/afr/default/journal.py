@@ -132,6 +132,7 @@ async def is_stamped(
     afr: DefaultMirror, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False
 ) -> bool:
     """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
+    may_be_newer = may_be_newer or afr.monitor.has_other_histories  # their writes are stamped too
     facts = iatt, pre_image, child in afr.replicas.resyncing, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
         return False  # no reply would count

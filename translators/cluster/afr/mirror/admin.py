@@ -32,7 +32,7 @@ from .heal.conflict_copies import count_conflict_copies
 from .heal.history import history_of, store_leaves, stored_leaves
 from .heal.throttle import ScrubThrottle
 from .members import Reject
-from .membership.histories import forget_history, other_histories
+from .membership.histories import forget_history, other_histories, require_healed_histories
 from .membership.last_use import last_change
 from .membership.reconfigure import Foreign, ForeignDisk, files
 from .status import waiting_for_peer
@@ -55,6 +55,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
             return await self.afr.pending()
 
     async def heal(self, request: HealRequest) -> HealReport:
+        resolves_path = request.resolve is not None and request.scope is not None  # part of healing this history
+        if request.verify and not resolves_path and self.afr.is_started and self.afr.monitor.has_other_histories:
+            await require_healed_histories(self.afr)
         if request.background:
             return await self.afr.healer.heal(None, request.verify, pace=ScrubThrottle(request.rate))
         return await self.afr.protocol.heal(request)
@@ -214,7 +217,10 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def forget_member(self, name: str) -> None:
         if name not in self.afr.replicas.names and (history := (await other_histories(self.afr)).get(name)):
-            await forget_history(self.afr, history)
+            await forget_history(self.afr, history, partial(self.afr.protocol.heal, HealRequest(verify=True)))
+            for child in range(len(self.afr.children)):
+                self.afr.monitor.probe(child)
+            await self.afr.monitor.quiet()
         else:
             await self.afr.take_out(name)
 

@@ -256,6 +256,8 @@ class Keys:
     """The flag of a file whose replicas were added out of band and have not been compared completely."""
     arbiters: frozenset[int] = NO_REPLICAS
     """The replicas that are arbiters for every file. This is not recorded on the files."""
+    contested: frozenset[tuple[int, int]] = frozenset()
+    """Pairs of a replica and the different one to which another history gives its pending key."""
     moved: tuple[str, ...] = attrs.field(init=False)
     """The counters that blame each replica for a missed cross-directory rename."""
     asked: dict[str, int] = attrs.field(init=False)
@@ -493,6 +495,20 @@ class Changelog:
 
     def blames(self, child: int, kinds: Sequence[Kind]) -> bool:
         return any(self.pending[child][kind] for kind in kinds)
+
+
+def hide_foreign_blame(keys: Keys, records: Mapping[int, Changelog]) -> None:
+    """Subtract from the decoded changelogs of one object what another history has stored under a contested key.
+
+    Such blame shows as a copy that blames itself, although it is the newer one. Its peers in that change have the same
+    amounts. The counters stay on disk, for the heal of their own history.
+    """
+    for replica, meant in sorted(keys.contested):
+        if replica in records:
+            foreign = records[replica].pending[replica]
+            for pending in (record.pending for child, record in records.items() if child != meant):
+                data, metadata, entry = (max(0, count) for count in map(sub, pending[replica], foreign))
+                pending[replica] = data, metadata, entry
 
 
 # --- reserved xattrs --------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
-from .changelog import Changelog, Keys
+from .changelog import Changelog, Keys, hide_foreign_blame
 from .quorum import Copy, lacking
 from .replica_set import ReplicaSet
 
@@ -102,7 +102,10 @@ def _discard_lone_reply(afr: ReplicaSet, outcomes: Sequence[Outcome[LookedUp]]) 
 
 def copies_of(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:
     """Return the copies in these replies, with their changelog counters."""
-    return {replica: Copy(reply.iatt, Changelog.read(keys, reply.xdata)) for replica, reply in found.items()}
+    copies = {replica: Copy(reply.iatt, Changelog.read(keys, reply.xdata)) for replica, reply in found.items()}
+    if keys.contested:
+        hide_foreign_blame(keys, {replica: copy.record for replica, copy in copies.items()})
+    return copies
 
 
 def unchecked_error(afr: ReplicaSet, unknown: Mapping[int, OSError]) -> OSError:

@@ -134,7 +134,10 @@ class AfrStatus(Diagnosable):
         afr, online = self.afr, self._members.online
         if afr.adopted_name:
             fact = f"the bricks of {afr.name} belong to the mirror {afr.adopted_name}, whose names and order are used"
-            rename = Remedy(f"no change is needed; to match them in {SPEC}, {spelled_out(afr, self.monitor.names)}")
+            purpose = "no change is needed; to match them"
+            if self.monitor.needs_two_roots:
+                purpose = "to be able to start with only one replica online, match them"
+            rename = Remedy(f"{purpose} in {SPEC}, {spelled_out(afr, self.monitor.names)}")
             yield Problem("adopted-name", afr.name, fact, (rename,), Impact.NOTICE)
         elif online and any(node.remote for node in afr.servers):
             stored = [child for child in self.monitor.members_on(min(online)) if child < len(afr.children)]
@@ -392,6 +395,8 @@ class AfrStatus(Diagnosable):
         problems = await self._mismatched_disks()
         if problems or self.afr.state is not State.UP:
             return problems
+        if self.monitor.has_other_histories and await other_histories(self.afr):
+            return [*self._resyncing()]  # the other history may have recorded the differences
         return [*self._resyncing()] or await self._unrecorded_differences()
 
     async def _absences(self) -> list[Problem]:

@@ -53,7 +53,14 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
-from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Changelog, Kind, Update, flag
+from volgraph.translators.cluster.afr.mirror.changelog import (
+    NO_REPLICAS,
+    Changelog,
+    Kind,
+    Update,
+    flag,
+    hide_foreign_blame,
+)
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.quorum import combined_error, is_unsettled
@@ -569,6 +576,7 @@ class Transaction:
             self.participants.file_arbiters, self.participants.arbiters_known = NO_REPLICAS, True
             return  # it blames nobody, and no other change is in flight
         record = Changelog.read(keys, changelog)
+        hide_foreign_blame(keys, {child: record})
         if record.dirty[self.kind] > self._own_dirty_max:
             self._foreign_dirty = {**self._foreign_dirty, child: record}
         self.participants.learn(child, record)

@@ -89,6 +89,15 @@ async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replic
             )
 
 
+async def has_other_clients(afr: ReplicaSet, pending_key: str) -> bool:
+    """Return whether another client has registered this key. On an older server, any other client counts."""
+    for node in afr.replicas.children_up():
+        count = await _number(afr, node, KNOWING_KEY + pending_key)
+        if count or (count is None and await _number(afr, node, CLIENTS_KEY)):
+            return True
+    return False
+
+
 async def others_that_know(afr: ReplicaSet, child: int, replica: int) -> int:
     """Return how many other clients use the child and have the replica in their specs."""
     return await _number(afr, afr.children[child], KNOWING_KEY + afr.replicas.keys.pending[replica]) or 0

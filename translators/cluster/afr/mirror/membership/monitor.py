@@ -51,7 +51,7 @@ from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, kno
 from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
 from .clients import registration_keys
 from .generations import Generations
-from .histories import spelled_out
+from .histories import contested_keys, histories_on, spelled_out
 from .mode import conflict_of, is_empty
 from .naming import Ambiguity, Names, choose_names
 
@@ -133,6 +133,8 @@ class MembershipMonitor:
         self.names = self._spec = Names.of_spec(afr.name, afr.replicas.keys.pending)
         self.ambiguity: Ambiguity | None = None
         """Why no child is admitted, if the roots do not show which names to use."""
+        self.has_other_histories = False
+        """Whether the roots, as last probed, also form a mirror with another name."""
         self._is_name_final = False
         """Whether the mirror has been up, or has found the name of its spec on a replica."""
         self._turn: object | None = None
@@ -365,6 +367,7 @@ class MembershipMonitor:
         child = member.index
         member.heard, member.blames_peers = True, bool(xdata.get(COUNT_KEY))
         self._learn_mirrors_above(child, xdata)
+        self._learn_histories()
         if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
             self._channels[child].volume_id = volume_id
         self._afr.replicas.host_owned[child] = HostOwned.decode(xdata.get(HOST_OWNED_KEY))
@@ -426,6 +429,19 @@ class MembershipMonitor:
         self._channels[child].other_mirrors = {identity for name, identity in found.items() if name != afr.stored_name}
         on_roots = [each.other_mirrors for each in self._channels if each.other_mirrors]  # a new brick has none yet
         afr.is_inner = bool(afr.mirrors_above or (on_roots and set.intersection(*on_roots)))
+
+    @property
+    def _roots(self) -> dict[int, Xdata]:
+        return {child: each.xattrs for child, each in enumerate(self._channels) if each.xattrs is not None}
+
+    def _learn_histories(self) -> None:
+        afr, replicas = self._afr, self._afr.replicas
+        may_have_any = self.checking and any(each.other_mirrors for each in self._channels)
+        histories = histories_on(afr, self._roots) if may_have_any else {}
+        self.has_other_histories = bool(histories)
+        if (contested := contested_keys(afr, histories.values())) != replicas.keys.contested:
+            replicas.keys = attrs.evolve(replicas.keys, contested=contested)
+            replicas.epoch += 1
 
     def _register_replicas(self, child: int, identity: Identity | None) -> Conversation:
         """Register the replicas that this client knows with the child's server."""
@@ -667,6 +683,15 @@ class MembershipMonitor:
         self._is_name_final = True
 
     @property
+    def needs_two_roots(self) -> bool:
+        """Whether a replica that is a quorum by itself would not identify the adopted mirror (see `Support`)."""
+        afr = self._afr
+        may_run_alone = (
+            len(afr.children) > 1 and not afr.strict_writes and afr.replicas.quorum.met(self.names.order[:1])
+        )
+        return may_run_alone and set(self._spec.pending) != set(self.names.pending)
+
+    @property
     def may_start_new(self) -> bool:
         """Whether the operator may resolve the `ambiguity` by starting a new mirror."""
         has_all = len(self._members.identities) == len(self._members)
@@ -684,8 +709,7 @@ class MembershipMonitor:
         is_glusterfs = afr.pending_names and afr.servers and not afr.reaches_only_our_servers
         if not self.checking or is_glusterfs or (self._is_name_final and not afr.adopted_name):
             return False
-        roots = {child: each.xattrs for child, each in enumerate(self._channels) if each.xattrs is not None}
-        choice = choose_names(self._spec, roots, afr.names_above)
+        choice = choose_names(self._spec, self._roots, afr.names_above)
         if choice == (self.ambiguity or self.names):
             return False
         if not self._is_name_final:

@@ -99,6 +99,14 @@ class StoredMirror:
         ids = [disk.identity.own for disk in self.disks.values()]
         return len(ids) > 1 and len(set(ids)) == 1 and not self.is_marked
 
+    @property
+    def absent_replicas(self) -> list[str]:
+        """The names of its replicas whose disks are not among the roots. The first release stored only UUIDs."""
+        identity, root = max(self.disks.values(), key=self._authority)
+        present = {NO_ID, *(disk.identity.own for disk in self.disks.values())}
+        keys = dict(zip(identity.everyone, root.members, strict=False))
+        return [keys.get(id_, id_.hex()).removeprefix(AFR_PREFIX) for id_ in identity.everyone if id_ not in present]
+
     def support(self, spec: Names) -> Support:
         disks, ours = self.disks.values(), set(spec.pending)
         lists = [set(disk.root.members) for disk in disks if disk.root.members]
