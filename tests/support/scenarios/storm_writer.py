@@ -100,11 +100,12 @@ class Writer:
     def fork(self) -> None:
         """Check that a forked child inherits neither locks nor connections."""
         self.acked.children += 1
+        connection = self.volume._target()  # a call of the volume would connect again, and might take the bricks
         if os.fork():
             return
         status = 1
         try:
-            self.volume.stat("/")
+            connection._wait(connection._wrapped.stat, "/")
         except OSError as error:
             status = 0 if "forked" in str(error) else 2
         time.sleep(self.random.random() * CHILD_SECONDS)
@@ -118,7 +119,7 @@ def main(spec: str, name: str, seed: str) -> None:
         while not select.select([sys.stdin], [], [], 0)[0]:
             writer.step()
         for _ in range(writer.acked.children):
-            assert os.wait()[1] == 0, "a forked child could use the volume of its parent"
+            assert os.wait()[1] == 0, "a forked child could use the connection of its parent"
         print(json.dumps(attrs.asdict(writer.acked)), flush=True)
 
 
