@@ -81,7 +81,8 @@ async def _unhealed(afr: ReplicaSet, other: Names) -> list[Remedy]:
     for child in sorted(afr.replicas.up):
         peers = renamed - {other.replicas[child]}
         if peers and peers & await blamed_replicas(afr.children[child], afr.replicas.own_call()):
-            return [Remedy(f"in a copy of {SPEC}, {spelled_out(afr, other)}, and run volgraph heal on that copy")]
+            heal = f"in a copy of {SPEC}, {spelled_out(afr, other)}, and run volgraph heal on that copy"
+            return [Remedy(f"{heal}; if {afr.name} has pending heals too, back up each brick first")]
     return []
 
 
