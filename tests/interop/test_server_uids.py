@@ -9,6 +9,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.gluster.mounts import VOLGRAPH
+from tests.support.gluster.real_gluster import free_port
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: servers with different uids (needs root)")
 
@@ -64,13 +65,13 @@ def succeeds(*words):
         pytest.param([], MIXED, id="default-mixed", marks=pytest.mark.nightly),
     ],
 )
-def test_rolling_restart_of_servers_with_different_uids(servers, flags, prefixes, free_tcp_port_factory):
+def test_rolling_restart_of_servers_with_different_uids(servers, flags, prefixes):
     """Root owns the directory of c, as it does a Kubernetes volume with `fsGroup`. The others have data."""
     for name, owner, mode in (("a", (4100, 4100), 0o755), ("b", (4101, 4101), 0o755), ("c", (0, GROUP), 0o2775)):
         os.mkdir(name)
         os.chown(name, *owner)
         os.chmod(name, mode)
-    members = [f"127.0.0.1:{free_tcp_port_factory()}:{os.path.abspath(name)}" for name in "abc"]
+    members = [f"127.0.0.1:{free_port()}:{os.path.abspath(name)}" for name in "abc"]
     succeeds("init", *flags, "data.vol", *members)
     for name, uid in (("a", 4100), ("b", 4101)):
         for path in (f"{name}/private", f"{name}/private/from-{name}"):
