@@ -11,7 +11,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import cache, partial
 from traceback import print_exc, walk_stack
@@ -21,7 +21,6 @@ STALL_SECONDS = 5.0
 """How long a caller waits for a handler that makes no progress. It may hold a lock that the handler needs."""
 DEPTH_MAX = 2
 """Writing a record to a volume can cause another. At this depth it goes to `logging.lastResort`, to end the chain."""
-IMMUTABLE = (str, bytes, int, float, type(None))
 
 
 class _ThreadState(threading.local):
@@ -71,12 +70,15 @@ def defer(record: logging.LogRecord) -> bool:
     """A logger's filter, which takes the records of the threads that defer."""
     if not this_thread.defers:
         return True
-    if record.args and not (isinstance(record.args, tuple) and all(isinstance(a, IMMUTABLE) for a in record.args)):
-        with suppress(TypeError, ValueError, KeyError):  # the handler reports a bad format
-            record.msg, record.args = record.getMessage(), ()  # the arguments may change before the delivery
+    record.args = tuple(map(_snapshot, record.args)) if isinstance(record.args, tuple) else _snapshot(record.args)
     cause = _delivery.get()
     _submit(partial(copy_context().run, _deliver, record, cause.depth if cause else 0))
     return False
+
+
+def _snapshot(argument: Any) -> Any:
+    """Copy a container, which may change before the delivery. Handlers may read `args`, so nothing is formatted yet."""
+    return argument.copy() if type(argument) in (list, dict, set, bytearray) else argument
 
 
 def _deliver(record: logging.LogRecord, depth: int) -> None:
@@ -178,14 +180,11 @@ def lend_configuration_lock(is_done: Callable[[], bool]) -> None:
             threading.Condition(lock).wait(0.001)
 
 
-def flush_handlers() -> None:
-    """Flush the handlers that buffer records. `logging` does that at exit too, but after the volumes have closed."""
-    wait_for_delivery()
-    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
-        for handler in list(getattr(logger, "handlers", ())):
-            if getattr(handler, "flushOnClose", True):
-                with suppress(OSError, ValueError):  # its stream is closed, which `logging.shutdown` ignores too
-                    handler.flush()
+def handlers_to_flush() -> list[logging.Handler]:
+    """Return the handlers that `logging` flushes at exit, which it does only after the volumes have closed."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
+    return [handler for handler in handlers if getattr(handler, "flushOnClose", True)]
 
 
 def reset_in_child() -> None:

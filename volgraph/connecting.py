@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
@@ -27,7 +27,7 @@ import anyio
 from volgraph.graph import Graph, ReplyFuture, Translator, host, log_queue
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.render import options_set
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.translator import is_server
@@ -487,7 +487,10 @@ _connections: WeakSet[Connection] = WeakSet()
 def _close_all() -> None:
     """Close the volumes still open at exit, so that buffers are flushed and bricks record a clean shutdown."""
     if _connectors or _connections:
-        log_queue.flush_handlers()
+        log_queue.wait_for_delivery()
+        for handler in log_queue.handlers_to_flush():
+            with best_effort(log), suppress(ValueError):  # its stream is closed
+                handler.flush()
     for connection in list(_connections):
         try:
             connection.close()
