@@ -83,7 +83,8 @@ def copy(request, fs, out):
     ids=ascii,
 )
 def test_one_of_two_colliding_names_is_copied_on_every_run(copy, folding, pair):
-    assert copy(*pair, "z") == {errno.EEXIST}
+    refusals = [{errno.EEXIST}, {errno.EINVAL}] if "1." in pair else [{errno.EEXIST}]  # EINVAL if "1." comes first
+    assert copy(*pair, "z") in refusals
     first = files_in(folding)
     assert first in [{name: name, "z": "z"} for name in pair]
     assert (copy(*pair, "z"), files_in(folding)) == ({errno.EEXIST}, first)
