@@ -444,7 +444,7 @@ def test_compressed_file_is_complete_on_close(url: str, compression: str, module
 
 
 @pytest.mark.filterwarnings("ignore:unclosed")
-def test_dropped_compressed_file_is_flushed_by_next_call(url: str) -> None:
+def test_dropped_compressed_file_is_written_before_the_next_call(url: str) -> None:
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.open("/f", "wb", compression="bz2").write(b"text")
 

@@ -215,7 +215,7 @@ def test_closing_volume_flushes_buffered_files() -> None:
 
 @on_recommended
 @pytest.mark.parametrize("text", [False, True])
-def test_dropped_buffered_file_is_flushed_by_next_call(vol: VolumeSync, text: bool) -> None:
+def test_dropped_buffered_file_is_written_before_the_next_call(vol: VolumeSync, text: bool) -> None:
     """The finalizer must not block: here it runs on the event loop's thread, which would deadlock."""
     file = vol.open("/f", "wt") if text else vol.open("/f", "wb", buffering=-1)
     file.write("held" if text else b"held")  # type: ignore[arg-type]
