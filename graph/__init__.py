@@ -38,9 +38,10 @@ from .fops import FOPS, FopKind, fop
 from .graph import Graph, children_first, copies_below
 from .helpers import Inodes, read_in_full, write_in_full
 from .link import all_capabilities, all_that_is_wrong, link
+from .linking.placement import Assumption, Placed, Placement, misplaced_nodes
+from .linking.registry import Types, load_class
+from .linking.secret_files import HoldsSecrets, SecretFile
 from .options import Option, Share, option, options_of
-from .placement import Assumption, Placed, Placement, misplaced_nodes
-from .registry import Types, load_class
 from .replies import (
     Acknowledged,
     Attributes,
@@ -64,9 +65,8 @@ from .replies import (
 )
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.seams import Seams
+from .runtime.stalls import StallGuard
 from .runtime.tasks import started
-from .secret_files import HoldsSecrets, SecretFile
-from .stalls import StallGuard
 from .translator import (
     EVERYTHING,
     Capability,

@@ -11,7 +11,6 @@ from functools import lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Any, ClassVar
 
-from .class_checks import warn_of_ignored_hook
 from .errors import is_outcome_unknown, outcome_unknown
 from .features import (
     MASKED_BY,
@@ -26,6 +25,7 @@ from .features import (
     unresolved,
 )
 from .fops import FOPS
+from .plugins.class_checks import warn_of_ignored_hook
 from .replies import LookedUp
 from .runtime.futures import ReadyReply, ReplyFuture
 from .types import Call, Gfid, Iatt, Loc

@@ -23,7 +23,7 @@ from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
 from .fops import FOPS
 from .logs import best_effort, get_logger
-from .reply_checks import checked_fops
+from .plugins.reply_checks import checked_fops
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks, discard

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from .linux_errnos import TABLE
 from .logs import best_effort, get_logger
+from .runtime.linux_errnos import TABLE
 
 if TYPE_CHECKING:
     import pwd

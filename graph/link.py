@@ -15,9 +15,9 @@ from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
 from . import options
 from ._attrs import define, field
 from .graph import Graph, children_first, exported_volume
-from .placement import misplaced_nodes
-from .redaction import record_parameters, secret_options
-from .registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
+from .linking.placement import misplaced_nodes
+from .linking.redaction import record_parameters, secret_options
+from .linking.registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .status import one_line
 from .translator import EVERYTHING, Capability, Translator, is_exclusive

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Iterable
 from types import FrameType
 
-from .log_queue import defer
+from .runtime.log_queue import defer
 
 
 def get_logger(area: str = "") -> logging.Logger:

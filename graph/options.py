@@ -19,7 +19,7 @@ import attrs
 
 from . import host
 from ._attrs import frozen
-from .class_checks import reject_undecorated
+from .plugins.class_checks import reject_undecorated
 from .translator import Translator, as_node
 
 METADATA_KEY = "volgraph.option"

@@ -19,10 +19,10 @@ import attrs
 from ._attrs import field, frozen
 from .admin import mirrors_in
 from .graph import PATHS_MAX, Graph, children_first
-from .meter import BOUNDS as BOUNDS
-from .meter import READS, WRITES, Counter, Meter, metered_with
-from .render import Strokes, drawn
+from .linking.render import Strokes, drawn
 from .runtime.seams import stopwatch_here
+from .status.meter import BOUNDS as BOUNDS
+from .status.meter import READS, WRITES, Counter, Meter, metered_with
 from .status.text import human
 from .translator import Translator
 

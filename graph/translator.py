@@ -17,16 +17,16 @@ import attrs
 
 from . import host
 from ._attrs import define, field
-from .class_checks import (
+from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
+from .features import NO_FEATURES, Features, Resolver, fast_paths, masked_features
+from .fops import Fops
+from .plugins.class_checks import (
     reject_shadowing_fields,
     reject_undecorated,
     remember_source,
     warn_of_suspect_methods,
     warn_of_undeclared_protocol,
 )
-from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
-from .features import NO_FEATURES, Features, Resolver, fast_paths, masked_features
-from .fops import Fops
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks
 from .types import Fd, Gfid

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, find, settings, strategies
 
-from volgraph.graph import host, redaction
+from volgraph.graph import host
+from volgraph.graph.linking import redaction
 from volgraph.graph.runtime.syscalls import Disk
 
 pytest.register_assert_rewrite("tests.support")

@@ -90,7 +90,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
 
 def _failed(error: Exception, args: argparse.Namespace) -> int:
     """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
-    from volgraph.graph.reply_checks import InvalidReply
+    from volgraph.graph.plugins.reply_checks import InvalidReply
     from volgraph.graph.status.text import UNNAMED
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable

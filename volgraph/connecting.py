@@ -24,11 +24,12 @@ from weakref import WeakSet, ref
 
 import anyio
 
-from volgraph.graph import Graph, ReplyFuture, Translator, host, log_queue
+from volgraph.graph import Graph, ReplyFuture, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.render import options_set
+from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.translator import is_server
 

@@ -42,8 +42,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
 from volgraph.graph.link import used_nodes
-from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.secret_files import (
+from volgraph.graph.linking.secret_files import (
     Renewal,
     adopt_secrets,
     all_secrets,
@@ -54,6 +53,7 @@ from volgraph.graph.secret_files import (
     reread_secrets,
     secrets_of,
 )
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query

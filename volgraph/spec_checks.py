@@ -20,10 +20,10 @@ import anyio
 from volgraph.graph import Assumption, Graph, Translator, children_first
 from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
 from volgraph.graph.host import IS_WINDOWS
-from volgraph.graph.placement import placement_of
-from volgraph.graph.registry import also_declared, is_overridden
+from volgraph.graph.linking.placement import placement_of
+from volgraph.graph.linking.registry import also_declared, is_overridden
+from volgraph.graph.linking.secret_files import all_secrets, secrets_of
 from volgraph.graph.runtime.local_files import privacy_warning
-from volgraph.graph.secret_files import all_secrets, secrets_of
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.block_transform import is_transform

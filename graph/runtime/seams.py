@@ -19,11 +19,12 @@ from typing import Any, Protocol, TypeVar
 
 import anyio
 
-from .. import host, log_queue
+from .. import host
 from .._attrs import define, field
 from ..net.asyncio import Sockets
 from ..net.base import Network
 from ..types import Gfid
+from . import log_queue
 from .futures import ReplyFuture, running_loop
 from .syscalls import Disk
 

@@ -15,8 +15,8 @@ import anyio
 from ..admin import Attached, Diagnosable, Remote, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
+from ..linking.placement import misplaced_nodes
 from ..logs import get_logger, log_ignored
-from ..placement import misplaced_nodes
 from ..translator import State, Translator, implementation_of
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks

@@ -32,8 +32,8 @@ from ..errors import fail
 from ..features import features_of
 from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
+from ..linking.placement import placement_of
 from ..logs import get_logger, ignoring
-from ..placement import placement_of
 from ..replies import Space
 from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call

@@ -19,7 +19,7 @@ from volgraph.volspec.errors import printable
 from .. import host
 from .._attrs import frozen
 from ..following import Lag
-from ..redaction import redacted
+from ..linking.redaction import redacted
 from .problems import SPEC, Problem, Remedy
 
 # --- numbers and times ------------------------------------------------------------------------------------------------

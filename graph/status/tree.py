@@ -15,8 +15,8 @@ from volgraph.volspec.errors import printable
 from .._attrs import frozen
 from ..following import Lag
 from ..healing import HealProgress
-from ..placement import Assumption, Outline, Placement
-from ..render import Strokes, drawn
+from ..linking.placement import Assumption, Outline, Placement
+from ..linking.render import Strokes, drawn
 from .compat import POOL_TYPES, problems_from_text
 from .problems import FLAGS, Code, Impact, Problem, Remedy
 from .text import human, lag_text, missed

@@ -12,7 +12,7 @@ import pytest
 from tests.support.protocol import named_peer
 from tests.support.protocol.named_peer import ALIASES, ERRNOS, WIRE_FLAGS
 from volgraph.graph import host
-from volgraph.graph.linux_errnos import TABLE
+from volgraph.graph.runtime.linux_errnos import TABLE
 
 # The numbers in bsd/sys/errno.h, bsd/sys/fcntl.h and bsd/sys/_types/_o_sync.h of xnu, the kernel of macOS.
 MACOS_ERRNOS_FROM_1 = """

@@ -51,8 +51,8 @@ from volgraph.graph import (
     write_in_full,
 )
 from volgraph.graph.features import PathQuery, Resolved, Resolver
+from volgraph.graph.linking.placement import Assumption, placement_of
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.placement import Assumption, placement_of
 from volgraph.graph.xdata import APPEND_KEY, BASELINE_KEY, CONTENT_KEY, ENCODED_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, MissedChange, pack, unpack

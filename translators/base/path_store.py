@@ -49,10 +49,10 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.local_names import may_be_misread
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, duration, size
-from volgraph.graph.running import CHANGING_FOPS, RunningChanges
+from volgraph.graph.runtime.local_names import may_be_misread
+from volgraph.graph.runtime.running import CHANGING_FOPS, RunningChanges
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.types import STAT_FIELDS
 from volgraph.graph.xdata import CONTENT_KEY

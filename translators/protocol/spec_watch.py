@@ -36,9 +36,9 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.graph import inherited_fops
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
-from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
 from volgraph.volspec import Option, Spec, SpecError, Volume, Word, parse
 from volgraph.volspec.reading import SCHEME

@@ -14,7 +14,7 @@ from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 from volgraph.graph import Translator, Xdata, host
-from volgraph.graph.placement import Placement, placement_of
+from volgraph.graph.linking.placement import Placement, placement_of
 
 # --- the marker -------------------------------------------------------------------------------------------------------
 

@@ -16,8 +16,8 @@ import attrs
 
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import HealProgress
-from volgraph.graph.placement import misplacements
-from volgraph.graph.render import Strokes
+from volgraph.graph.linking.placement import misplacements
+from volgraph.graph.linking.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
 from volgraph.graph.status.compat import with_heal_flags
 from volgraph.graph.status.diagnosis import remedies_in, unchecked

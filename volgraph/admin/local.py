@@ -9,13 +9,13 @@ from typing import Any
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Checkable, Finding, MigrationProgress, MigrationReport, Remaining, find_all
-from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.helpers import report_repair
 from volgraph.graph.quorum_wait import without_waiting
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
+from volgraph.graph.status.disks import mark_taken_in
 from volgraph.graph.status.probe import Probe, backlogs, probe, query, status_of
 from volgraph.graph.status.tree import NodeStatus
 

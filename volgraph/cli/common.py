@@ -29,11 +29,11 @@ import anyio
 
 from volgraph.graph import Graph, Translator, all_that_is_wrong, host, load_class
 from volgraph.graph._attrs import frozen
+from volgraph.graph.linking.registry import type_name
+from volgraph.graph.linking.render import ASCII, Strokes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.options import duration, size
-from volgraph.graph.registry import type_name
-from volgraph.graph.render import ASCII, Strokes
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
 from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies

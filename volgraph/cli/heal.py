@@ -17,10 +17,10 @@ import anyio
 from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
-from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
+from volgraph.graph.status.disks import mark_taken_in
 from volgraph.graph.status.text import hints, lines, with_remedies
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.graph.walk import fill_paths

@@ -50,11 +50,11 @@ from volgraph.graph.admin import (
     members_of,
     mirrors_in,
 )
-from volgraph.graph.disks import mark_taken_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
+from volgraph.graph.status.disks import mark_taken_in
 from volgraph.graph.status.text import hints, lines, sh_quoted
 from volgraph.graph.xdata import HostOwned
 from volgraph.translators.cluster.access import Access

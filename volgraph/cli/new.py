@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from volgraph.graph import host
-from volgraph.graph.registry import ALIASES, BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
+from volgraph.graph.linking.registry import ALIASES, BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
 
 from . import new_program
 from .common import UsageError, add_command

@@ -9,8 +9,8 @@ from typing import Any
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Listening, Remote, find_all
+from volgraph.graph.linking.redaction import redacted
 from volgraph.graph.logs import get_logger
-from volgraph.graph.redaction import redacted
 
 from ..opening import made_reloadable
 from .common import UsageError, add_command, add_spec_options, linked, spec_options_of, stop_requests

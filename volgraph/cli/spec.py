@@ -9,11 +9,12 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from volgraph.graph import Graph, Option, Translator, Types, host, options_of, render
+from volgraph.graph import Graph, Option, Translator, Types, host, options_of
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.linking import render
+from volgraph.graph.linking.redaction import secret_options
+from volgraph.graph.linking.secret_files import all_secrets
 from volgraph.graph.options import nearest
-from volgraph.graph.redaction import secret_options
-from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.status import Remedy, one_line
 from volgraph.graph.status.text import advice, remedies_of
 from volgraph.volspec import Spec, SpecError

@@ -25,8 +25,8 @@ import anyio
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
-from volgraph.graph.local_names import LocalNames, require_storable
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
+from volgraph.graph.runtime.local_names import LocalNames, require_storable
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 

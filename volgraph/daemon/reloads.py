@@ -31,9 +31,9 @@ from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Attached, find
 from volgraph.graph.graph import Origin, exported_volume
+from volgraph.graph.linking.secret_files import all_secrets, expiring_secrets, paths_of
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.processes import is_stopped, why_unresponsive
-from volgraph.graph.secret_files import all_secrets, expiring_secrets, paths_of
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.diagnosis import checked
 from volgraph.graph.status.probe import with_problems

@@ -16,8 +16,8 @@ from types import TracebackType
 from typing import Any, BinaryIO, Protocol, cast
 
 from volgraph.graph import host
-from volgraph.graph.local_names import NO_SUCH_NAME, LocalNames, NameCollision, require_storable
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.local_names import NO_SUCH_NAME, LocalNames, NameCollision, require_storable
 
 from ..copy.trees import require_free_space
 from ..errors import FORKED

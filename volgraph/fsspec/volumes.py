@@ -13,10 +13,11 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-from volgraph.graph import Translator, host, log_queue
+from volgraph.graph import Translator, host
 from volgraph.graph._attrs import define, field
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
-from volgraph.graph.render import options_set
+from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
 
 from ..connecting import connect_sync

@@ -21,10 +21,10 @@ from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.quorum_wait import WaitScope
-from volgraph.graph.reply_checks import describe_fault
+from volgraph.graph.runtime.stalls import StallGuard
 from volgraph.graph.runtime.tasks import resume
-from volgraph.graph.stalls import StallGuard
 from volgraph.volspec.errors import printable
 
 from . import abi

@@ -22,12 +22,12 @@ from typing import NamedTuple
 import anyio
 
 from volgraph.graph import State, Translator, children_first, fail
-from volgraph.graph.disks import directories_on
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.mounts import real_paths
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code
 from volgraph.graph.status.diagnosis import absences
+from volgraph.graph.status.disks import directories_on
 from volgraph.volspec.errors import printable
 
 from ..vfs.bricks import bricks_of

@@ -43,10 +43,10 @@ from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.host import IS_LINUX
+from volgraph.graph.linking.secret_files import all_secrets
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 from volgraph.graph.runtime.processes import why_unresponsive
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
 from volgraph.graph.xdata import FRESH_GFID_KEY, fresh_gfid_xdata

@@ -18,7 +18,7 @@ import attrs
 
 from volgraph.graph import Option, Translator, Types, link, options, options_of
 from volgraph.graph.graph import children_first
-from volgraph.graph.registry import installed_name, type_name
+from volgraph.graph.linking.registry import installed_name, type_name
 from volgraph.graph.translator import as_node
 from volgraph.volspec import Problem, Spec, SpecError, build
 from volgraph.volspec.source import forbidden

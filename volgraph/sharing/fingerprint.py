@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from volgraph.graph import Translator
 from volgraph.graph.graph import own_nodes
-from volgraph.graph.render import options_set
+from volgraph.graph.linking.render import options_set
 
 from ..admin.encoding import decoded
 from .address import on_network_filesystem

@@ -19,8 +19,8 @@ import attrs
 
 from volgraph.graph import Option, Translator, options_of
 from volgraph.graph._attrs import define
-from volgraph.graph.class_checks import is_plugin, plugin_classes, source_of
 from volgraph.graph.logs import get_logger
+from volgraph.graph.plugins.class_checks import is_plugin, plugin_classes, source_of
 
 # --- plugin code ------------------------------------------------------------------------------------------------------
 # The source text is hashed, because bytecode differs between Python versions.

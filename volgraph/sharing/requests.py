@@ -19,7 +19,7 @@ from volgraph.graph import State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Handover, MigrationReport, Remaining, Unmoved, find_all
 from volgraph.graph.graph import Warn, exported_volume
-from volgraph.graph.secret_files import reread_secrets
+from volgraph.graph.linking.secret_files import reread_secrets
 from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import absences, quarantines
 from volgraph.graph.status.probe import query

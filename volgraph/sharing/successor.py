@@ -23,8 +23,8 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.host import IS_LINUX
+from volgraph.graph.linking.registry import installed_name
 from volgraph.graph.logs import get_logger, log_ignored
-from volgraph.graph.registry import installed_name
 from volgraph.volspec import Problem, Spec, SpecError
 
 from ..vfs.bricks import bricks_of

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import ParamSpec, TypeVar
 
-from volgraph.graph import log_queue
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.quorum_wait import QuorumWait
+from volgraph.graph.runtime import log_queue
 
 from ..vfs.portal import OtherLoop
 from ..volume import Volume

@@ -16,8 +16,9 @@ from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, AnyStr, Literal, ParamSpec, Self, TypeAlias, TypeVar, overload
 
-from volgraph.graph import Graph, State, log_queue
+from volgraph.graph import Graph, State
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.runtime import log_queue
 from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import CLOSED, StrPath, Unpicklable, duplicate

@@ -13,7 +13,7 @@ import attrs
 from volgraph.graph import Assumption, Translator, children_first
 from volgraph.graph.admin import Healable, Replicating
 from volgraph.graph.healing import HealCode, HealReport
-from volgraph.graph.placement import placement_of
+from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.translator import implementation_of
 
 AFR_INVARIANTS = (

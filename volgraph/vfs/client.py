@@ -23,10 +23,10 @@ from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.logs import get_logger
 from volgraph.graph.quorum_wait import QuorumWait
-from volgraph.graph.running import RunningChanges, scope_of
 from volgraph.graph.runtime.futures import all_settled, running_loop
+from volgraph.graph.runtime.running import RunningChanges, scope_of
 from volgraph.graph.runtime.seams import monotonic_here
-from volgraph.graph.stalls import StallGuard
+from volgraph.graph.runtime.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
 from volgraph.graph.xdata import fresh_gfid_xdata
 

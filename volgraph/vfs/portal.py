@@ -21,9 +21,10 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import anyio
 
-from volgraph.graph import Graph, host, log_queue
+from volgraph.graph import Graph, host
 from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK, duplicate

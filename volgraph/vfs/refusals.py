@@ -13,7 +13,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from volgraph.graph import Graph, State, Translator
 from volgraph.graph.admin import Replicating
-from volgraph.graph.class_checks import plugin_classes
+from volgraph.graph.plugins.class_checks import plugin_classes
 from volgraph.graph.translator import implementation_of
 
 P = ParamSpec("P")

@@ -22,10 +22,10 @@ import anyio.lowlevel
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, ObjectsChanged, ReplyFuture, Translator, fail, host
 from volgraph.graph._attrs import define, field
-from volgraph.graph.class_checks import is_plugin
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes, why_changes_are_missed
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.concurrency import run_concurrently
 
 from ..errors import CLOSED, at_path

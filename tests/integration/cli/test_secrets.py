@@ -18,8 +18,8 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph import Translator, option
 from volgraph.command import main
 from volgraph.graph import link
+from volgraph.graph.linking.redaction import redacted
 from volgraph.graph.options import text, uuid
-from volgraph.graph.redaction import redacted
 from volgraph.text import SpecWords
 from volgraph.translators import Memory
 from volgraph.volspec import SpecError, parse

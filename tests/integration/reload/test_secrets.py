@@ -12,7 +12,8 @@ from tests.support.protocol.authority import Authority
 from tests.support.reloading import publish, service
 from tests.support.small_s3 import SmallS3
 from volgraph.daemon.reloads import Reloader
-from volgraph.graph import Translator, fail, secret_files
+from volgraph.graph import Translator, fail
+from volgraph.graph.linking import secret_files
 from volgraph.opening import graph_of
 from volgraph.sharing.fingerprint import described
 from volgraph.testing.runtime.network import Inline

@@ -13,9 +13,10 @@ import pytest
 import volgraph
 from tests.support.paths import ROOT
 from volgraph import SpecError, Translator, option, to_spec
-from volgraph.graph import Types, options, options_of, registry
+from volgraph.graph import Types, options, options_of
+from volgraph.graph.linking import registry
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import Share
-from volgraph.graph.render import options_set
 from volgraph.sharing.export import all_nodes
 from volgraph.sharing.fingerprint import described, difference
 from volgraph.translators import Afr, Client, Follow, Memory, Posix, Server

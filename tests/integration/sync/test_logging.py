@@ -7,7 +7,7 @@ from tests.support.scripts import run_script
 
 PRELUDE = """
     import logging, logging.config, logging.handlers, time, volgraph
-    from volgraph.graph import log_queue
+    from volgraph.graph.runtime import log_queue
     from volgraph.translators import Posix
 
     log_queue.STALL_SECONDS = 3600  # a call that waited for its own handler would hang

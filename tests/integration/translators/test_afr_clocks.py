@@ -11,7 +11,7 @@ from tests.support.simulation.clock_scenarios import (
     skewed_servers,
     times_are_in_order,
 )
-from volgraph.graph import stalls
+from volgraph.graph.runtime import stalls
 from volgraph.testing.runtime.loop import run
 from volgraph.translators.protocol.client import client
 

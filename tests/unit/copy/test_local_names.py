@@ -10,7 +10,7 @@ from tests.support.folding import files_in, fold_names
 from volgraph.copy import Copy, LocalTree, VolumeTree
 from volgraph.fsspec import VolumeFileSystem
 from volgraph.graph import host
-from volgraph.graph.local_names import LocalNames, NameCollision
+from volgraph.graph.runtime.local_names import LocalNames, NameCollision
 
 NOT_ON_WINDOWS = (
     *("a\\b", "..\\up", "C:x", "good:stream", "NUL", "con.txt", "Com1 .a", "good.", "good ", "...", "\udcff", "a\n"),

@@ -5,7 +5,8 @@ from importlib.metadata import EntryPoint
 import pytest
 
 import volgraph
-from volgraph.graph import link, registry
+from volgraph.graph import link
+from volgraph.graph.linking import registry
 from volgraph.translators import Distribute, Trace
 from volgraph.volspec import SpecError, parse
 

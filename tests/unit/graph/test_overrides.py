@@ -4,8 +4,8 @@ import attrs
 import pytest
 
 from volgraph import Translator
-from volgraph.graph.class_checks import incompatible_overrides
 from volgraph.graph.compat import ADDED_MEMBERS, RetiredHooks
+from volgraph.graph.plugins.class_checks import incompatible_overrides
 from volgraph.translators import Memory
 
 MEMBERS = {name for name in (*dir(Translator), *attrs.fields_dict(Translator)) if not name.startswith("_")}

@@ -3,7 +3,8 @@
 import json
 
 from volgraph import Graph
-from volgraph.graph import Translator, render
+from volgraph.graph import Translator
+from volgraph.graph.linking import render
 from volgraph.translators import Afr, Memory, PassThrough
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from volgraph import fail, nothing_changed
-from volgraph.graph.running import CHANGING_FOPS
+from volgraph.graph.runtime.running import CHANGING_FOPS
 from volgraph.testing import OK, REPLY_LOST, FaultInjector, Where, short
 from volgraph.translators import Afr, Memory, WriteBehind
 from volgraph.translators.base import Files

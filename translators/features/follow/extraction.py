@@ -45,8 +45,8 @@ from volgraph.graph import (
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.following import RestoreProgress, RestoreRequest
 from volgraph.graph.helpers import NO_FILES
-from volgraph.graph.local_names import LocalNames
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.runtime.local_names import LocalNames
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.types import Buffer
 

@@ -36,9 +36,9 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable, Extractable, Following, LocalDisk, find_all
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.linking.placement import misplaced_nodes, placement_of
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import Converted
-from volgraph.graph.placement import misplaced_nodes, placement_of
-from volgraph.graph.render import options_set
 from volgraph.graph.status import Problem, Remedy, one_line, refusal
 from volgraph.graph.translator import FopTable, implementation_of
 from volgraph.translators.base.block_transform import is_transform

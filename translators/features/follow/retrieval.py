@@ -22,8 +22,8 @@ from volgraph.graph.following import (
     RestoreReport,
     RestoreRequest,
 )
+from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.graph.placement import placement_of
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Remedy, refusal, with_remedies
 from volgraph.translators.common.encryption import Unsealer

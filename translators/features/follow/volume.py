@@ -41,9 +41,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.linking.secret_files import all_secrets
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
-from volgraph.graph.secret_files import all_secrets
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 from volgraph.graph.xdata import BATCH_FSYNC_KEY

@@ -67,9 +67,9 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.helpers import ChangeSource
+from volgraph.graph.linking.placement import Outline, Outlined
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
-from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal
 from volgraph.graph.status.text import advice

@@ -28,7 +28,7 @@ from volgraph.graph.errors import errno_of
 from volgraph.graph.helpers import reporting_upwards
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Peer
-from volgraph.graph.reply_checks import describe_fault
+from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import is_server
 from volgraph.graph.types import as_buffer

@@ -37,15 +37,15 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, Diagnosable, Following, Healable, find_all
-from volgraph.graph.disks import locations_below, mark_taken_in
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.net.base import Connection
-from volgraph.graph.reply_checks import describe_fault
+from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.status.disks import locations_below, mark_taken_in
 from volgraph.graph.translator import exporting_server, is_exclusive
 from volgraph.graph.xdata import (
     CHECKED_CREATE_KEY,

@@ -31,10 +31,10 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable, Listening
+from volgraph.graph.linking.redaction import secret_options
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.options import Converted
-from volgraph.graph.redaction import secret_options
 from volgraph.graph.status import Problem
 from volgraph.translators.base.exchange import Frontend
 from volgraph.translators.common.descriptors import Use, is_available, soft_limit

@@ -25,9 +25,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import features_of
 from volgraph.graph.helpers import why_changes_are_missed
+from volgraph.graph.linking.placement import outline_of
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
-from volgraph.graph.placement import outline_of
 from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import is_below_a_mirror

@@ -16,7 +16,7 @@ import attrs
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.host import errno_from_linux, errno_to_linux
-from volgraph.graph.placement import Outline, fits_anywhere
+from volgraph.graph.linking.placement import Outline, fits_anywhere
 from volgraph.translators.common.data_loss import LossState
 from volgraph.translators.storage.strict_mode import BrickKind
 

@@ -37,8 +37,8 @@ from volgraph.graph import (
 from volgraph.graph.admin import Diagnosable, Listening, LocalDisk, Remote, Replicating, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
-from volgraph.graph.running import RunningChanges, settle_with
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
+from volgraph.graph.runtime.running import RunningChanges, settle_with
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
 from volgraph.graph.status.diagnosis import down_with

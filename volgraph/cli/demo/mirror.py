@@ -28,7 +28,7 @@ import anyio.abc
 import attrs
 
 from volgraph.graph import State, Translator, host
-from volgraph.graph.render import label, tree
+from volgraph.graph.linking.render import label, tree
 from volgraph.opening import open
 from volgraph.text import SpecWords
 from volgraph.volspec import Params, parse

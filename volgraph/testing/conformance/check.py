@@ -15,8 +15,8 @@ import anyio.lowlevel
 import attrs
 
 from volgraph.graph import Translator, children_first, host
-from volgraph.graph.class_checks import misspelt_fops
 from volgraph.graph.features import fast_paths
+from volgraph.graph.plugins.class_checks import misspelt_fops
 
 from .. import _options
 from .._common import (

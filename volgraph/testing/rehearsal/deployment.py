@@ -15,7 +15,7 @@ import attrs
 
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
-from volgraph.graph.registry import BUILT_IN, Types, is_built_in
+from volgraph.graph.linking.registry import BUILT_IN, Types, is_built_in
 from volgraph.graph.translator import is_server
 from volgraph.opening import warn_of_options
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word

@@ -13,8 +13,8 @@ import attrs
 
 from volgraph.graph import Translator, children_first, link
 from volgraph.graph.admin import mirrors_in
+from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
-from volgraph.graph.render import options_set
 from volgraph.volspec import SpecError
 
 from .deployment import Deployment, with_options

@@ -14,8 +14,8 @@ from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.healing import RULE_FORMS
+from volgraph.graph.linking.registry import USE_GLUSTERFS
 from volgraph.graph.options import Converted, unless
-from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.graph.translator import exporting_server
 from volgraph.translators.common.cluster import fits, pattern_warning
 from volgraph.translators.common.incarnation import IncarnationSource

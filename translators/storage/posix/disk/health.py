@@ -17,7 +17,7 @@ import anyio
 
 from volgraph.graph import ReadyReply, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.running import settle_with
+from volgraph.graph.runtime.running import settle_with
 from volgraph.graph.runtime.seams import Blocking, Clock
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Problem, refusal

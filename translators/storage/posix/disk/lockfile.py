@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.host import IS_LINUX, register_at_fork
+from volgraph.graph.linking.redaction import redacted
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import refusal
 from volgraph.graph.xdata import VERIFIER_BYTES

@@ -25,7 +25,7 @@ from volgraph.graph import (
     ReplyFuture,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.running import CHANGING_FOPS, settle_with
+from volgraph.graph.runtime.running import CHANGING_FOPS, settle_with
 from volgraph.translators.storage.base import strict_request
 
 from ..fds import Slot

@@ -50,8 +50,8 @@ from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.meter import call_directly
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.status.meter import call_directly
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
     ARBITER_OFFSET,

@@ -34,7 +34,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.errors import with_errno
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.reply_checks import describe_fault
+from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.xdata import HOST_OWNED_KEY, SUSPECT_KEY, VERIFIER_KEY, HostOwned
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE

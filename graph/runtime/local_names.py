@@ -17,8 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeVar
 
-from . import host
-from .runtime.syscalls import is_ordinary_directory
+from .. import host
+from .syscalls import is_ordinary_directory
 
 T = TypeVar("T")
 

@@ -6,15 +6,15 @@ import errno
 import re
 from collections.abc import Iterable
 
-from .admin import LocalDisk
-from .graph import children_first
-from .helpers import INTERNAL_PID
-from .host import fsencode
-from .logs import best_effort, get_logger, ignoring
-from .replies import Xattrs
-from .translator import State, Translator, implementation_of
-from .types import ROOT_LOC, Call
-from .xdata import LOCATIONS_KEY, PATHINFO_KEY, TAKEN_IN_KEY
+from ..admin import LocalDisk
+from ..graph import children_first
+from ..helpers import INTERNAL_PID
+from ..host import fsencode
+from ..logs import best_effort, get_logger, ignoring
+from ..replies import Xattrs
+from ..translator import State, Translator, implementation_of
+from ..types import ROOT_LOC, Call
+from ..xdata import LOCATIONS_KEY, PATHINFO_KEY, TAKEN_IN_KEY
 
 log = get_logger()
 

@@ -18,14 +18,14 @@ from typing import Any, NoReturn
 
 import attrs
 
-from . import replies
+from .. import replies
+from ..errors import normalize_errno
+from ..fops import FOPS, Fops
+from ..logs import get_logger, log_ignored
+from ..runtime.futures import ReadyReply
+from ..translator import Translator
+from ..types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
 from .class_checks import is_plugin, plugin_classes
-from .errors import normalize_errno
-from .fops import FOPS, Fops
-from .logs import get_logger, log_ignored
-from .runtime.futures import ReadyReply
-from .translator import Translator
-from .types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
 
 log = get_logger()
 

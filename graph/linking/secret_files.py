@@ -16,15 +16,15 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
-from ._attrs import frozen
-from .errors import fail
-from .graph import children_first
-from .logs import get_logger, warn_lines
-from .options import Option, copy_option, options_of
-from .options import path as path_type
-from .runtime.seams import Blocking
-from .status import Problem, Remedy, refusal
-from .translator import Translator, implementation_of
+from .._attrs import frozen
+from ..errors import fail
+from ..graph import children_first
+from ..logs import get_logger, warn_lines
+from ..options import Option, copy_option, options_of
+from ..options import path as path_type
+from ..runtime.seams import Blocking
+from ..status import Problem, Remedy, refusal
+from ..translator import Translator, implementation_of
 
 log = get_logger()
 

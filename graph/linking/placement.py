@@ -14,12 +14,12 @@ from enum import StrEnum
 
 import attrs
 
-from ._attrs import frozen
-from .admin import Healable
-from .class_checks import warn_of_ignored_hook
-from .graph import children_first
-from .status import SPEC, Code, Problem, Remedy
-from .translator import Translator, implementation_of, is_server
+from .._attrs import frozen
+from ..admin import Healable
+from ..graph import children_first
+from ..plugins.class_checks import warn_of_ignored_hook
+from ..status import SPEC, Code, Problem, Remedy
+from ..translator import Translator, implementation_of, is_server
 
 # --- declarations -----------------------------------------------------------------------------------------------------
 

@@ -13,9 +13,9 @@ from enum import IntEnum
 
 from volgraph.volspec import Option, Spec, Volume
 
-from .options import is_secret
+from ..options import is_secret
+from ..translator import Translator
 from .registry import Types
-from .translator import Translator
 
 
 class _Use(IntEnum):

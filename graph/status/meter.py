@@ -17,17 +17,17 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, TypeAlias, TypeVar
 
-from .errors import errno_of
-from .features import NO_FEATURES, Compound, Features, PathQuery, Resolved, Resolver, Step
-from .fops import FOPS
-from .graph import retarget
-from .helpers import below_change_reports
-from .replies import Copied, Data, LookedUp, Written
-from .runtime.futures import ReadyReply, ReplyFuture
-from .runtime.seams import stopwatch_here
-from .translator import Translator
-from .types import Call, EntryLockCommand, LockCommand
-from .xdata import CONTENT_KEY, CONTENTS_KEY
+from ..errors import errno_of
+from ..features import NO_FEATURES, Compound, Features, PathQuery, Resolved, Resolver, Step
+from ..fops import FOPS
+from ..graph import retarget
+from ..helpers import below_change_reports
+from ..replies import Copied, Data, LookedUp, Written
+from ..runtime.futures import ReadyReply, ReplyFuture
+from ..runtime.seams import stopwatch_here
+from ..translator import Translator
+from ..types import Call, EntryLockCommand, LockCommand
+from ..xdata import CONTENT_KEY, CONTENTS_KEY
 
 R = TypeVar("R")
 Fop: TypeAlias = Callable[..., Awaitable[Any]]

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 
 import attrs
 
-from ._attrs import frozen
-from .graph import children_first
-from .options import REDACTED, options_of
-from .translator import Translator
+from .._attrs import frozen
+from ..graph import children_first
+from ..options import REDACTED, options_of
+from ..translator import Translator
 
 T = TypeVar("T")
 

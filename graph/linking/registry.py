@@ -13,8 +13,8 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .class_checks import TranslatorClassError, reject_undecorated
-from .translator import Translator
+from ..plugins.class_checks import TranslatorClassError, reject_undecorated
+from ..translator import Translator
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint

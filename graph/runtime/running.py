@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
-from .fops import FOPS, FopKind
-from .runtime.futures import ReadyReply, ReplyFuture
-from .types import NULL_GFID, Call, Fd, Gfid, Loc
+from ..fops import FOPS, FopKind
+from ..types import NULL_GFID, Call, Fd, Gfid, Loc
+from .futures import ReadyReply, ReplyFuture
 
 R = TypeVar("R")
 

@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
-from .fops import FOPS, Fops
+from ..fops import FOPS, Fops
 
 
 class TranslatorClassError(TypeError):
