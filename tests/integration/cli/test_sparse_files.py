@@ -76,7 +76,7 @@ def test_init_does_not_read_holes(tmp_path):
 TERMINATED_WHILE_COMPARING = """
 import os, signal, sys
 from volgraph.command import main
-from volgraph.translators.cluster.afr.mirror.heal import compare
+from volgraph.translators.cluster.afr.default.heal import compare
 
 blocks = 0
 

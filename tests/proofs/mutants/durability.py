@@ -14,13 +14,13 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
 from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.default import rules
 from volgraph.translators.cluster.afr.default.heal import context
 from volgraph.translators.cluster.afr.default.heal import data as healing_contents
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransactions
 from volgraph.translators.cluster.afr.default.txn.inode_write import DataWriter
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
-from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
@@ -155,8 +155,8 @@ def clears_blame_of_unhealed_replicas() -> Iterator[None]:
 
 
 def one_accuser_is_enough() -> AbstractContextManager[object]:
-    def direction(copies: Any, kind: Kind, majority: int | None) -> quorum.Direction:
-        return quorum.direction(copies, kind, None)
+    def direction(copies: Any, kind: Kind, majority: int | None) -> rules.Direction:
+        return rules.direction(copies, kind, None)
 
     return mock.patch.object(context, "direction", direction)
 

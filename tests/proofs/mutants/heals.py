@@ -17,11 +17,11 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes,
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default import reconfigure
+from volgraph.translators.cluster.afr.default import reconfigure, rules
 from volgraph.translators.cluster.afr.default.heal import batch, context, entry
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.default.inspection import look
-from volgraph.translators.cluster.afr.mirror import quorum, scan
+from volgraph.translators.cluster.afr.mirror import scan
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.mirror.membership.resync import ResyncMarkers
 from volgraph.translators.storage.memory import Memory, MemoryStore, attr_ops
@@ -92,8 +92,8 @@ async def new_brick_loses_its_accuser() -> None:
 def source_must_blame_sink() -> AbstractContextManager[object]:
     """Report a split-brain unless a source blames a sink."""
 
-    def direction(copies: Any, kind: Kind, majority: int | None) -> quorum.Direction:
-        result = quorum.direction(copies, kind, majority)
+    def direction(copies: Any, kind: Kind, majority: int | None) -> rules.Direction:
+        result = rules.direction(copies, kind, majority)
         source_blames = any(copies[one].record.pending[other][kind] for one in result.sources for other in result.sinks)
         return result if source_blames or not result.sinks else attrs.evolve(result, split=True)
 

@@ -20,6 +20,7 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default.fops import DefaultFops
+from volgraph.translators.cluster.afr.default.heal import compare as comparing
 from volgraph.translators.cluster.afr.default.heal import data as healing_contents
 from volgraph.translators.cluster.afr.default.heal import entry as entry_heal
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
@@ -28,7 +29,6 @@ from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.default.reconcile import entry as judge
 from volgraph.translators.cluster.afr.default.txn import transaction
 from volgraph.translators.cluster.afr.default.txn.dir_write import NameChange
-from volgraph.translators.cluster.afr.mirror.heal import compare as comparing
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
 from volgraph.translators.cluster.afr.mirror.membership.generations import Generations

@@ -16,11 +16,10 @@ from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import removal_scenarios
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, tombstones
+from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, rules, tombstones
 from volgraph.translators.cluster.afr.default.heal import data, resync
 from volgraph.translators.cluster.afr.default.read import lookup
 from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
-from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices
@@ -58,11 +57,11 @@ def stamp_never_counts(*_: object) -> bool:
 
 
 def any_stamp_counts(drift: object, *facts: Any) -> bool:
-    return quorum.stamp_rules_out_edit(b"no" if drift else None, *facts)
+    return rules.stamp_rules_out_edit(b"no" if drift else None, *facts)
 
 
 def stamp_counts_after_a_rollback(drift: object, *facts: Any) -> bool:
-    return quorum.stamp_rules_out_edit(drift, *facts[:-1], False)
+    return rules.stamp_rules_out_edit(drift, *facts[:-1], False)
 
 
 async def first_success_counts(mirror: Any, call: Any, target: Any, values: Any) -> Any:

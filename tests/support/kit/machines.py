@@ -8,8 +8,8 @@ from volgraph import Translator
 from volgraph.graph import Changed, Checksums, Written
 from volgraph.testing import StackMachine
 from volgraph.translators import Afr
+from volgraph.translators.cluster.afr.default import rules
 from volgraph.translators.cluster.afr.default.heal import context
-from volgraph.translators.cluster.afr.mirror import quorum
 
 
 class Inverted(Translator):
@@ -47,8 +47,8 @@ def heals_from_the_wrong_source():
     """Swap the healer's sources and sinks. Reads still choose correctly."""
 
     def direction(*args):
-        found = quorum.direction(*args)
-        return quorum.Direction(found.sinks, found.sources) if found.sinks and not found.split else found
+        found = rules.direction(*args)
+        return rules.Direction(found.sinks, found.sources) if found.sinks and not found.split else found
 
     return mock.patch.object(context, "direction", direction)
 

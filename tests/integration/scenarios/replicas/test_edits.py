@@ -36,9 +36,9 @@ from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Posix
+from volgraph.translators.cluster.afr.default.heal import compare
 from volgraph.translators.cluster.afr.default.heal import sources as inode
 from volgraph.translators.cluster.afr.default.read import lookup
-from volgraph.translators.cluster.afr.mirror.heal import compare
 from volgraph.translators.common.baseline import Baseline, Look
 from volgraph.translators.storage.posix.disk.records import FILE_NAME
 

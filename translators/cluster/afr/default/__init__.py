@@ -3,6 +3,7 @@
 `docs/design/replication.md` and `docs/design/healing.md` have the rules. Modules and packages, in reading order:
 
     fops           the fops
+    rules          the result of a fop, blame and heal direction, as pure functions
     txn            write transactions
     inspection     which copies of an object are good
     tombstones     objects that are left only on replicas that missed their removal

@@ -7,14 +7,31 @@ belongs to an open file whose unlink the replica missed.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NoReturn
 
-from volgraph.graph import Call, Fd, Gfid, Loc, LookedUp, Xdata, children_first, fail, host
+from volgraph.graph import (
+    ROOT_GFID,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Outcome,
+    Translator,
+    Xdata,
+    children_first,
+    fail,
+    fan_out,
+    host,
+)
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.graph.features import PathHint
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import XATTROP_KEY
 
@@ -23,6 +40,7 @@ from ..mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Inspection
+from ..mirror.scan import walk
 from .state import DefaultMirror
 from .tombstones import RemovedObject, reject_if_removed
 
@@ -321,3 +339,38 @@ async def readable_for(afr: DefaultMirror, call: Call, target: Loc | Fd, fresh: 
     if not state.readable & afr.replicas.up:
         raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is online")
     return state.readable & afr.replicas.up
+
+
+def offering_gfid(call: Call, gfid: Gfid, namesakes: Iterable[Iatt]) -> Call:
+    """Return the call for a lookup that assigns `gfid`, given the objects that other replicas have at the name."""
+    files = [iatt for iatt in namesakes if iatt.is_file and iatt.gfid == gfid]
+    packed = b"".join(NAMESAKE.pack(iatt.nlink, iatt.size, *divmod(iatt.mtime_ns, 10**9)) for iatt in files)
+    if isinstance(from_above := call.asked(NAMESAKES_KEY), (bytes, memoryview)):
+        packed += from_above
+    return call.with_xdata({"gfid-req": gfid, NAMESAKES_KEY: packed} if packed else {"gfid-req": gfid})
+
+
+async def offer_gfid(
+    call: Call, loc: Loc, gfid: Gfid, outcomes: Iterable[Outcome[LookedUp]]
+) -> list[Outcome[LookedUp]]:
+    """Offer `gfid` to each child whose lookup found an object without one, and return the updated outcomes.
+
+    The children take turns, so that each can compare its file with those that already have the gfid.
+    """
+    updated = list(outcomes)
+    for index, outcome in enumerate(updated):
+        if outcome.errno == errno.ENODATA:
+            offering = offering_gfid(call, gfid, [each.value.iatt for each in updated if each.value is not None])
+            (updated[index],) = await fan_out([outcome.child], Translator.lookup, offering, loc)
+    return updated
+
+
+async def visit_objects(children: Sequence[Translator], call: Call, visit: Callable[[Iatt], Awaitable[None]]) -> None:
+    """Visit each object below the root once, a directory before its contents. Other tasks run before each."""
+    seen = {ROOT_GFID}
+    async for directory in walk(children, call):
+        for iatt in directory.objects:
+            if iatt.gfid not in seen:
+                seen.add(iatt.gfid)
+                await checkpoint()
+                await visit(iatt)

@@ -47,9 +47,10 @@ from ..mirror.journal import NO_JOURNAL, Support, journal_page, journal_support,
 from ..mirror.lock_types import EntryLock
 from ..mirror.locks.held import held
 from ..mirror.query import UNAVAILABLE, copies_of
-from ..mirror.quorum import Copy, accusers, later_than_accusers, stamp_rules_out_edit
+from ..mirror.quorum import Copy
 from ..mirror.scan import find_on, probe
 from .inspection import look
+from .rules import accusers, later_than_accusers, stamp_rules_out_edit
 from .state import DefaultMirror
 
 log = get_logger("afr")
@@ -386,3 +387,8 @@ async def _is_gone(afr: DefaultMirror, child: int, place: Loc) -> bool:
     except OSError as error:
         log_ignored(log, error)
         return False
+
+
+async def keeps_journal(node: Translator, call: Call) -> bool:
+    """Return whether the node keeps any change journal, as volgraph bricks do."""
+    return await journal_support(node, call) is not Support.NONE

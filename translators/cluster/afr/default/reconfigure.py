@@ -28,9 +28,8 @@ from ..mirror.heal.attributes import (
     CopyAttributes,
     have_same_access,
 )
-from ..mirror.heal.compare import compare_bytes
 from ..mirror.journal import read_journal
-from ..mirror.listing import list_directory, offer_gfid
+from ..mirror.listing import list_directory
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import held
 from ..mirror.members import Reject
@@ -40,13 +39,13 @@ from ..mirror.membership.mode import require_matching_mode
 from ..mirror.membership.monitor import MembershipMonitor
 from ..mirror.membership.reconfigure import (
     clear_markers,
-    has_files,
     has_position,
     identities_on,
     needing_only,
     remedies_of,
     report_possible_loss,
     require_acceptable,
+    root_names,
     superblock_of,
     tombstones_on,
     with_tombstones,
@@ -55,10 +54,13 @@ from ..mirror.membership.reconfigure import (
 from ..mirror.membership.resync import ResyncMarkers
 from ..mirror.query import DEFINITE, Lookups, query
 from ..mirror.quorum import contents_of, naming_full_replica
+from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Replicas
-from ..mirror.scan import find_on, probe, visit_objects, walk
+from ..mirror.scan import find_on, probe, walk
 from ..mirror.superblock import NO_ID, Identity
+from .heal.compare import compare_bytes
 from .heal.lost_files import reports_loss
+from .inspection import offer_gfid, visit_objects
 from .journal import blame_contents, forget
 from .state import DefaultMirror
 
@@ -540,3 +542,7 @@ async def clear_disk_blame(replicas: Replicas, disk: Translator) -> None:
             update = clear(dict(zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=True)))
             if update and entry.iatt is not None and not entry.iatt.is_dir:
                 await update.store(disk, call, Loc(entry.iatt.gfid))
+
+
+async def has_files(afr: ReplicaSet, child: int) -> bool:
+    return bool(await root_names(afr, child))

@@ -13,7 +13,7 @@ Replicas:
     replicas       the online replicas, cached object state, suspect replicas, clock skew
     fencing        fencing of stragglers
     membership     which disks belong, and which of them may serve
-    quorum         quorum and blame, as pure functions
+    quorum         quorum and readable copies, as pure functions
 
 What a brick stores:
 

@@ -52,11 +52,6 @@ async def journal_support(node: Translator, call: Call) -> Support:
     return Support.PARTIAL if PARTIAL_JOURNAL_KEY in (reply.xdata or ()) or loses_journal(node) else Support.FULL
 
 
-async def keeps_journal(node: Translator, call: Call) -> bool:
-    """Return whether the node keeps any change journal, as volgraph bricks do."""
-    return await journal_support(node, call) is not Support.NONE
-
-
 async def read_journal(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
     """Return all journal entries that one child stores for an object."""
     entries: list[MissedChange] = []

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
-from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fan_out
-from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
+from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of as entries_of
-from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import cut
 
 PARKED_PREFIX = b".volgraph-healing-"
@@ -38,16 +37,6 @@ async def list_directory(
     caller `needs_all`, as before removing the directory; their error is raised then.
     """
     return [(name, iatt) for name, iatt in await list_all(child, call, gfid, needs_all) if iatt is not None]
-
-
-async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
-    """Return the attributes of all objects in a directory on a child, or nothing if it has no such directory."""
-    try:
-        return [iatt for _, iatt in await list_directory(child, call, gfid)]
-    except OSError as error:
-        if error.errno in (*ABSENT, errno.ENOTDIR):
-            return []
-        raise
 
 
 async def list_all(
@@ -84,37 +73,3 @@ async def list_entries(
                     raise
                 on_error(error)
     return entries
-
-
-async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
-    """Return the attributes of an object, or None if it has no gfid yet."""
-    try:
-        return (await child.lookup(call, loc)).iatt
-    except OSError as error:
-        if error.errno == errno.ENODATA:
-            return None
-        raise
-
-
-def offering_gfid(call: Call, gfid: Gfid, namesakes: Iterable[Iatt]) -> Call:
-    """Return the call for a lookup that assigns `gfid`, given the objects that other replicas have at the name."""
-    files = [iatt for iatt in namesakes if iatt.is_file and iatt.gfid == gfid]
-    packed = b"".join(NAMESAKE.pack(iatt.nlink, iatt.size, *divmod(iatt.mtime_ns, 10**9)) for iatt in files)
-    if isinstance(from_above := call.asked(NAMESAKES_KEY), (bytes, memoryview)):
-        packed += from_above
-    return call.with_xdata({"gfid-req": gfid, NAMESAKES_KEY: packed} if packed else {"gfid-req": gfid})
-
-
-async def offer_gfid(
-    call: Call, loc: Loc, gfid: Gfid, outcomes: Iterable[Outcome[LookedUp]]
-) -> list[Outcome[LookedUp]]:
-    """Offer `gfid` to each child whose lookup found an object without one, and return the updated outcomes.
-
-    The children take turns, so that each can compare its file with those that already have the gfid.
-    """
-    updated = list(outcomes)
-    for index, outcome in enumerate(updated):
-        if outcome.errno == errno.ENODATA:
-            offering = offering_gfid(call, gfid, [each.value.iatt for each in updated if each.value is not None])
-            (updated[index],) = await fan_out([outcome.child], Translator.lookup, offering, loc)
-    return updated

@@ -25,8 +25,3 @@ def replica_errors(error: Exception) -> tuple[tuple[str, int], ...]:
     """Return what `on_replicas` attached to an error, or else its own errno without a replica."""
     own = (("", error.errno),) if isinstance(error, OSError) and error.errno else ()
     return getattr(error, "replica_errors", own)
-
-
-def reason_for(error: Exception) -> str:
-    """Word an error as the reason of a report item. The errno is in `HealItem.errors`."""
-    return str(error).removeprefix(f"[Errno {getattr(error, 'errno', None)}] ")

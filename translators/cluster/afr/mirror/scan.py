@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
@@ -183,17 +183,6 @@ def walk(
     The entries carry the xdata that `call` requests.
     """
     return TreeWalk(children, call, skips, needs_all, deque([top]), {top})
-
-
-async def visit_objects(children: Sequence[Translator], call: Call, visit: Callable[[Iatt], Awaitable[None]]) -> None:
-    """Visit each object below the root once, a directory before its contents. Other tasks run before each."""
-    seen = {ROOT_GFID}
-    async for directory in walk(children, call):
-        for iatt in directory.objects:
-            if iatt.gfid not in seen:
-                seen.add(iatt.gfid)
-                await checkpoint()
-                await visit(iatt)
 
 
 # --- heal indices -----------------------------------------------------------------------------------------------------

@@ -11,23 +11,18 @@ from itertools import combinations, permutations, product
 import pytest
 
 from volgraph.graph import Gfid, Iatt, Outcome, Translator, Written, fail, outcome_unknown
-from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Counters, Kind
-from volgraph.translators.cluster.afr.mirror.quorum import (
-    Copy,
-    Quorum,
+from volgraph.translators.cluster.afr.default.rules import (
     best_file,
     certain,
-    combined_error,
-    conflict,
     direction,
     fail_short_writes,
     judge,
-    quorum_of,
-    readable,
     symmetric_error,
     unanimous,
     vote_on_name,
 )
+from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Counters, Kind
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, Quorum, combined_error, conflict, quorum_of, readable
 
 CHILD = Translator("child")
 FILE, OTHER = Gfid(b"f" * 16), Gfid(b"o" * 16)

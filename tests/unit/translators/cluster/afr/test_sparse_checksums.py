@@ -5,7 +5,7 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES, checksums
+from volgraph.translators.cluster.afr.default.heal.compare import BLOCK_BYTES, checksums
 
 
 @pytest.mark.anyio

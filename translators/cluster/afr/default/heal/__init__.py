@@ -14,7 +14,7 @@
 - `batch`: batch heal and creation of small files.
 - `context`: the state of one object's heal, and its primitives for inspecting, locking and blaming.
 - `sources`: which copy is the source when contents or attributes differ without changelog counters.
-- `compare`: sparse and unreadable copies, and the keys of mirrors above.
+- `compare`: contents, sparse and unreadable copies, and the keys of mirrors above.
 - `conflict_copies`: saving a losing version under another name.
 - `databases`: a database and its logs as one conflict, and the report of merged directories.
 - `resync`: the full heal after a power loss, and nested split-brain.

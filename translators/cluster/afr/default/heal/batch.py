@@ -79,7 +79,7 @@ from volgraph.translators.cluster.afr.mirror.journal import NO_JOURNAL
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import wait_for_unlocks
 from volgraph.translators.cluster.afr.mirror.query import Lookups
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacking, later_than_accusers
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacking
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
@@ -87,6 +87,7 @@ from volgraph.translators.storage.base import HOST_XATTRS
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
 from ..journal import contents_pre_images, matches_journal
+from ..rules import later_than_accusers
 from ..state import DefaultMirror
 from .context import HealContext, HealedFile
 from .data import log_data_heal, log_metadata_heal, wrote_all

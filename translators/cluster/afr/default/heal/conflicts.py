@@ -27,23 +27,20 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     difference,
     have_same_access,
 )
-from volgraph.translators.cluster.afr.mirror.heal.compare import (
-    device,
-    difference_of_xattrs,
-    has_all,
-    targets,
-)
+from volgraph.translators.cluster.afr.mirror.heal.compare import device, has_all
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
 from volgraph.translators.cluster.afr.mirror.heal.history import history_of
 from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
-from volgraph.translators.cluster.afr.mirror.quorum import direction, file_arbiters
+from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
 from ..inspection import look
 from ..reconcile.databases import DivergedDatabase, diverged_databases
 from ..reconcile.queries import has_competing_versions
+from ..rules import direction
 from ..state import DefaultMirror
+from .compare import difference_of_xattrs, targets
 from .pending import count
 
 log = get_logger("afr")

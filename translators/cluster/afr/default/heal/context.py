@@ -76,14 +76,11 @@ from volgraph.translators.cluster.afr.mirror.policy import Policy, Undecided
 from volgraph.translators.cluster.afr.mirror.query import Lookups, copies_of
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
-    Direction,
     conflict,
-    direction,
     failed_syncs,
     file_arbiters,
     lacking,
     naming_full_replica,
-    witnessed,
 )
 from volgraph.translators.cluster.afr.mirror.report import DAMAGED_ON, on_replicas
 from volgraph.translators.cluster.afr.mirror.scan import find_on
@@ -92,6 +89,7 @@ from volgraph.translators.common.missed_changes import PreImage
 
 from ..inspection import look
 from ..journal import LONG, forget, merged_journal
+from ..rules import Direction, direction, witnessed
 from ..state import DefaultMirror
 from .run import Run
 

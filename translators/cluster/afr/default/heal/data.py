@@ -45,31 +45,29 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     attributes_for,
     have_same_access,
 )
-from volgraph.translators.cluster.afr.mirror.heal.compare import (
-    BLOCK_BYTES,
-    compare_bytes,
-    device,
-    group_by_contents,
-    targets,
-    xattrs_to_share,
-)
+from volgraph.translators.cluster.afr.mirror.heal.compare import device, xattrs_to_share
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.membership.resync import report_data_loss
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, Direction, best_file, failed_syncs
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, failed_syncs
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, on_replicas
 from volgraph.translators.cluster.afr.mirror.unsynced import SUPERSEDED_KEY
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, ours
 
 from ..journal import is_stamped, matches_journal
+from ..rules import Direction, best_file
 from ..state import DefaultMirror
 from .compare import (
+    BLOCK_BYTES,
     HOLES_UNSUPPORTED,
+    compare_bytes,
     copies_equal_to,
     copy_journal_from_above,
+    group_by_contents,
     is_disk,
     is_torn,
     keep_keys_from_above,
     next_extent,
+    targets,
 )
 from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred

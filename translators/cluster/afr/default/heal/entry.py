@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged, host
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, ObjectsChanged, Translator, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
@@ -26,30 +26,26 @@ from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
-from volgraph.translators.cluster.afr.mirror.heal.compare import compare_bytes
 from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import record_conflict_copies
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
-from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import (
     COPYING,
     GLUSTERFS_OWN,
     PARKED_PREFIX,
-    attributes_of,
     entries_of,
-    inside,
-    offering_gfid,
+    list_directory,
 )
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of
-from volgraph.translators.cluster.afr.mirror.quorum import conflict, contents_of, lacking, with_entry_pre_op
+from volgraph.translators.cluster.afr.mirror.quorum import conflict, contents_of, lacking
 from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import path_of_directory
 from volgraph.translators.common.cluster import DATABASE_LOGS, database_of, is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
-from ..inspection import look, may_be_newer
-from ..journal import blame_contents, forget, merged_journal
+from ..inspection import look, may_be_newer, offering_gfid
+from ..journal import blame_contents, forget, keeps_journal, merged_journal
 from ..read.lookup import is_abandoned
 from ..reconcile.databases import diverged_databases
 from ..reconcile.entry import (
@@ -72,8 +68,10 @@ from ..reconcile.entry import (
     plan_entry,
 )
 from ..reconcile.queries import Prober, directory_state
+from ..rules import with_entry_pre_op
 from ..state import DefaultMirror
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
+from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain
 from .databases import choose_version, keep_version, record_conflict, report_merge
@@ -1204,3 +1202,23 @@ async def _settle(healing: HealContext, found: Callable[[Gfid], None]) -> None:
 async def _is_in_doubt(healing: HealContext) -> bool:
     await healing.inspect()
     return any(healing.copies[child].iatt.is_dir for child in with_entry_pre_op(healing.copies))
+
+
+async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
+    """Return the attributes of all objects in a directory on a child, or nothing if it has no such directory."""
+    try:
+        return [iatt for _, iatt in await list_directory(child, call, gfid)]
+    except OSError as error:
+        if error.errno in (*ABSENT, errno.ENOTDIR):
+            return []
+        raise
+
+
+async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
+    """Return the attributes of an object, or None if it has no gfid yet."""
+    try:
+        return (await child.lookup(call, loc)).iatt
+    except OSError as error:
+        if error.errno == errno.ENODATA:
+            return None
+        raise

@@ -27,13 +27,13 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     creating_like,
 )
 from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
-from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index, keeps_journal
+from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of, naming_full_replica
 from volgraph.translators.cluster.afr.mirror.scan import find_on, walk
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
-from ..journal import forget, merged_journal, pre_images_at, was_removed
+from ..journal import forget, keeps_journal, merged_journal, pre_images_at, was_removed
 from .batch import is_small_file
 from .conflict_copies import rename_to_free_name, set_attributes
 from .context import HealBlocked, HealContext

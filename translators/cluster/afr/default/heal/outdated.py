@@ -21,7 +21,7 @@ from volgraph.translators.cluster.afr.mirror.query import (
     copies_with_counters,
     nothing_is_pending,
 )
-from volgraph.translators.cluster.afr.mirror.quorum import direction, lacking
+from volgraph.translators.cluster.afr.mirror.quorum import lacking
 from volgraph.translators.cluster.afr.mirror.superblock import ResyncMarker
 from volgraph.translators.common.missed_changes import (
     LACKED,
@@ -30,6 +30,7 @@ from volgraph.translators.common.missed_changes import (
 from ..inspection import look
 from ..journal import first_journal_page
 from ..read.lookup import disagree, lookup
+from ..rules import direction
 from ..state import DefaultMirror
 from .pending import is_conflict, lacks_only_damaged
 

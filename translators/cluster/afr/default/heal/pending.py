@@ -20,14 +20,7 @@ from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_erro
 from volgraph.translators.cluster.afr.mirror.heal.service import BLOCK_BYTES
 from volgraph.translators.cluster.afr.mirror.listing import entries_of
 from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
-from volgraph.translators.cluster.afr.mirror.quorum import (
-    Copy,
-    conflict,
-    contents_of,
-    direction,
-    file_arbiters,
-    lacking,
-)
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, file_arbiters, lacking
 from volgraph.translators.cluster.afr.mirror.scan import path_of_directory, walk
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
@@ -35,6 +28,7 @@ from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 from ..inspection import look
 from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
 from ..read.lookup import has_abandoned_change
+from ..rules import direction
 from ..state import DefaultMirror
 
 log = get_logger("afr")

@@ -30,11 +30,12 @@ from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import file_arbiters, unblamed
-from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
+from volgraph.translators.cluster.afr.mirror.report import replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import walk
 
 from ..state import DefaultMirror
 from .context import HealContext, HealDeferred
+from .run import reason_for
 from .sources import contents_seem_alike
 
 log = get_logger("afr")

@@ -39,24 +39,18 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     CopyAttributes,
     have_same_access,
 )
-from volgraph.translators.cluster.afr.mirror.heal.compare import (
-    compare_bytes,
-    device,
-    own_xattrs,
-    targets,
-    without_dirty_flags,
-)
+from volgraph.translators.cluster.afr.mirror.heal.compare import device, own_xattrs
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import list_directory
 from volgraph.translators.cluster.afr.mirror.membership.resync import trust_rebuilt
 from volgraph.translators.cluster.afr.mirror.query import copies_of, query
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, direction
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of
 from volgraph.translators.cluster.afr.mirror.replicas import UNRECONCILED
-from volgraph.translators.cluster.afr.mirror.scan import visit_objects
 
-from ..inspection import look
+from ..inspection import look, visit_objects
+from ..rules import direction
 from ..state import DefaultMirror, has_default_protocol
-from .compare import keep_keys_from_above
+from .compare import compare_bytes, keep_keys_from_above, targets, without_dirty_flags
 from .context import HealContext
 
 log = get_logger("afr")

@@ -295,3 +295,8 @@ class Run:
             results.by_object[gfid] = ObjectResult(result, item)
         elif results.result_of(gfid) is not Result.HEALED:
             results.by_object.pop(gfid, None)
+
+
+def reason_for(error: Exception) -> str:
+    """Word an error as the reason of a report item. The errno is in `HealItem.errors`."""
+    return str(error).removeprefix(f"[Errno {getattr(error, 'errno', None)}] ")

@@ -20,7 +20,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealCode, HealItem, NameChange
 from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.afr.mirror.heal.service import Faults
-from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
+from volgraph.translators.cluster.afr.mirror.report import replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import drop_from_indices, path_of_directory
 
 from ..state import DefaultMirror
@@ -40,7 +40,7 @@ from .context import (
 from .data import run_shielded
 from .inode import heal_object
 from .renames import has_move_counters
-from .run import Result, Run
+from .run import Result, Run, reason_for
 from .scheduler import HealQueue
 
 log = get_logger("afr")

@@ -27,25 +27,11 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     ambiguous,
     difference,
 )
-from volgraph.translators.cluster.afr.mirror.heal.compare import (
-    BLOCK_BYTES,
-    checksums,
-    compare_bytes,
-    device,
-    differ_only_in_afr_keys,
-    difference_of_xattrs,
-    has_all,
-    new_checksum,
-    newer_and_shorter,
-    repeated_blocks,
-    sums_of_piece,
-    targets,
-)
+from volgraph.translators.cluster.afr.mirror.heal.compare import device, has_all
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
-from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
-from volgraph.translators.cluster.afr.mirror.quorum import accusers, lacking, later_than_accusers, witnessed
+from volgraph.translators.cluster.afr.mirror.quorum import lacking
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, SAME_TIME_NS
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
 from volgraph.translators.common.missed_changes import (
@@ -55,8 +41,24 @@ from volgraph.translators.common.missed_changes import (
     ours,
 )
 
-from ..journal import blame_contents, merged_journal
-from .compare import READ_ERRNOS, has_only_damage, is_torn, unreadable_copies
+from ..journal import blame_contents, keeps_journal, merged_journal
+from ..rules import accusers, later_than_accusers, witnessed
+from .compare import (
+    BLOCK_BYTES,
+    READ_ERRNOS,
+    checksums,
+    compare_bytes,
+    differ_only_in_afr_keys,
+    difference_of_xattrs,
+    has_only_damage,
+    is_torn,
+    new_checksum,
+    newer_and_shorter,
+    repeated_blocks,
+    sums_of_piece,
+    targets,
+    unreadable_copies,
+)
 from .conflict_copies import replace_symlink
 from .context import HealContext, HealDeferred
 

@@ -23,14 +23,14 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
-from volgraph.translators.cluster.afr.mirror.report import reason_for, replica_errors
+from volgraph.translators.cluster.afr.mirror.report import replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import MISSED
 
 from ..state import DefaultMirror
 from .inode import forget_moved_out_files
 from .renames import all_ancestors, choose_leaders, clear_move_counters, is_below
 from .resync import after_full_heal, before_full_heal
-from .run import ObjectResult, Result, Run
+from .run import ObjectResult, Result, Run, reason_for
 from .runner import HealRunner
 from .scheduler import HealPipeline, HealQueue
 from .scrub import GROUP_MAX, can_overlap_comparisons, compare_group

@@ -18,10 +18,11 @@ from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
-from volgraph.translators.cluster.afr.mirror.quorum import Quorum, certain
+from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection, version_of
 
 from ..inspection import INSPECTIONS_MAX, inspect, readable_copies, readable_for
+from ..rules import certain
 from ..state import DefaultMirror
 
 # --- changes of unknown outcome ---------------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Journal, Kind, highest, is_dirty_key, without_own
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
-from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries, offer_gfid
+from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.query import UNAVAILABLE, Lookups, copies_of, query
@@ -44,7 +44,6 @@ from volgraph.translators.cluster.afr.mirror.quorum import (
     combined_error,
     conflict,
     contents_of,
-    later_than_accusers,
     readable,
     with_agreed_drift,
 )
@@ -55,6 +54,7 @@ from ..inspection import (
     inspect,
     inspection_of,
     look,
+    offer_gfid,
     raise_no_good_copy,
     reject_if_data_offline,
     reject_if_stale,
@@ -65,6 +65,7 @@ from ..journal import LACKING, blame_contents, blame_missing_entries, merged_jou
 from ..reconcile.databases import refuse_diverged_database
 from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
 from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
+from ..rules import later_than_accusers
 from ..state import DefaultMirror
 from ..tombstones import note_found_by_name, reject_if_removed
 from .fast_path import fast_enoent, fast_lookup

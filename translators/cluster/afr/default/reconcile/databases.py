@@ -20,13 +20,14 @@ from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import CHANGED, UNCHANGED
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE, Lookups, copies_of
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, accusers, file_arbiters
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
 from volgraph.translators.cluster.afr.mirror.scan import MISSED, index_of
 from volgraph.translators.common.cluster import DATABASE_INDEX, DATABASE_LOGS, database_of
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, PreImage
 
 from ..inspection import look
 from ..journal import drift_of, holds_pre_image, matches_journal, merged_journal, pre_images_at
+from ..rules import accusers
 from ..state import DefaultMirror
 
 log = get_logger("afr")

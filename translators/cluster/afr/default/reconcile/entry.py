@@ -28,9 +28,11 @@ from volgraph.graph.xdata import MOVED_BY_FSCK
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Journal, Kind
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, parked_name
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, Quorum, conflict, vote_on_name
+from volgraph.translators.cluster.afr.mirror.quorum import Copy, Quorum, conflict
 from volgraph.translators.common.cluster import has_link_mode
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
+
+from ..rules import vote_on_name
 
 T = TypeVar("T")
 Objects: TypeAlias = Mapping[int, Iatt]

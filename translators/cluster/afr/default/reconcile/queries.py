@@ -13,15 +13,15 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
-from volgraph.translators.cluster.afr.mirror.journal import keeps_journal
 from volgraph.translators.cluster.afr.mirror.listing import list_all
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, direction, with_entry_pre_op, witnessed
+from volgraph.translators.cluster.afr.mirror.quorum import Copy
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection
 from volgraph.translators.cluster.afr.mirror.scan import MISSED, find_on, gfid_at, index_of, path_on, probe
 
 from ..inspection import inspect, lookup_move_counters, placing_copies
-from ..journal import holds_pre_image, merged_journal, pre_images_at, was_removed
+from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
+from ..rules import direction, with_entry_pre_op, witnessed
 from ..state import DefaultMirror
 from . import entry as judge
 from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query

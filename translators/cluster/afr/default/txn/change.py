@@ -29,15 +29,10 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
-from volgraph.translators.cluster.afr.mirror.quorum import (
-    contents_of,
-    fail_gfid_mismatches,
-    fail_short_writes,
-    judge,
-    unanimous,
-)
+from volgraph.translators.cluster.afr.mirror.quorum import contents_of
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
 
+from ..rules import fail_gfid_mismatches, fail_short_writes, judge, unanimous
 from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
 from .transaction import Stage, Transaction

@@ -40,13 +40,13 @@ from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, ZEROS, Kind, is_dirty_key, settling, unpacked
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.protocol import TargetFop
-from volgraph.translators.cluster.afr.mirror.quorum import symmetric_error
 from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from ..inspection import missed_unlink, readable_for
 from ..read.inode_read import settle_inode
 from ..read.lookup import object_at
+from ..rules import symmetric_error
 from ..state import DefaultMirror
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions

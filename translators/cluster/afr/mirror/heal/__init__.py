@@ -3,7 +3,7 @@
 service           when heals run, and who is notified
 decisions         the log of what heals change, and why
 attributes        which attributes are replicated, and which stay with a host
-compare           comparison of contents and attributes
+compare           comparison of attributes
 conflict_copies   the names and the list of saved versions
 history           the heal history and the scrub cursor
 throttle          rate limiting, progress and pipelining

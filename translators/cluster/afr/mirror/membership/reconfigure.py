@@ -34,10 +34,6 @@ from .resync import ResyncMarkers
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
 
-async def has_files(afr: ReplicaSet, child: int) -> bool:
-    return bool(await root_names(afr, child))
-
-
 async def root_names(afr: ReplicaSet, child: int) -> set[bytes]:
     """Return the user's entries in a replica's root, without those of GlusterFS's healers or in `NO_FILES`."""
     entries = await list_entries(afr.children[child], afr.replicas.own_call(), ROOT_GFID)

@@ -11,8 +11,9 @@ from tests.support.cluster.served_tree import empty_tree
 from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, run, simulated
 from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr.default.rules import vote_on_name
 from volgraph.translators.cluster.afr.mirror.changelog import NONE, Changelog
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, vote_on_name
+from volgraph.translators.cluster.afr.mirror.quorum import Copy
 
 
 @pytest.mark.parametrize("at", range(20))

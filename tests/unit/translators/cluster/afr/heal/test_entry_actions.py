@@ -12,8 +12,9 @@ import pytest
 
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
+from volgraph.translators.cluster.afr.default.rules import knowing_parent, vote_on_name
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Counters
-from volgraph.translators.cluster.afr.mirror.quorum import Copy, knowing_parent, vote_on_name
+from volgraph.translators.cluster.afr.mirror.quorum import Copy
 
 pytestmark = pytest.mark.virtual_time
 

@@ -21,7 +21,7 @@ from tests.support.cluster.bench import (
 from volgraph.graph import Fd, Loc, fail
 from volgraph.translators.cluster.afr import HealReport
 from volgraph.translators.cluster.afr.default.heal import data as contents
-from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES
+from volgraph.translators.cluster.afr.default.heal.compare import BLOCK_BYTES
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

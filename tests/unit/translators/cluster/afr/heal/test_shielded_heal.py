@@ -14,8 +14,8 @@ from volgraph import HealReport
 from volgraph.graph import Fd
 from volgraph.testing import run
 from volgraph.translators.cluster.afr.default.heal import data
+from volgraph.translators.cluster.afr.default.heal.compare import BLOCK_BYTES
 from volgraph.translators.cluster.afr.default.heal.data import SLOW_BYTES
-from volgraph.translators.cluster.afr.mirror.heal.compare import BLOCK_BYTES
 from volgraph.translators.cluster.afr.mirror.heal.service import STAYS_SECONDS
 
 pytestmark = pytest.mark.virtual_time

@@ -15,7 +15,7 @@ from volgraph.graph import Gfid, Iatt, Stat, Translator
 from volgraph.graph.xdata import CHANGED, CONTENT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.mirror.quorum import stamp_rules_out_edit
+from volgraph.translators.cluster.afr.default.rules import stamp_rules_out_edit
 from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, PreImage, empty
 
 GFID, OTHER = Gfid(b"the file's gfid."), Gfid(b"another object..")
