@@ -14,7 +14,7 @@ from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 from volgraph.graph import Translator, Xdata, host
-from volgraph.graph.linking.placement import Placement, placement_of
+from volgraph.graph.linking.placement import Assumption, Placement, placement_of
 
 # --- the marker -------------------------------------------------------------------------------------------------------
 
@@ -95,15 +95,19 @@ def kind_of(replica: Translator) -> BrickKind:
 def obstacle_in(replica: Translator) -> Translator | None:
     """Return the topmost node that makes a stack ineligible, or None. What a server exports is checked on connecting.
 
-    A wrapper counts as transparent unless it declares otherwise: by a placement, a lost capability, or its base class.
+    A wrapper is eligible unless it declares otherwise: by a placement, a lost capability, or as an active cache. A
+    `BlockTransform` shows the mirror plain files, so only a placement that rules out any replica counts against it.
     """
     if len(replica.below) != 1:
         return None if isinstance(replica, BrickEndpoint) else replica
     from ..base.block_transform import BlockTransform  # imported late: most replicas have no wrapper
     from ..performance.pass_through import OptIn
 
-    alters_data = isinstance(replica, BlockTransform) or (isinstance(replica, OptIn) and replica.active)
-    keeps_state = replica.children_allowed != (1, 1) or placement_of(replica) != Placement()
-    if alters_data or keeps_state or replica.loses or replica.has_other_users:
+    placement = placement_of(replica)
+    if isinstance(replica, BlockTransform):
+        placement = Placement(assumes=placement.assumes & {Assumption.WHOLE_VOLUME, Assumption.NO_MIRROR})
+    caches = isinstance(replica, OptIn) and replica.active
+    keeps_state = replica.children_allowed != (1, 1) or placement != Placement()
+    if caches or keeps_state or replica.loses or replica.has_other_users:
         return replica
     return obstacle_in(replica.below[0])

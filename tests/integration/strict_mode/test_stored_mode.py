@@ -54,12 +54,12 @@ async def test_two_replicas_are_refused_and_half_is_no_quorum():
 @pytest.mark.parametrize(
     ("wrapper", "options", "allowed"),
     [
-        *((each, {}, True) for each in (FaultInjector, Trace, DelayGen, Locks, WriteBehind)),
-        *((each, {}, False) for each in (Afr, Shard, Cipher)),
+        *((each, {}, True) for each in (FaultInjector, Trace, DelayGen, Locks, WriteBehind, Cipher)),
+        *((each, {}, False) for each in (Afr, Shard)),
         (WriteBehind, {"active": True}, False),
     ],
 )
-async def test_only_transparent_wrappers_are_allowed(wrapper, options, allowed):
+async def test_only_transparent_wrappers_and_transforms_are_allowed(wrapper, options, allowed):
     replica = Trace("outer", [wrapper("wrapper", bricks("c"), **options)])
     assert bool(refused_options(Afr("mirror", [*bricks("ab"), replica], strict_writes=True))) != allowed
 
