@@ -114,10 +114,18 @@ INTERCEPTORS = ("relay", "wrap_fops", "detours")
 """A class that defines one of these may see any fop, so it counts as overriding all."""
 
 
+def overrides(cls: type, base: type, fops: Iterable[str]) -> bool:
+    """Return whether `cls` overrides one of these fops of `base`: itself, in a mixin or by a decorator.
+
+    It then loses every guarantee of `base` that rests on them. See `transparency`.
+    """
+    names = {*fops, *INTERCEPTORS}
+    return any(not names.isdisjoint(vars(each)) for each in cls.__mro__ if each not in base.__mro__)
+
+
 def masked_features(cls: type, base: type) -> frozenset[str]:
-    """Return the fast paths of `base` that `cls` loses by overriding fops: itself, in a mixin or by a decorator."""
-    overridden = {name for each in cls.__mro__ if each not in base.__mro__ for name in vars(each)}
-    return frozenset(name for name, fops in MASKED_BY.items() if not overridden.isdisjoint((*fops, *INTERCEPTORS)))
+    """Return the fast paths of `base` that `cls` loses."""
+    return frozenset(name for name, fops in MASKED_BY.items() if overrides(cls, base, fops))
 
 
 def fast_paths(names: Iterable[str] | str) -> frozenset[str]:

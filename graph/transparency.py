@@ -1,0 +1,28 @@
+"""Which guarantees pass through a layer.
+
+The law: a filter affects only the fops that it overrides, and what it declares. So an empty translator on any edge
+changes no result, verdict or guard. `features.overrides` decides what a class affects, here as for fast paths.
+
+Code that needs to know what is at the other end of an edge names the fops on which its guarantee rests, and calls
+`look_through`. What rests on no fop, such as a server's address, passes every filter: that is `admin.find`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from .features import overrides
+from .fops import FOPS
+from .translator import Translator
+
+
+def is_transparent(node: Translator, fops: Collection[str] = FOPS) -> bool:
+    """Return whether a node is a filter that forwards these fops unchanged."""
+    return len(node.below) == 1 and not overrides(type(node), Translator, fops)
+
+
+def look_through(node: Translator, fops: Collection[str] = FOPS) -> Translator:
+    """Return the first node, from this one down, that is not transparent to these fops."""
+    while is_transparent(node, fops):
+        (node,) = node.below
+    return node
