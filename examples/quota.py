@@ -19,7 +19,7 @@ class Quota(ChangeHook):
     async def around(self, change, apply):
         async with self.locked("usage"):
             if self.used is None:
-                self.used = await self.count()
+                self.used = await self.count_bytes()
             exceeds = change.growth > 0 and self.used + change.growth > self.limit
             if exceeds and not change.call.internal:  # a heal is counted, but never refused
                 raise fail(errno.EDQUOT, change.path)
@@ -27,11 +27,3 @@ class Quota(ChangeHook):
             reply = await apply()
             self.used = used + change.growth
             return reply
-
-    async def count(self):
-        sizes = {}  # by gfid, so that hard links count once
-        async for directory, _, names in self.files.walk("/"):
-            for name in names:
-                found = await self.files.iatt(f"{directory}/{name}")
-                sizes[found.gfid] = found.size if found.is_file else 0
-        return sum(sizes.values())

@@ -13,6 +13,7 @@ import attrs
 
 from volgraph.graph import (
     NULL_GFID,
+    ROOT_GFID,
     Acknowledged,
     Buffer,
     Call,
@@ -20,6 +21,7 @@ from volgraph.graph import (
     Copied,
     Fd,
     Features,
+    Gfid,
     Iatt,
     Loc,
     Made,
@@ -29,9 +31,12 @@ from volgraph.graph import (
     ReplyFuture,
     Written,
 )
-from volgraph.graph.errors import normalize_errno
+from volgraph.graph.errors import ABSENT, normalize_errno
 from volgraph.graph.features import InlineFile
+from volgraph.graph.helpers import entries_of
 from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.storage.strict_mode import BrickKind, kind_of
 from volgraph.vfs.file import KEEP_SIZE
 
 from .paths import PathTracker
@@ -51,7 +56,7 @@ class Change:
     path: str | None
     """Its last known path, or None. See `PathTracker.path_of`."""
     old: Iatt | None
-    """Its attributes before the change. None for a new file, and for an object that cannot be examined."""
+    """Its attributes before the change. None for a new or restored object, and for one that cannot be examined."""
     size: int | None
     """Its size if the fop succeeds in full. None if the directory entry is removed or replaced."""
     overwrites: bool = False
@@ -112,6 +117,8 @@ class ChangeHook(PathTracker):
     The changes are `unlink`, `rmdir`, a `rename` that replaces an object, `open` and `create` with O_TRUNC, a `mknod`
     with inline contents, `setattr` with a size, and every fop that writes, truncates or allocates. Each costs one
     extra `stat` or `lookup`. The changes of one object pass through `around` one at a time.
+
+    On a replica, a heal may remove an object and restore it under another name. That is a change with the fop `link`.
     """
 
     _last_waiters: dict[Hashable, ReplyFuture[None]] = attrs.field(init=False, factory=dict, repr=False)
@@ -127,6 +134,23 @@ class ChangeHook(PathTracker):
     def watches(self, fop: str, target: Loc | Fd) -> bool:
         """Return False to send this fop directly to the child, without the `stat` and without `around`."""
         return True
+
+    async def count_bytes(self) -> int:
+        """Walk the child, and return the total that `Change.growth` changes.
+
+        Unlike a walk of `files`, this includes the directories that a heal has parked, to move or empty them later.
+        """
+        directories = [ROOT_GFID] if kind_of(self) is BrickKind.OTHER else [ROOT_GFID, PARKING_GFID]
+        call, sizes = Call(pid=-1), dict[Gfid, int]()
+        while directories:
+            parent = directories.pop()
+            for entry in await _unless_absent(entries_of(self.child, call, parent, True)) or ():
+                found = entry.iatt or await _unless_absent(self._attributes(call, Loc(parent=parent, name=entry.name)))
+                if found is not None and found.gfid not in sizes:
+                    sizes[found.gfid] = found.size if found.is_file and found.nlink else 0
+                    if found.is_dir:
+                        directories.append(found.gfid)
+        return sum(sizes.values())
 
     @asynccontextmanager
     async def locked(self, key: Hashable) -> AsyncIterator[None]:
@@ -159,7 +183,8 @@ class ChangeHook(PathTracker):
     # --- from a fop to a `Change` -------------------------------------------------------------------------------------
 
     def _intercept(self, fop: str, target: Loc | Fd, effect: Effect, call: Call, *args: Any) -> Awaitable[Any]:
-        if not self.watches(fop, target):
+        is_purge = isinstance(target, Loc) and target.parent == PARKING_GFID  # the removal was seen when it was parked
+        if is_purge or not self.watches(fop, target):
             answer: Awaitable[Any] = getattr(self.child, fop)(call, *args)
             return answer
         return self._examine_and_apply(fop, target, effect, call, args)
@@ -218,6 +243,20 @@ class ChangeHook(PathTracker):
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
         return self._intercept("rename", new, _removal, call, old, new)
+
+    def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
+        if call.internal and self.watches("link", new):
+            return self._link_or_restore(call, old, new)
+        return self.child.link(call, old, new)
+
+    async def _link_or_restore(self, call: Call, old: Loc, new: Loc) -> Made:
+        apply = partial(self.child.link, call, old, new)
+        async with self.locked(old.gfid):
+            found = await self._attributes(call, old)
+            if found is None or (found.nlink and not found.is_dir):
+                return await apply()
+            size = found.size if found.is_file else 0
+            return await self.around(Change("link", call, new, await self.path_of(new), None, size), apply)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         if not flags & os.O_TRUNC or flags & os.O_EXCL:
@@ -278,6 +317,15 @@ class ChangeHook(PathTracker):
         args = fd_in, offset_in, fd_out, offset_out, length, flags
         reply: Copied = await self._intercept("copy_file_range", fd_out, effect, call, *args)
         return reply
+
+
+async def _unless_absent(answer: Awaitable[R]) -> R | None:
+    try:
+        return await answer
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return None
 
 
 def _entry_of(fop: str, target: Loc | Fd) -> Loc | None:

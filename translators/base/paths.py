@@ -28,6 +28,7 @@ from volgraph.graph import (
 from volgraph.graph.features import NO_OBJECT, HintedLoc, PathQuery, Resolved, Resolver
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.common.parking import PARKING_GFID
 
 from .files import Files
 
@@ -120,7 +121,7 @@ class PathTracker(Translator):
         super().release(fd)
 
     def _record(self, gfid: Gfid, parent: Gfid, name: bytes) -> None:
-        if name not in (b"", b".", b".."):
+        if name not in (b"", b".", b"..") and parent != PARKING_GFID:
             entry = self._entries[gfid]
             entry.parent, entry.name = parent, name
 

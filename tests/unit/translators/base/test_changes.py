@@ -143,7 +143,7 @@ async def test_quota_counts_existing_files_and_frees_what_is_removed():
         assert top.used == 100
         await vol.rename("/new", "/link")
         await vol.write_bytes("/more", bytes(60))
-        assert top.used == await top.count() == 100
+        assert top.used == await top.count_bytes() == 100
 
 
 def test_quota_example_passes_conformance():
