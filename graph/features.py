@@ -23,7 +23,7 @@ from .replies import LookedUp
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
-from .xdata import ATTRIBUTES_KEY, CONTENTS_KEY
+from .xdata import ATTRIBUTES_KEY, CHECKED_CREATE_KEY, CONTENTS_KEY
 
 R = TypeVar("R")
 
@@ -151,6 +151,15 @@ class Node(Protocol):
 def features_of(node: Node) -> Features:
     """Return what a node supports now: its declared features, less those that are masked or disabled."""
     return node._current_features()
+
+
+def decline_lost_fast_paths(node: Node, call: Call) -> None:
+    """Raise EOPNOTSUPP if a delayed creation uses a fast path that `node` has lost. Its caller then falls back."""
+    inline, checked = (call.asked(key) is not None for key in (CONTENTS_KEY, CHECKED_CREATE_KEY))
+    if inline or checked:
+        features = features_of(node)
+        if (inline and not features.inline_contents) or (checked and not features.checked_create):
+            raise fail(errno.EOPNOTSUPP, node.name)
 
 
 # --- path resolution --------------------------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from .sharing.export import to_spec
     from .sync.volume import VolumeSync
     from .trash import RestoredItems, TrashItem
-    from .vfs.refusals import nothing_changed
+    from .vfs.front import nothing_changed
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
 
@@ -67,7 +67,7 @@ _HOMES = {
     **dict.fromkeys(("ProtocolError", "Seams", "Translator", "fail", "link", "option"), ".graph"),
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "convert": ".conversion",
-    "nothing_changed": ".vfs.refusals",
+    "nothing_changed": ".vfs.front",
     "open": ".opening",
     "to_spec": ".sharing.export",
     "RestoredItems": ".trash",

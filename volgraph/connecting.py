@@ -43,8 +43,8 @@ from .text import spec_file
 from .vfs.bricks import in_process_leaves
 from .vfs.client import Caller
 from .vfs.file_ops import VolumeFiles
+from .vfs.front import note_refusal
 from .vfs.portal import LoopThread, require_native_threads
-from .vfs.refusals import note_refusal
 from .volume import Volume
 
 if TYPE_CHECKING:

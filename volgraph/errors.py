@@ -1,18 +1,11 @@
-"""Error handling for `Volume`: naming the application's path, and retrying after ESTALE."""
+"""Error handling for `Volume`: messages, and naming the application's path."""
 
 from __future__ import annotations
 
-import errno
-import functools
-import inspect
 import os
-from collections.abc import Callable, Coroutine
-from typing import Any, NoReturn, ParamSpec, TypeAlias, TypeVar
+from typing import NoReturn, TypeAlias
 
 from volgraph.graph import host
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 StrPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 """A path inside a volume, of any type that `os` accepts."""
@@ -39,35 +32,6 @@ class Unpicklable:
             f"a {type(self).__name__} cannot be pickled: send the spec and the path to the other process, and open them"
             " there"
         )
-
-
-def retry_stale(method: Callable[P, Coroutine[Any, Any, R]], paths: int = 1) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Decorate a method whose first argument is a path, so that it retries on ESTALE and its errors name the path.
-
-    ESTALE means that another client removed the object between path resolution and the fop. The retry resolves the path
-    again.
-    """
-
-    signature = functools.cache(lambda: inspect.signature(method))  # computed on the first error
-
-    @functools.wraps(method)
-    async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-        tries = 1
-        while True:
-            try:
-                return await method(*args, **kwargs)
-            except OSError as error:
-                if error.errno != errno.ESTALE or tries == TRIES_MAX:
-                    volume, *given = signature().bind(*args, **kwargs).arguments.values()
-                    at_path(volume._caller.explained(error), *map(volume._caller.named, given[:paths]))
-                    raise
-            tries += 1
-
-    return run
-
-
-retry_stale_pair = functools.partial(retry_stale, paths=2)
-"""`retry_stale` for a method that takes two paths. Its errors name both."""
 
 
 def at_path(error: OSError, name: str | bytes, other: str | bytes | None = None) -> OSError:

@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, AnyStr
 import attrs
 
 from volgraph.graph import Graph, host
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.runtime.futures import running_loop
 
 from . import copy as copying
 from .errors import StrPath
 from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
-from .vfs.refusals import reports_refusal
+from .vfs.front import volume_call
 
 if TYPE_CHECKING:
     from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
@@ -77,7 +78,7 @@ class Volume(VolumeFiles):
 
     # --- trees -----------------------------------------------------------------------------------------------------
 
-    @reports_refusal
+    @volume_call
     async def copy_in(
         self,
         source: StrPath,
@@ -107,6 +108,7 @@ class Volume(VolumeFiles):
         copy = copying.Copy(copying.LocalTree(), copying.VolumeTree(self), choose, progress, on_error)
         return await copy.run(host.fsdecode(os.fspath(source)), host.fsdecode(path))
 
+    @volume_call
     async def copy_out(
         self,
         path: StrPath,
@@ -121,6 +123,7 @@ class Volume(VolumeFiles):
         The options and errors are those of `copy_in`. No local symlink below `target` is followed. An entry fails if
         the local directory cannot store its name, and with EEXIST if the name collides there with another spelling.
         """
+        forbid_repeat()  # it changes local files
         local = host.fsdecode(os.fspath(target))
         copy = copying.Copy(copying.VolumeTree(self), copying.LocalTree(local), choose, progress, on_error)
         return await copy.run(host.fsdecode(path), local)
@@ -184,6 +187,7 @@ class Volume(VolumeFiles):
 
         return await trash.list_items(self, path, since, user, links)
 
+    @volume_call
     async def restore_trash(
         self,
         path: StrPath,
@@ -211,12 +215,15 @@ class Volume(VolumeFiles):
         """
         from . import trash
 
+        await self._caller.front.begin_changes()
         return await trash.restore(self, path, as_of, to, on_error, user)
 
+    @volume_call
     async def empty_trash(self, path: StrPath = "/", *, older_than: float | None = None) -> list[TrashItem]:
         """Remove the caller's items at or below `path` for good, and return them. `older_than` is in seconds."""
         from . import trash
 
+        await self._caller.front.begin_changes()
         return await trash.empty(self, path, older_than)
 
     # --- the off-site copy -----------------------------------------------------------------------------------------
@@ -229,6 +236,7 @@ class Volume(VolumeFiles):
         """
         return await self.admin.restore_points(host.fsdecode(path), source)
 
+    @volume_call
     async def restore_offsite(
         self,
         path: StrPath = "/",
@@ -251,6 +259,7 @@ class Volume(VolumeFiles):
         - `take_over`: after restoring the whole volume in place, make it the owner of the target. If something was not
           restored, that also needs `anyway`.
         """
+        await self._caller.front.begin_changes()
         return await self.admin.restore(
             host.fsdecode(path),
             source=source,
@@ -304,6 +313,7 @@ class Volume(VolumeFiles):
 
     # --- state -----------------------------------------------------------------------------------------------------
 
+    @volume_call
     async def heal(
         self,
         path: StrPath = "/",
@@ -342,6 +352,7 @@ class Volume(VolumeFiles):
         """
         if rate is not None and not rate > 0:
             raise OSError(errno.EINVAL, f"rate={rate}: use a number of bytes above 0")
+        forbid_repeat()
         async with self.graph.stable():
             return await self.admin.heal(
                 host.fsdecode(path),

@@ -42,6 +42,7 @@ from volgraph.graph import (
     fail,
     host,
 )
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import errno_of
 from volgraph.graph.features import (
     LISTING_BYTES,
@@ -49,6 +50,7 @@ from volgraph.graph.features import (
     HintedLoc,
     PathQuery,
     Resolved,
+    decline_lost_fast_paths,
     features_of,
     lookup_components,
     resolve,
@@ -56,7 +58,6 @@ from volgraph.graph.features import (
 )
 from volgraph.graph.helpers import subscribe_changes
 from volgraph.graph.logs import get_logger, log_ignored
-from volgraph.graph.quorum_wait import decline_lost_fast_paths, forbid_repeat
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..storage.fd_locks import FdLocks

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from volgraph.errors import StrPath, retry_stale
+from volgraph.errors import StrPath
 from volgraph.graph import Call, Graph, Iatt, Loc, Translator
 from volgraph.graph.graph import Branch
 from volgraph.vfs.file_ops import VolumeFiles
+from volgraph.vfs.front import path_call
 
 
 class Files(VolumeFiles):
@@ -15,15 +16,16 @@ class Files(VolumeFiles):
     Its fops go directly to the node, so the translator that uses it does not see them.
     """
 
+    _is_application = False
+
     def __init__(self, node: Translator, call: Call | None = None, umask: int = 0o022) -> None:
         """Act as the user, groups and pid of `call`, or as this process. `Call()` stands for root."""
         super().__init__(_graph_of(node).subgraph(node), umask)
-        self._caller.reports_refusals = False
         if call is not None:
             own = self._caller.call
             own.uid, own.gid, own.groups, own.pid = call.uid, call.gid, call.groups, call.pid
 
-    @retry_stale
+    @path_call
     async def locate(self, path: StrPath) -> Loc:
         """Return the `Loc` of a path, for use in a fop. A final symlink is not followed.
 

@@ -6,7 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 import attrs
 
@@ -109,9 +109,6 @@ class WriteBehind(OptIn):
     mirror or a cipher no write is deferred.
     """
 
-    defers_changes: ClassVar[bool] = True
-    """A write may reach the child after its call has failed, so `volgraph.nothing_changed` must not vouch for it."""
-
     window: Converted[int] = option(
         size(low=4096, high=1 << 30),
         default=8 << 20,
@@ -126,6 +123,11 @@ class WriteBehind(OptIn):
     """An fcntl lock has been requested. It may guard any file, so no write is repeated in a later session."""
     _writes_through: bool = attrs.field(init=False, default=False, repr=False)
     """One of the `TRANSACTION_FOPS` has arrived, so no write is deferred any more."""
+
+    @property
+    def defers_changes(self) -> bool:
+        """Whether a write may still reach the child, or is lost. A call that fails then is not repeated."""
+        return bool(self._pending) or any(file.error for files in self._files.values() for file in files)
 
     def features(self, inherited: Features) -> Features:
         if not self.active:

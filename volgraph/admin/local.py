@@ -12,7 +12,6 @@ from volgraph.graph.admin import Checkable, Finding, MigrationProgress, Migratio
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.helpers import report_repair
-from volgraph.graph.quorum_wait import without_waiting
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
 from volgraph.graph.status.disks import mark_taken_in
@@ -21,6 +20,7 @@ from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import at_path
 from ..vfs.attr_ops import VolumeAttributes
+from ..vfs.front import without_waiting
 from . import membership, offsite, pools, report
 from .heal import OldDiskEntries, add_restored_entries, entries_only_on, heal, parse_resolution
 from .interface import Admin

@@ -752,7 +752,7 @@ class VolumeTree:
         top = self.volume.graph.top
         was_up = top.state is State.UP  # if it goes down meanwhile, the open may succeed and only its reply be lost
         try:
-            with self.volume._caller.quorum_wait.scope():
+            with self.volume._caller.front.scope():
                 opening = self.volume.graph.tasks.start(self._create_or_truncate(path, follow, needs, only_new, keeps))
                 file, made = await opening
         except OSError as error:
@@ -842,7 +842,7 @@ class VolumeTree:
     async def mkdir(self, path: str) -> None:
         """Create a directory. A cancelled caller waits for the outcome, since it must still set the mode."""
         try:
-            with self.volume._caller.quorum_wait.scope():
+            with self.volume._caller.front.scope():
                 making = self.volume.graph.tasks.start(self.volume.mkdir(path, 0o700))
                 await making
         except BaseException as error:

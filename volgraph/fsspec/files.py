@@ -223,7 +223,7 @@ async def create_or_clean_up(volume: Volume, making: Coroutine[Any, Any, File], 
     """Create a file. If the caller is interrupted, the creation still completes, and the file is then removed."""
     tasks = volume.graph.tasks
     try:
-        with volume._caller.quorum_wait.scope():
+        with volume._caller.front.scope():
             coming = tasks.start(making)
             return await coming
     except OSError:

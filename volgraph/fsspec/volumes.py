@@ -145,7 +145,7 @@ class SharedVolume:
                     named = ", ".join(uses[:NAMED_MAX]) + " and others" * (len(uses) > NAMED_MAX)
                     raise OSError(errno.EBUSY, EDITED.format(named), self.spec) from error
                 raise
-            volume._wrapped._caller.reports_refusals = False
+            volume._wrapped._caller.front.reports_refusals = False
             self._opened.append(Opened(volume, version, meaning))
             return self._opened[-1]
 

@@ -22,11 +22,10 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.plugins.reply_checks import describe_fault
-from volgraph.graph.quorum_wait import WaitScope
-from volgraph.graph.runtime.stalls import StallGuard
 from volgraph.graph.runtime.tasks import resume
 from volgraph.volspec.errors import printable
 
+from ..vfs.front import WaitScope
 from . import abi
 from .abi import ANSWER, REQUEST, Request
 from .credentials import Caller
@@ -88,7 +87,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
     Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
     """
     attributes, directories = Attributes(session, SelfCopyGuard(session)), Directories(session)
-    if session.quorum_wait.is_enabled:
+    if session.front.waits:
         session.graph.tasks.start(attributes.remember_root())
     memory = SharedMemory(session)
     locks = Locks(session, memory)
@@ -208,7 +207,6 @@ class Device:
     """Settled when the file system is unmounted."""
     _answering: dict[int, RequestHandler] = field(init=False)
     _buffers: Buffers = field(init=False)
-    _stalls: StallGuard = field(init=False)
     _read_buffers: list[memoryview] = field(init=False, factory=list)
     """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
     _busy_poller: BusyPoller = field(init=False)
@@ -224,7 +222,6 @@ class Device:
 
     def __attrs_post_init__(self) -> None:
         self._answering = answering(self.session)
-        self._stalls = StallGuard(self.session.top)
         self._buffers = Buffers(MESSAGE_BYTES_MAX)
         self._busy_poller = BusyPoller(self.file)
         self._interrupts = Interrupts(self.session, lambda unique: self._send(unique, errno.EINTR))
@@ -314,7 +311,7 @@ class Device:
             if not self.session.has_root_attributes:
                 self.session.has_root_attributes = kind in (Request.LOOKUP, Request.OPENDIR)
             if kind in self._answering:
-                answer = self._answer_in_scope if self.session.quorum_wait.is_enabled else self._answer
+                answer = self._answer_in_scope if self.session.front.waits else self._answer
                 return answer(kind, unique, number, (uid, gid, pid), body)
             self._handle_inline(kind, unique, number, body)
 
@@ -345,8 +342,8 @@ class Device:
             assert task is not None
             self._waiting[unique] = task
         try:
-            if self._stalls.must_wait():
-                await self._stalls.wait()
+            if session.front.stalls.must_wait():
+                await session.front.stalls.wait()
             if interrupts.abandoned:
                 await interrupts.wait_for_predecessors(kind, number, body)
             handler, caller = self._answering[kind], session.callers.of(who)

@@ -494,7 +494,7 @@ class Attributes:
 
     async def _acl(self, caller: Caller, node: Node) -> bytes:
         """With `quorum-wait`, the root has its last known ACL during an outage, as in `_found_root`."""
-        if node is not self.session.nodes.root or not self.session.quorum_wait.is_enabled:
+        if node is not self.session.nodes.root or not self.session.front.waits:
             return await self._stored_acl(caller, node)
         try:
             self._root_acl = await self._stored_acl(caller, node)

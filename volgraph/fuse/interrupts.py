@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
-from volgraph.graph.quorum_wait import WaitScope
 
+from ..vfs.front import WaitScope
 from . import abi
 from .abi import Request
 from .inodes import Node

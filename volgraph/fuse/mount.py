@@ -285,7 +285,7 @@ async def mounted(
                     log.warning("%s: the mount has no watchdog, and may hang if it is killed: %s", directory, error)
                 yield mount
             finally:
-                session.quorum_wait.close()  # a waiting request may hold a lock that the invalidator needs
+                session.front.close()  # a waiting request may hold a lock that the invalidator needs
                 with anyio.CancelScope(shield=True):
                     if not mount.leave_dead:
                         await _ensure_unmounted(device, point)

@@ -28,11 +28,11 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import NO_OBJECT, PRESUMED_SECONDS, PathQuery, features_of, resolve_cached
 from volgraph.graph.logs import get_logger
-from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.xdata import PRESUME_ABSENT_KEY, fresh_gfid_xdata
 from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
+from ..vfs.front import Front
 from . import abi
 from .credentials import Caller, Callers
 from .inodes import Node, Nodes, OpenFile, Place, permissions_of
@@ -67,7 +67,7 @@ class Session:
     spec: SpecWords = SpecWords("SPEC")
     flags: frozenset[str] = frozenset()
     """Mount flags, as mount(8) spells them. FUSE applies `sync` only to write(2), and `dirsync` not at all."""
-    quorum_wait: QuorumWait = field(init=False)
+    front: Front = field(init=False)
     top: Translator = field(init=False)
     now: Callable[[], float] = field(init=False)
     nodes: Nodes = field(init=False)
@@ -96,8 +96,8 @@ class Session:
 
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
-        self.quorum_wait = QuorumWait(self.graph)
-        self.top, self.now = self.quorum_wait.front, self.graph.seams.clock.monotonic
+        self.front = Front(self.graph)
+        self.top, self.now = self.front.node, self.graph.seams.clock.monotonic
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
         self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), self.now)

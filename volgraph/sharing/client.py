@@ -40,6 +40,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.admin import Attached, DiskBusy
+from volgraph.graph.attempt import QuorumSource
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.host import IS_LINUX
@@ -226,7 +227,7 @@ NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
 
 
 @attrs.define(eq=False, repr=False)
-class FailoverClient(Translator, Attached):
+class FailoverClient(Translator, Attached, QuorumSource):
     """The parent of `OwnerClient`. It stays up while ownership passes from one process to the next."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
@@ -239,13 +240,14 @@ class FailoverClient(Translator, Attached):
     _takeover: ReplyFuture[None] | None = attrs.field(init=False, default=None)
     """Pending while this process runs the owner's graph, or waits to lock the bricks for it."""
     _stopped: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    quorum_wait_seconds: float = attrs.field(init=False, default=0.0)
 
     @classmethod
     def instead_of(cls, graph: Graph, pid: str) -> Graph:
         """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
         client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
-        node.type_name = "attached"
+        node.type_name, node.quorum_wait_seconds = "attached", _quorum_wait_of(graph)
         if not graph.options.dry_run:
             node._successor = Successor.of(graph, partial(node._take_over, graph))
             if node._successor.spec is None:
@@ -261,6 +263,10 @@ class FailoverClient(Translator, Attached):
         client = self.child
         assert isinstance(client, OwnerClient)
         return client
+
+    @property
+    def has_quorum(self) -> bool:
+        return self.state is State.UP
 
     # --- the control plane -------------------------------------------------------------------------------------------
 
@@ -537,6 +543,12 @@ class AttachedGraph(Graph):
         new.origin = self.origin
         take_over = partial(self.top._take_over, self.reloadable_class(new) if self.reloadable_class else new)
         self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new, take_over)
+        self.top.quorum_wait_seconds = _quorum_wait_of(new)
+        self.node_changed()
+
+
+def _quorum_wait_of(graph: Graph) -> float:
+    return max((node.quorum_wait_seconds for node in graph.nodes if isinstance(node, QuorumSource)), default=0.0)
 
 
 def _can_run(graph: Graph) -> bool:

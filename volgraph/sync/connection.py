@@ -9,9 +9,9 @@ from contextlib import ExitStack
 from typing import ParamSpec, TypeVar
 
 from volgraph.graph.logs import get_logger, ignoring
-from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.runtime import log_queue
 
+from ..vfs.front import Front
 from ..vfs.portal import OtherLoop
 from ..volume import Volume
 from .file import FileSync, finalize_in_order, layers_above
@@ -47,13 +47,13 @@ class Connection:
                 self.portal.finish_cleanups()
             return self.portal.wait(function, *args, **kwargs)
         except KeyboardInterrupt:  # the files that the application now closes must not wait for the quorum again
-            self._end_waits(QuorumWait.give_up)
+            self._end_waits(Front.give_up)
             raise
 
-    def _end_waits(self, end: Callable[[QuorumWait], None]) -> None:
-        if (waits := self._wrapped._caller.quorum_wait).is_enabled:
+    def _end_waits(self, end: Callable[[Front], None]) -> None:
+        if (front := self._wrapped._caller.front).waits:
             with ignoring(log, errno.ENOTCONN):  # the loop has closed
-                self.portal._soon(lambda: end(waits))
+                self.portal._soon(lambda: end(front))
 
     def close(self) -> None:
         """Write the queued log records and all buffers, then close the volume. In a forked child, do nothing."""
@@ -66,7 +66,7 @@ class Connection:
                 steps.callback(self._when_closed)
             steps.callback(self._wait, self._wrapped.aclose)
             try:
-                self._end_waits(QuorumWait.close)
+                self._end_waits(Front.close)
                 self.portal.finish_cleanups()
                 for _ in range(log_queue.DEPTH_MAX):
                     log_queue.wait_for_delivery(LAST_RECORDS_SECONDS)

@@ -20,13 +20,12 @@ from weakref import ref
 from volgraph.graph import host
 from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.quorum_wait import QuorumWait
 
 from ..errors import StrPath, Unpicklable, duplicate
 from ..text import text_defaults
 from ..vfs.file import IO_BYTES_MAX, File, octets
+from ..vfs.front import Front, note_possible_change
 from ..vfs.portal import Blocking, OtherLoop, blocking
-from ..vfs.refusals import note_possible_change
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -79,16 +78,26 @@ def _in_forked_child() -> None:
 host.register_at_fork(after_in_child=_in_forked_child)
 
 
-def keep_interrupt(error: Exception, handled: BaseException | None, waits: QuorumWait) -> None:
+def keep_interrupt(error: Exception, handled: BaseException | None, front: Front) -> None:
     """Log `error` and raise KeyboardInterrupt if the cleanup after Ctrl-C has failed for lack of a quorum.
 
     `handled` is the exception that was being handled when the cleanup began. It is not raised again, because `io`
     would chain it to itself.
     """
-    is_outage = waits.is_enabled and isinstance(error, OSError) and error.errno == errno.ENOTCONN
+    is_outage = front.waits and isinstance(error, OSError) and error.errno == errno.ENOTCONN
     if is_outage and isinstance(handled, KeyboardInterrupt):
         log.warning("flush failed after an interrupt: %s", error)
         raise KeyboardInterrupt from error
+
+
+@contextmanager
+def _partly_done() -> Iterator[None]:
+    """Make `nothing_changed` false for an error of this block."""
+    try:
+        yield
+    except OSError as error:
+        note_possible_change(error)
+        raise
 
 
 class Size:
@@ -144,6 +153,8 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             return self._owner._wait(function, *args, **kwargs)
         except BaseException as error:
             self._was_interrupted |= getattr(error, "errno", None) is None
+            if self._layers and isinstance(error, OSError):  # a buffer may have consumed or written part of the data
+                note_possible_change(error)
             raise
 
     def _wait_after_writes(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -191,12 +202,18 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
             return self._wait(self._wrapped.read, size)
 
     def readall(self) -> bytes:
-        return self.read()
+        with _partly_done():  # a buffer calls this, and drops what it held
+            return self.read()
+
+    def readlines(self, hint: int = -1, /) -> list[bytes]:
+        with _partly_done():
+            return super().readlines(hint)
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         """Read into `buffer` from the current position. Return the number of bytes read."""
         view, done = memoryview(buffer).cast("B"), 0
-        with self._turn:
+        is_buffered = view.obj is None  # only `io` has such views. The application may have added the buffer itself
+        with self._turn, _partly_done() if is_buffered else nullcontext():
             start = self.tell()
             while True:
                 piece = self._wait(self._wrapped._read, min(len(view) - done, IO_BYTES_MAX), start + done)
@@ -276,20 +293,15 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 else:
                     done += self._wait(self._wrapped.pwrite, piece, offset + done)
         except OSError as error:
-            if done or self._layers:  # a buffer may have written a part of its caller's data, and keeps the rest
+            if done:
                 note_possible_change(error)
             raise
         return done
 
     def truncate(self, size: int | None = None) -> int:
         """Resize the file to `size`, by default the current position, and return the size. The position stays."""
-        try:
-            with self._turn:
-                return self._wait(self._wrapped.truncate, size)
-        except OSError as error:
-            if self._layers:  # a buffer writes its data first
-                note_possible_change(error)
-            raise
+        with self._turn:
+            return self._wait(self._wrapped.truncate, size)
 
     # --- position and locks ----------------------------------------------------------------------------------------
 
@@ -321,6 +333,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         self._flush_layers()
         self._wait(lock.__aenter__)
         try:
+            lock._block.enter()  # in this thread, whose context its calls inherit
             self._discard_read_buffers()
             try:
                 yield
@@ -386,7 +399,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 handled = sys.exception()
                 self._wait_after_writes(self._wrapped.close)
             except Exception as error:
-                keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
+                keep_interrupt(error, handled, self._wrapped._caller.front)
                 raise
             except BaseException:  # an interrupt, perhaps before anything was done
                 self._owner.portal.finalize(self._wrapped.close)

@@ -232,7 +232,7 @@ class VolumeSync(Unpicklable, Blocking):
         try:
             self.close()
         except OSError as error:
-            keep_interrupt(error, handled, self._wrapped._caller.quorum_wait)
+            keep_interrupt(error, handled, self._wrapped._caller.front)
             raise
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
 """The path-based file API of `Volume`, built on fops.
 
 client     the identity of a volume's calls, and how it winds fops
-refusals   the evidence that a failed call has changed nothing
+front      whether a call is held, and whether it may be repeated
 resolver   path resolution
 attr_ops   the attribute methods of `Volume`
 entry_ops  its namespace methods

@@ -7,12 +7,12 @@ import os
 from collections.abc import Mapping
 from operator import index
 
-from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail, host
+from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, Translator, fail, host
 
-from ..errors import StrPath, at_path, retry_stale
+from ..errors import StrPath, at_path
 from .client import Caller, is_mode
 from .dirs import stat_result
-from .refusals import reports_refusal
+from .front import path_call
 from .resolver import PathResolver
 
 HIDDEN_KEYS = "trusted.afr."
@@ -30,17 +30,19 @@ class VolumeAttributes:
     As in `os`, a non-numeric value raises TypeError. That is checked before any fop, since a brick might store it.
     """
 
+    _is_application = True
+
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         self.graph = graph
-        self._caller = Caller(graph, host.umask() if umask is None else umask, label)
+        self._caller = Caller(graph, host.umask() if umask is None else umask, label, self._is_application)
         self._paths = PathResolver(self._caller)
 
-    @retry_stale
+    @path_call
     async def _find(self, path: StrPath, follow: bool) -> Iatt:
         return (await self._paths.find(path, follow=follow)).found
 
-    @retry_stale
+    @path_call
     async def stat(self, path: StrPath, follow_symlinks: bool = True) -> os.stat_result:
         """Return the attributes of a path. The inode number is derived from the gfid, and `st_dev` is 0.
 
@@ -52,7 +54,7 @@ class VolumeAttributes:
         """Like `stat`, but do not follow a final symlink."""
         return await self.stat(path, follow_symlinks=False)
 
-    @retry_stale
+    @path_call
     async def statvfs(self, path: StrPath) -> os.statvfs_result:
         """Return the space and inode counts of the volume that holds the path."""
         place = await self._paths.find(path)
@@ -92,15 +94,13 @@ class VolumeAttributes:
         access, change = (NOW_NS, NOW_NS) if ns is None else map(index, ns)
         await self._setattr(path, NewAttributes(atime_ns=access, mtime_ns=change), follow_symlinks)
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def _setattr(self, path: StrPath, new: NewAttributes, follow: bool) -> None:
         place = await self._paths.find(path, follow=follow)
         if not new.empty:
-            await self._caller.wind(self._caller.changing(self._caller.top.setattr), self._caller.call, place.loc, new)
+            await self._caller.wind(self._caller.changing(Translator.setattr), self._caller.call, place.loc, new)
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def truncate(self, path: StrPath, size: int) -> None:
         """Shrink or extend a file to `size` bytes.
 
@@ -115,7 +115,7 @@ class VolumeAttributes:
             raise fail(errno.EISDIR)
         if not place.found.is_file:
             raise fail(errno.EINVAL)
-        await self._caller.wind(self._caller.changing(self._caller.top.truncate), self._caller.call, place.loc, size)
+        await self._caller.wind(self._caller.changing(Translator.truncate), self._caller.call, place.loc, size)
 
     # --- extended attributes ---------------------------------------------------------------------------------------
 
@@ -132,13 +132,12 @@ class VolumeAttributes:
         found = await self._getxattr(path, None, follow_symlinks)
         return [name for name in found if not name.startswith(HIDDEN_KEYS)]
 
-    @retry_stale
+    @path_call
     async def _getxattr(self, path: StrPath, name: str | None, follow: bool) -> Mapping[str, bytes]:
         place = await self._paths.find(path, follow=follow)
         return (await self._caller.wind(self._caller.top.getxattr, self._caller.call, place.loc, name)).values
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def setxattr(
         self, path: StrPath, name: str | bytes, value: bytes, flags: int = 0, follow_symlinks: bool = True
     ) -> None:
@@ -151,16 +150,15 @@ class VolumeAttributes:
         flags = index(flags)
         place = await self._paths.find(path, follow=follow_symlinks)
         await self._caller.wind(
-            self._caller.changing(self._caller.top.setxattr), self._caller.call, place.loc, {key: data}, flags
+            self._caller.changing(Translator.setxattr), self._caller.call, place.loc, {key: data}, flags
         )
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def removexattr(self, path: StrPath, name: str | bytes, follow_symlinks: bool = True) -> None:
         """Remove an extended attribute. Raise ENODATA if it is absent, and EPERM as for `setxattr`."""
         key = self._settable(name)
         place = await self._paths.find(path, follow=follow_symlinks)
-        await self._caller.wind(self._caller.changing(self._caller.top.removexattr), self._caller.call, place.loc, key)
+        await self._caller.wind(self._caller.changing(Translator.removexattr), self._caller.call, place.loc, key)
 
     def _settable(self, name: str | bytes) -> str:
         key = host.fsdecode(name)

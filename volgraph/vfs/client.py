@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from threading import get_ident
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 from weakref import ref
 
 import anyio
@@ -20,19 +20,18 @@ import anyio.lowlevel
 from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, host, started
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
+from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.logs import get_logger
-from volgraph.graph.quorum_wait import QuorumWait
 from volgraph.graph.runtime.futures import all_settled, running_loop
 from volgraph.graph.runtime.running import RunningChanges, scope_of
 from volgraph.graph.runtime.seams import monotonic_here
-from volgraph.graph.runtime.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
 from volgraph.graph.xdata import fresh_gfid_xdata
 
 from ..errors import OTHER_LOOP, StrPath, at_path, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
-from .refusals import current_attempt, note_possible_change, wind_while_down
+from .front import Front
 
 log = get_logger()
 
@@ -72,7 +71,8 @@ class Caller:
     umask: int
     label: str = ""
     """If set, errors name paths as `label:path`."""
-    quorum_wait: QuorumWait = field(init=False)
+    is_application: bool = True
+    front: Front = field(init=False)
     top: Translator = field(init=False)
     """The target of all fops."""
     client: str = field(init=False)
@@ -93,8 +93,6 @@ class Caller:
     """The changes to any object while there are such files, since a lock may guard other objects."""
     _unfinished: dict[ReplyFuture[Any], set[Gfid]] = field(init=False, factory=dict)
     """The changes, unlocks and flushes that cancelled callers have left running, each with its objects."""
-    reports_refusals: bool = field(init=False, default=True)
-    """False if the calls are steps of larger operations, for which `nothing_changed` would be wrong."""
     operations: int = field(init=False, default=0)
     """The number of fops up to the last yield, which commands show as progress."""
     _fops: int = field(init=False, default=0)
@@ -102,7 +100,6 @@ class Caller:
     _now: Callable[[], float] = field(init=False)
     checkpoint: Callable[[], Awaitable[None]] = field(init=False)
     """Yields to other tasks. It is chosen once, because anyio would detect the event loop on every call."""
-    _stalls: StallGuard = field(init=False)
     _ended: str = field(init=False, default="")
     _thread: int = field(init=False, factory=get_ident)
     """The thread of the event loop."""
@@ -111,9 +108,8 @@ class Caller:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
         self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
-        self.quorum_wait = QuorumWait(self.graph)
-        self.top = self.quorum_wait.front
-        self._stalls = StallGuard(self.top)
+        self.front = Front(self.graph, self.is_application)
+        self.top = self.front.node
         self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(*self.graph.options.credentials(), os.getpid(), self.new_owner(), self.client)
@@ -128,15 +124,16 @@ class Caller:
         """Return a path as errors should name it."""
         return f"{self.label}:{host.fsdecode(path)}" if self.label else host.fspath(path)
 
-    def explained(self, error: OSError) -> OSError:
+    def explained(self, error: OSError, is_unchanged: bool = False) -> OSError:
         """Add the cause and a hint to an error, and return it.
 
         ENOTCONN gets the nodes that are down, `ReplicasDiffer` the command that lists the conflict, and EROFS the
         process that has the whole volume open. The error's own remedies get the name of this volume's spec.
+        Outside a `volume_call`, `is_unchanged` is the verdict for `nothing_changed`.
         """
         with_errno(error)
-        if current_attempt.get() is None:  # the verdict of another call does not apply to this one
-            note_possible_change(error)
+        if current_attempt.get() is None:
+            self.front.judge(error, is_unchanged)
         if remedies := remedies_of(error):
             with_remedies(error, remedies, self.spec)
         if error.errno == errno.ENOTCONN and self._ended:
@@ -181,23 +178,22 @@ class Caller:
             await self.yield_now()
         return await fop(*args, **kwargs)
 
-    def changing(self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
-        """Return the function to call for a fop that changes the volume, and record it for `nothing_changed`.
+    def changing(self, fop: Callable[Concatenate[Any, P], Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+        """Return the function to call for a change by path: `changing(Translator.mkdir)`."""
+        front = self.front
+        return self.guarded(front.changing(fop.__name__, current_attempt.get() or Attempt(), front.lock_blocks()))
 
-        A change that a lock may guard runs as a task that the unlock waits for. Translators finish a cancelled change
-        in the background, so only its reply shows when it has ended. `fop` may also be a function that winds one.
+    def guarded(self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+        """Make a change that a lock may guard run as a task that the unlock waits for.
+
+        Translators finish a cancelled change in the background, so only its reply shows when it has ended.
         """
-        if (attempt := current_attempt.get()) is not None:
-            if self.graph.top.state is State.DOWN:
-                fop = partial(wind_while_down, self.graph, attempt, fop)
-            else:
-                attempt.may_have_changed = True
         return partial(self._run_guarded, fop) if self.locking or self._unfinished else fop
 
     async def _run_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         _, gfids = scope_of(args)
         await self.wait_for_unfinished(gfids)
-        with self.quorum_wait.scope():
+        with self.front.scope():
             reply = started(fop(*args, **kwargs), self.graph.tasks)
             self.running_changes.track(reply, (self.call,))
             try:
@@ -219,7 +215,7 @@ class Caller:
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
             return True
-        if self.has_remote and self._stalls.must_wait():
+        if self.has_remote and self.front.stalls.must_wait():
             return True
         return not self.all_remote and self._now() > self._yield_at
 
@@ -234,7 +230,7 @@ class Caller:
         self.require_own_loop()
         await self.checkpoint()
         if self.has_remote:
-            await self._stalls.wait()
+            await self.front.stalls.wait()
         if self.graph.top.state is State.DOWN:
             await self.check_for_disks()
         self.operations += self._fops
@@ -268,7 +264,7 @@ class Caller:
         if isinstance(answer, ReadyReply):
             value: R = answer.value
             return value
-        with self.quorum_wait.scope():
+        with self.front.scope():
             reply = started(answer, self.graph.tasks)
             try:
                 return await reply
@@ -316,7 +312,7 @@ class Caller:
 
     def close(self) -> None:
         """Release every open file and lock, without flushing."""
-        self.quorum_wait.close()
+        self.front.close()
         for file in self.open_files():
             file.drop()
         while self.leaked:

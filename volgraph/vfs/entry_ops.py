@@ -11,15 +11,15 @@ from contextlib import aclosing
 from operator import index
 from typing import AnyStr
 
-from volgraph.graph import ROOT_GFID, Iatt, fail, host
+from volgraph.graph import ROOT_GFID, Iatt, Translator, fail, host
 from volgraph.graph.logs import best_effort, get_logger
 
-from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
+from ..errors import StrPath, at_path
 from . import dirs
 from .attr_ops import VolumeAttributes
 from .client import is_mode
 from .dirs import DirEntry
-from .refusals import reports_refusal
+from .front import path_call, two_path_call, volume_call
 from .resolver import ENCODING, ERRORS, as_bytes, as_given
 
 log = get_logger()
@@ -66,7 +66,7 @@ class VolumeEntries(VolumeAttributes):
             raise
         return True
 
-    @retry_stale
+    @path_call
     async def _access(self, path: StrPath, mode: int) -> None:
         place = await self._paths.find(path)
         await self._caller.wind(self._caller.top.access, self._caller.call, place.loc, mode)
@@ -80,7 +80,7 @@ class VolumeEntries(VolumeAttributes):
         """
         return [as_given(path, name) for name in await self._listdir(path)]
 
-    @retry_stale
+    @path_call
     async def _listdir(self, path: StrPath) -> list[bytes]:
         place = await self._paths.find(path)
         return [entry.name for entry in (await dirs.entries(self._caller, place.found.gfid)).whole()]
@@ -98,7 +98,7 @@ class VolumeEntries(VolumeAttributes):
         if listed.error is not None:
             raise at_path(self._caller.explained(listed.error), self._caller.named(path))
 
-    @retry_stale
+    @path_call
     async def _scan(self, path: StrPath) -> dirs.Listed[tuple[bytes, Iatt]]:
         place = await self._paths.find(path)
         return await dirs.with_attributes(self._caller, place.found.gfid)
@@ -154,8 +154,7 @@ class VolumeEntries(VolumeAttributes):
 
     # --- creating --------------------------------------------------------------------------------------------------
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def mkdir(self, path: StrPath, mode: int = 0o777) -> None:
         """Create a directory with `mode`, masked by the umask.
 
@@ -167,9 +166,9 @@ class VolumeEntries(VolumeAttributes):
             raise fail(errno.EINVAL)
         place = await self._paths.place_to_create(path, directory=True)
         allowed = mode & 0o1777 & ~caller.umask  # like mkdir(2), ignore the set-id bits
-        await caller.wind(caller.changing(caller.top.mkdir), caller.making(), place.loc, allowed, caller.umask)
+        await caller.wind(caller.changing(Translator.mkdir), caller.making(), place.loc, allowed, caller.umask)
 
-    @reports_refusal
+    @volume_call
     async def makedirs(self, path: StrPath, mode: int = 0o777, exist_ok: bool = False) -> None:
         """Create a directory and any missing ancestors. The ancestors get `mode` plus full access for the owner.
 
@@ -191,8 +190,7 @@ class VolumeEntries(VolumeAttributes):
             if not (exist_ok and mode_bits.S_ISDIR((await self.stat(path)).st_mode)):
                 raise
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def mknod(self, path: StrPath, mode: int = 0o600, device: int = 0) -> None:
         """Create a fifo, socket, device or empty file. `mode` includes the type, as in `stat.S_IFIFO | 0o600`.
 
@@ -203,11 +201,10 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_create(path)
         mode = mode if mode_bits.S_IFMT(mode) else mode | mode_bits.S_IFREG
         await caller.wind(
-            caller.changing(caller.top.mknod), caller.making(), place.loc, mode & ~caller.umask, device, caller.umask
+            caller.changing(Translator.mknod), caller.making(), place.loc, mode & ~caller.umask, device, caller.umask
         )
 
-    @reports_refusal
-    @retry_stale_pair
+    @two_path_call
     async def link(self, old: StrPath, new: StrPath) -> None:
         """Create `new` as a hard link to `old`. If `old` is a symlink, link the symlink itself.
 
@@ -217,7 +214,7 @@ class VolumeEntries(VolumeAttributes):
         target = await self._paths.place_to_create(new)
         if source.found.is_dir:
             raise fail(errno.EPERM)
-        await self._caller.wind(self._caller.changing(self._caller.top.link), self._caller.call, source.loc, target.loc)
+        await self._caller.wind(self._caller.changing(Translator.link), self._caller.call, source.loc, target.loc)
 
     async def symlink(self, target: StrPath, path: StrPath) -> None:
         """Create a symlink at `path` that points to `target`.
@@ -226,18 +223,17 @@ class VolumeEntries(VolumeAttributes):
         """
         await self._symlink(path, as_bytes(target))
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def _symlink(self, path: StrPath, target: bytes) -> None:
         caller = self._caller
         place = await self._paths.place_to_create(path)
-        await caller.wind(caller.changing(caller.top.symlink), caller.making(), target, place.loc, caller.umask)
+        await caller.wind(caller.changing(Translator.symlink), caller.making(), target, place.loc, caller.umask)
 
     async def readlink(self, path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
         """Return a symlink's target, as bytes if `path` is. Raise EINVAL if the path is not a symlink."""
         return as_given(path, await self._readlink(path))
 
-    @retry_stale
+    @path_call
     async def _readlink(self, path: StrPath) -> bytes:
         place = await self._paths.find(path, follow=False)
         if not place.found.is_symlink:
@@ -246,8 +242,7 @@ class VolumeEntries(VolumeAttributes):
 
     # --- moving and removing ---------------------------------------------------------------------------------------
 
-    @reports_refusal
-    @retry_stale_pair
+    @two_path_call
     async def rename(self, old: StrPath, new: StrPath) -> None:
         """Rename `old` to `new`, replacing any object there. If both are links to one file, do nothing.
 
@@ -261,7 +256,7 @@ class VolumeEntries(VolumeAttributes):
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
             return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
-        await caller.changing(caller.top.rename)(caller.call, source.loc, target.loc)
+        await caller.changing(Translator.rename)(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
         """An alias of `rename`, as in `os`."""
@@ -271,8 +266,7 @@ class VolumeEntries(VolumeAttributes):
         """An alias of `unlink`, as in `os`."""
         await self.unlink(path)
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def unlink(self, path: StrPath) -> None:
         """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
         caller = self._caller
@@ -281,10 +275,9 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
-        await caller.changing(caller.top.unlink)(caller.call, place.loc)
+        await caller.changing(Translator.unlink)(caller.call, place.loc)
 
-    @reports_refusal
-    @retry_stale
+    @path_call
     async def rmdir(self, path: StrPath) -> None:
         """Remove an empty directory.
 
@@ -297,7 +290,7 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if not place.found.is_dir:
             raise fail(errno.ENOTDIR)
-        await self._caller.wind(self._caller.changing(self._caller.top.rmdir), self._caller.call, place.loc)
+        await self._caller.wind(self._caller.changing(Translator.rmdir), self._caller.call, place.loc)
 
     async def removedirs(self, path: StrPath) -> None:
         """Remove an empty directory, then each ancestor until one cannot be removed.
@@ -310,7 +303,7 @@ class VolumeEntries(VolumeAttributes):
             while above := posixpath.dirname(above).rstrip(b"/"):
                 await self.rmdir(above)
 
-    @reports_refusal
+    @volume_call
     async def rmtree(self, path: StrPath) -> None:
         """Remove a directory and everything below it. The root is emptied but not removed.
 

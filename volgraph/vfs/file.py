@@ -27,18 +27,19 @@ from volgraph.graph import (
     LockType,
     NewAttributes,
     ReplyFuture,
-    State,
+    Translator,
     fail,
     host,
 )
 from volgraph.graph._attrs import frozen
+from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
 from .dirs import stat_result
-from .refusals import note_possible_change, reports_refusal
+from .front import LockBlock, note_possible_change
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -136,6 +137,8 @@ class File(Unpicklable):
     """The offset and the data of the last block that an iteration has read."""
     _queue: deque[ReplyFuture[None]] | None = None
     """The calls that wait for the position."""
+    _own_blocks: tuple[LockBlock, ...] = ()
+    """The blocks of the locks that are held through this file."""
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
@@ -145,6 +148,7 @@ class File(Unpicklable):
         self._mode = mode
         self._call: Call = caller.call.owned_by(caller.new_owner())
         self._has_locked = False
+        self._enclosing_blocks = caller.front.lock_blocks()  # its path was resolved under these locks
         self._call.attributes = mode.append  # only appends need the post-op size
         self._position = 0
         self._is_busy = False  # a call is using the position
@@ -239,7 +243,7 @@ class File(Unpicklable):
         while done < len(view):
             piece = view[done : done + most]
             try:
-                reply = await self._change(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
+                reply = await self._change(Translator.writev, self._fd, piece, offset + done, self._fd.flags)
             except OSError as error:
                 if done:
                     note_possible_change(error)
@@ -309,7 +313,7 @@ class File(Unpicklable):
             wanted = IO_BYTES_MAX if size is None or size > IO_BYTES_MAX else size
             if size is None and offset <= self.size_at_open < IO_BYTES_MAX:
                 wanted = self.size_at_open - offset + 1  # one byte more than expected, so that the reply signals EOF
-            reply = await self._wind(self._top.readv, self._fd, wanted, offset)
+            reply = await self._query(self._top.readv, self._fd, wanted, offset)
             count = len(reply.data)
             if count > wanted:
                 raise self._named(fail(errno.EIO, f"{count} bytes returned for a read of {wanted}"))
@@ -348,7 +352,7 @@ class File(Unpicklable):
                 target = (await self.stat()).st_size + offset
             elif whence in (host.SEEK_DATA, host.SEEK_HOLE):
                 sought = SEEK_DATA if whence == host.SEEK_DATA else SEEK_HOLE
-                target = (await self._wind(self._top.seek, self._fd, offset, sought)).offset
+                target = (await self._query(self._top.seek, self._fd, offset, sought)).offset
             else:
                 raise ValueError(f"invalid whence: {whence}")
             return self._move_to(target)
@@ -379,7 +383,7 @@ class File(Unpicklable):
         try:
             self._check(self._mode.writable)
             wanted = self._position if size is None else index(size)
-            await self._change(self._top.ftruncate, self._fd, wanted)
+            await self._change(Translator.ftruncate, self._fd, wanted)
             return wanted
         finally:
             self._end_turn()
@@ -391,25 +395,25 @@ class File(Unpicklable):
         or EINVAL as fallocate(2) does, and EOPNOTSUPP if a brick does not support it.
         """
         self._check(self._mode.writable, offset, length)
-        await self._change(self._top.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
+        await self._change(Translator.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
 
     async def stat(self) -> os.stat_result:
         self._check(True)
-        return stat_result((await self._wind(self._top.fstat, self._fd)).iatt)
+        return stat_result((await self._query(self._top.fstat, self._fd)).iatt)
 
     async def set_attributes(self, new: NewAttributes) -> None:
         """Change the file's mode, owner or times."""
         self._check(True)
-        await self._change(self._top.fsetattr, self._fd, new)
+        await self._change(Translator.fsetattr, self._fd, new)
 
     async def xattrs(self) -> Mapping[str, bytes]:
         """Return all of the file's extended attributes."""
         self._check(True)
-        return (await self._wind(self._top.fgetxattr, self._fd, None)).values
+        return (await self._query(self._top.fgetxattr, self._fd, None)).values
 
     async def set_xattrs(self, values: Mapping[str, bytes]) -> None:
         self._check(True)
-        await self._change(self._top.fsetxattr, self._fd, values)
+        await self._change(Translator.fsetxattr, self._fd, values)
 
     # --- durability and locks --------------------------------------------------------------------------------------
 
@@ -421,18 +425,14 @@ class File(Unpicklable):
         if self._is_busy:
             await self._wait_for_earlier_calls()
         self._check(True)
-        caller = self._caller
-        try:  # use the volume's call, since a flush releases its owner's locks
-            await caller.wind(self._top.flush, caller.call, self._fd)
-        except OSError as error:
-            raise self._named(error)  # noqa: B904 (it is the same error)
+        await self._wind(self._top.flush, self._caller.call, self._fd)  # the file's own call would release its locks
 
     async def fsync(self, datasync: bool = False) -> None:
         """Make everything written so far survive a power loss. With `datasync`, act like fdatasync(2)."""
         if self._is_busy:
             await self._wait_for_earlier_calls()
         self._check(True)
-        await self._wind(self._top.fsync, self._fd, int(datasync))
+        await self._wind(self._top.fsync, self._call, self._fd, int(datasync))
 
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Locking:
         """Return a context manager that holds an fcntl lock on a range: `async with file.lock(0, 100)`.
@@ -445,6 +445,9 @@ class File(Unpicklable):
         either unlocks the overlap. If the task is cancelled, whether waiting for the lock or holding it, no lock is
         left behind. The task does not wait for that: the lock is released in the background, once the changes that the
         volume has begun have ended.
+
+        Once this client knows that the lock is lost, the block's changes by path fail with EBADFD, as do those through
+        the files that it has opened. Earlier ones may still follow the changes of the lock's next holder.
         """
         self._check(True, start, length)
         if start + max(length, 1) - 1 > OFFSET_MAX:
@@ -457,7 +460,7 @@ class File(Unpicklable):
         if not self.closed:
             self._caller.locking.add(self._fd)
         await self._caller.changes_ended()
-        await self._wind(self._top.lk, self._fd, command, flock)
+        await self._wind(self._top.lk, self._call, self._fd, command, flock)
         self._read_ahead = None
 
     def _clean_up(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
@@ -487,7 +490,7 @@ class File(Unpicklable):
             if self._has_locked:
                 await self._caller.changes_ended()
             if self._must_flush:
-                await self._wind(self._top.flush, self._fd)
+                await self._wind(self._top.flush, self._call, self._fd)
         except Exception:
             self._top.release(self._fd)
             raise
@@ -531,6 +534,8 @@ class File(Unpicklable):
         self.closed = True
         self._caller.files.pop(self._fd, None)
         self._caller.locking.discard(self._fd)
+        for block in self._own_blocks:
+            block.is_open = False
 
     # --- taking turns ----------------------------------------------------------------------------------------------
     # `_is_busy` is a FIFO lock on the position. Its users set it inline, since an `async with` would slow a small read.
@@ -572,48 +577,47 @@ class File(Unpicklable):
             if index(amount) < 0:
                 raise self._named(fail(errno.EINVAL))
 
-    def _named(self, error: OSError) -> OSError:
-        return at_path(self._caller.explained(error), self._caller.named(self.name))
+    def _named(self, error: OSError, is_unchanged: bool = False) -> OSError:
+        for block in self._own_blocks:
+            block.is_suspect |= error.errno == host.EBADFD
+        return at_path(self._caller.explained(error, is_unchanged), self._caller.named(self.name))
 
     def _change(
-        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+        self, fop: Callable[Concatenate[Any, Call, P], Awaitable[R]], *args: P.args, **_: P.kwargs
     ) -> Awaitable[R]:
-        """Like `_wind`, for a fop that changes the file. Only a volume that is down can show that it was refused."""
-        caller = self._caller
-        if caller.graph.top.state is State.DOWN:
-            return self._change_while_down(fop, *args, **kwargs)
-        return caller.changing(self._wind_change)(fop, *args, **kwargs)
+        """Like `_wind`, for a fop that changes the file."""
+        return self._caller.guarded(self._wind_change)(fop.__name__, *args)
 
-    @reports_refusal
-    async def _change_while_down(
-        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
-    ) -> R:
-        return await self._wind_change(self._caller.changing(fop), *args, **kwargs)
-
-    async def _wind_change(
-        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
-    ) -> R:
+    async def _wind_change(self, name: str, *args: Any) -> Any:
         """If the caller is cancelled, later changes wait for the request. A mirror orders its changes by itself."""
+        attempt = current_attempt.get() or Attempt()
         try:
             if self._caller.yield_due():
                 await self._caller.yield_now()
-            reply = fop(self._call, *args, **kwargs)
+            reply = self._caller.front.changing(name, attempt, self._enclosing_blocks)(self._call, *args)
             try:
                 return await reply
             except BaseException:
                 self._caller.leave_unfinished(reply, {self._fd.gfid})
                 raise
         except OSError as error:
-            raise self._named(error)  # noqa: B904 (it is the same error)
+            raise self._named(error, not attempt.changes)  # noqa: B904 (it is the same error)
         finally:
             self._read_ahead = None
 
-    async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `Caller.wind`, with this file's call. Errors name the file."""
+    async def _query(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `_wind`, with this file's call, for a fop that only reads."""
         try:
             if self._caller.yield_due():
                 await self._caller.yield_now()
             return await fop(self._call, *args, **kwargs)
+        except OSError as error:
+            raise self._named(error, is_unchanged=True)  # noqa: B904 (it is the same error)
+
+    async def _wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `Caller.wind`. Errors name the file."""
+        try:
+            return await self._caller.wind(fop, *args, **kwargs)
         except OSError as error:
             raise self._named(error)  # noqa: B904 (it is the same error)
 
@@ -629,6 +633,7 @@ class Locking:
 
     async def __aenter__(self) -> None:
         await self._file._caller.wait_for_unfinished({self._file._fd.gfid})  # a late unlock would release this lock
+        self._block = LockBlock(self._file._caller.front, self._file._call, self._file._fd, self._flock)
         try:
             await self._file._change_lock(self._command, self._flock)
         except OSError:
@@ -636,10 +641,13 @@ class Locking:
         except BaseException:  # a cancellation
             self._file._clean_up(self._withdraw())
             raise
+        self._file._own_blocks = (*(each for each in self._file._own_blocks if each.is_open), self._block)
+        self._block.enter()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._block.is_open = False
         if self._file.closed:  # close has released the lock
             return
         try:

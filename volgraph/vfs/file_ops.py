@@ -13,16 +13,17 @@ from functools import wraps
 from typing import Any, Self, TypeVar, cast
 from weakref import WeakSet
 
-from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, host, is_outcome_unknown
+from volgraph.graph import Fd, Gfid, Graph, Loc, Translator, Xdata, fail, host, is_outcome_unknown
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 
-from ..errors import CLOSED, FORKED, StrPath, Unpicklable, retry_stale
+from ..errors import CLOSED, FORKED, StrPath, Unpicklable
 from ..text import decoded, encoded
 from .client import NO_XDATA, Caller
 from .entry_ops import VolumeEntries
 from .file import File, Mode, Opening, octets
+from .front import path_call, volume_call
 from .portal import track_eager_locks
-from .refusals import reports_refusal
 from .resolver import Place, as_bytes, wants_directory
 
 NO_XATTRS: Mapping[str, bytes] = {}
@@ -63,7 +64,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if self._caller.has_remote:
             track_eager_locks(graph)
 
-    @reports_refusal
+    @volume_call
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
         """Create a file or overwrite its contents. Return the number of bytes written.
 
@@ -104,13 +105,14 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         """
         return decoded(await self.read_bytes(path), encoding, errors, newline)
 
-    @retry_stale
+    @path_call
     async def fsync(self, path: StrPath) -> None:
         """Make a file's contents, or a directory's entries, survive a power loss.
 
         A new file needs both: `await vol.fsync("/d/new")`, then `await vol.fsync("/d")`. Raise ENOENT if the path does
         not exist, and EACCES if the caller may not read it.
         """
+        forbid_repeat()  # a second sync could hide the failure of this one
         found = (await self._paths.find(path)).found
         if not found.is_dir:
             async with self.open(path, "rb") as file:
@@ -133,14 +135,9 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         a directory, and EACCES if access is denied.
         """
         parsed = Mode.parse(mode)
-        start = self._open_for_writing if parsed.writable else self._open
-        return Opening(lambda: start(path, parsed, permissions))
+        return Opening(lambda: self._open(path, parsed, permissions))
 
-    @reports_refusal
-    async def _open_for_writing(self, path: StrPath, mode: Mode, permissions: int) -> File:
-        return await self._open(path, mode, permissions)
-
-    @retry_stale
+    @path_call
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
         follow = follow and not mode.exclusive
@@ -175,7 +172,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
             await self._drop_on_error(file, file.seek(0, os.SEEK_END))
         return file
 
-    @retry_stale
+    @path_call
     async def _create_inline(
         self, path: StrPath, file: InlineFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
     ) -> bool:
@@ -191,21 +188,21 @@ class VolumeFiles(Unpicklable, VolumeEntries):
             loc, check = free
             with _unless_declined():
                 await caller.wind(
-                    caller.changing(caller.top.mknod), caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0
+                    caller.changing(Translator.mknod), caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0
                 )
                 return True
         place = await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
-            await caller.changing(caller.top.mknod)(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
+            await caller.changing(Translator.mknod)(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.EOPNOTSUPP):
                 raise
             return False
         return True
 
-    @retry_stale
+    @path_call
     async def _read(self, path: StrPath) -> bytes:
         """Read a whole file. A small one is read from one replica without being opened."""
         caller = self._caller
@@ -223,7 +220,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         making, flags = caller.making(xdata), fd.flags | os.O_CREAT | os.O_EXCL
         permissions &= 0o7777 & ~caller.umask
         made = await caller.wind_open(
-            fd, caller.changing(caller.top.create), making, loc, flags, permissions, caller.umask, fd
+            fd, caller.changing(Translator.create), making, loc, flags, permissions, caller.umask, fd
         )
         fd.gfid = made.iatt.gfid
         return self._file(path, fd, mode)

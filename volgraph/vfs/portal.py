@@ -28,7 +28,7 @@ from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK, duplicate
-from .refusals import has_verdict
+from .front import has_verdict
 
 log = get_logger()
 

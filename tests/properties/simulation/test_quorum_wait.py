@@ -2,6 +2,7 @@
 
 import errno
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 
 import anyio
 import pytest
@@ -13,6 +14,7 @@ from tests.support.partitions.cluster import volume_block
 from tests.support.simulation.silence import briefly, servers
 from volgraph import testing
 from volgraph.graph import link
+from volgraph.translators.base import Files
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.volspec import parse
 
@@ -103,19 +105,99 @@ async def test_calls_wait_and_open_files_work_afterwards(rules):
         await exercise(site, await site.open(mirror(WAIT, *rules)))
 
 
-@pytest.mark.parametrize("kind", ["cipher", *map(soak, ["write-behind", "trash", "shard", "follow", "unify"])])
-async def test_calls_wait_above_other_translators(kind, tmp_path):
+FILTERS = {
+    "features/trash": [],
+    "features/cipher": ["key-file {key}"],
+    "features/shard": ["shard-block-size 4KB"],
+    "features/follow": ["target other"],
+    "features/utime": [],
+    "features/locks": [],
+    "features/read-only": ["read-only off"],
+    "performance/write-behind": ["active on"],
+    "performance/read-ahead": ["active on"],
+    "performance/io-threads": [],
+    "debug/io-stats": [],
+    "debug/trace": [],
+    "debug/delay-gen": ["delay-percentage 0"],
+    "debug/error-gen": ["failure 0"],
+}
+MIRRORS = {"recommended": mirror(WAIT, *STRICT), "pair": mirror(WAIT, "wait-for-peer on", hosts="ab")}
+OTHER = volume_block("other", "storage/memory", [])
+
+
+def each_filter(*in_ci):
+    cases = [(kind, below) for kind in FILTERS for below in MIRRORS]
+    marked = [pytest.param(*each, marks=() if each in in_ci else pytest.mark.nightly) for each in cases]
+    return pytest.mark.parametrize(("kind", "below"), marked)
+
+
+@pytest.fixture
+def filtered(kind, below, tmp_path):
     (tmp_path / "key").write_bytes(new_key_file())
-    other = volume_block("other", "storage/memory", [])
-    before, category, options = {
-        "cipher": ("", "features", [f"key-file {tmp_path}/key"]),
-        "follow": (other, "features", ["target other"]),
-        "write-behind": ("", "performance", []),
-        "unify": (other, "cluster", ["namespace other", "scheduler rr"]),
-    }.get(kind, ("", "features", []))
+    options = [each.format(key=tmp_path / "key") for each in FILTERS[kind]]
+    return OTHER * ("target other" in options) + MIRRORS[below] + volume_block("top", kind, options, ["mirror"])
+
+
+@each_filter(("features/cipher", "pair"))
+async def test_calls_wait_above_a_filter(filtered):
     async with running() as site:
-        spec = before + mirror(WAIT) + volume_block("top", f"{category}/{kind}", options, ["mirror"])
-        await exercise(site, await site.open(spec))
+        await exercise(site, await site.open(filtered))
+
+
+@each_filter(("features/trash", "recommended"), ("features/shard", "recommended"), ("features/follow", "pair"))
+async def test_calls_that_discover_a_silent_outage_wait_above_a_filter(filtered):
+    async with running() as site, (await site.open(filtered)).open("/f", "a+") as file:
+        await file.write(b"1")
+        for call in (lambda: file.write(b"23"), file.fsync, lambda: file.truncate(2)):
+            await anyio.sleep(5)
+            for host in site.bricks:
+                site.network.partition("x", host)
+            async with anyio.create_task_group() as group:
+                group.start_soon(site.reconnect, 20)
+                await call()
+        assert await file.pread(9, 0) == b"12"
+
+
+@each_filter(("features/trash", "pair"))
+async def test_outage_at_any_point_of_an_append_applies_it_at_most_once(filtered):
+    start, data, results = bytes(4095), b"xy", []  # the append spans two blocks
+
+    async def append():
+        try:
+            await file.write(data)
+        except OSError as error:
+            results.append("refused" if volgraph.nothing_changed(error) else "unknown")
+        else:
+            results.append("waited" if anyio.current_time() - began > 1 else "undisturbed")
+
+    async with running() as site:
+        volume = await site.open(filtered)
+        while "undisturbed" not in results:
+            await volume.write_bytes(path := f"/{len(results)}", start)
+            file = await volume.open(path, "a")
+            await anyio.sleep(5)
+            began = anyio.current_time()
+            await site.interrupted(append(), len(results) + 1)
+            with suppress(OSError):
+                await file.close()
+            allowed = {"refused": [b""], "unknown": [b"", data[:1], data]}.get(results[-1], [data])
+            assert (await volume.read_bytes(path)).removeprefix(start) in allowed, results
+        assert results[0] == "waited", results
+        assert "unknown" in results
+
+
+@pytest.mark.soak
+async def test_calls_wait_above_a_pool():
+    pool = volume_block("top", "cluster/unify", ["namespace other", "scheduler rr"], ["mirror"])
+    async with running() as site:
+        await exercise(site, await site.open(OTHER + mirror(WAIT) + pool))
+
+
+async def test_own_calls_of_a_translator_do_not_wait():
+    async with running() as site:
+        files = Files((await site.open(mirror(WAIT))).graph.top)
+        await site.stop()
+        assert await briefly(errno_of(files.mkdir("/d"))) == errno.ENOTCONN
 
 
 @pytest.mark.soak
@@ -145,12 +227,12 @@ async def test_calls_share_one_deadline_and_log_once_per_outage(rules, caplog):
             assert volgraph.nothing_changed(raised.value)
         assert anyio.current_time() - began == pytest.approx(SECONDS, abs=0.1)
         await site.reconnect()
-        assert len([each for each in caplog.records if each.module == "quorum_wait"]) == 2
+        assert len([each for each in caplog.records if each.module == "front"]) == 2
         await site.during_outage(volume.mkdir("/a"))
 
 
 @both_protocols
-@pytest.mark.parametrize("step", [8, soak(1)])
+@pytest.mark.parametrize("step", [7, soak(1)])
 async def test_interrupted_read_succeeds_and_append_is_never_doubled(rules, step):
     async with running() as site:
         volume, failures = await site.open(mirror(WAIT, *rules)), []
@@ -164,13 +246,14 @@ async def test_interrupted_read_succeeds_and_append_is_never_doubled(rules, step
             assert await site.interrupted(volume.read_bytes(file.name), packets) == 0
             assert await volume.read_bytes(file.name) in ((b"", b"x") if failed else (b"x",))
         assert failures
-        assert not rules or 1 not in failures, "it had only asked for its lock"
+        assert 1 not in failures, "it had only asked for its lock"
 
 
+@both_protocols
 @pytest.mark.parametrize("step", [20, soak(2)])
-async def test_strict_fsync_is_repeated_and_entry_changes_are_applied_once(step):
+async def test_fsync_is_repeated_and_entry_changes_are_applied_once(rules, step):
     async with running() as site:
-        volume = await site.open(mirror(WAIT, *STRICT))
+        volume = await site.open(mirror(WAIT, *rules))
         for packets in range(1, 40, step):
             async with volume.open("/f", "w") as file:
                 await file.write(b"x")
@@ -219,6 +302,39 @@ async def test_unlock_does_not_wait_and_lost_lock_is_reported(rules):
         await site.stop()
         assert await briefly(errno_of(lock.__aexit__(None, None, None))) == errno.EBADFD
         assert await site.during_outage(errno_of(file.write(b"x"))) == errno.EBADFD
+
+
+@each_filter(("features/cipher", "recommended"), ("features/trash", "pair"))
+async def test_change_that_has_waited_does_not_outlive_the_lock_of_its_block(filtered):
+    async with running() as site:
+        volume = await site.open(filtered)
+        guard = await volume.open("/lock", "w")
+        await guard.lock().__aenter__()
+        file = await volume.open("/f", "a")
+        await anyio.sleep(5)
+        assert await site.interrupted(file.write(b"x"), 1) == errno.EBADFD
+        assert await errno_of(volume.unlink("/f")) == errno.EBADFD
+        assert await volume.read_bytes("/f") == b""
+
+
+@both_protocols
+async def test_sync_that_a_disk_has_failed_is_not_repeated(rules):
+    async with running() as site:
+        file = await (await site.open(mirror(WAIT, *rules))).open("/f", "w")
+        await file.write(b"x")
+
+        async def fsync(name, *args):
+            del site.bricks[name].fsync
+            if name != "a":
+                await anyio.sleep(0.05)
+                await site.stop()
+            raise OSError(errno.EIO, "writeback failed")
+
+        for name, brick in site.bricks.items():
+            brick.fsync = partial(fsync, name)
+        async with anyio.create_task_group() as group:
+            group.start_soon(site.reconnect, 1)
+            assert await errno_of(file.fsync()) in (errno.EIO, errno.ENOTCONN)
 
 
 @both_protocols

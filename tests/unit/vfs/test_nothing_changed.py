@@ -1,6 +1,7 @@
 """`nothing_changed` judges the whole call, and is false without evidence."""
 
 import errno
+import io
 import pickle
 from contextlib import suppress
 
@@ -11,8 +12,8 @@ import volgraph
 from volgraph import fail, nothing_changed
 from volgraph.graph.runtime.running import CHANGING_FOPS
 from volgraph.testing import OK, REPLY_LOST, FaultInjector, Where, short
-from volgraph.translators import Afr, Memory, WriteBehind
-from volgraph.translators.base import Files
+from volgraph.translators import Afr, Memory, Shard, Trash, WriteBehind
+from volgraph.translators.base import ChangeHook, Files
 from volgraph.vfs.file import IO_BYTES_MAX
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -144,7 +145,57 @@ async def test_quorum_that_returns_during_the_call_counts(link):
 
 
 class Plugin(volgraph.Translator):
-    pass
+    def writev(self, *args):
+        return self.child.writev(*args)
+
+
+class Reader(volgraph.Translator):
+    def readv(self, *args):
+        return self.child.readv(*args)
+
+
+class Counters(volgraph.Translator):
+    def fxattrop(self, *args):
+        return self.child.fxattrop(*args)
+
+
+class Declared(Plugin):
+    defers_changes = False
+
+
+class Derived(Declared):
+    writev = Plugin.writev
+
+
+class Hook(ChangeHook):
+    async def around(self, change, apply):
+        return await apply()
+
+
+@pytest.mark.parametrize(
+    ("layers", "expected"),
+    [
+        ([volgraph.Translator], True),
+        ([Reader, Trash], True),
+        ([Shard, Reader], True),
+        ([Declared], True),
+        ([WriteBehind], True),
+        ([Counters], True),
+        ([Shard, Counters], False),  # one step of a sharded write is an xattrop
+        ([Derived], False),
+        ([Hook], False),
+    ],
+)
+async def test_refusal_passes_the_layers_that_cannot_keep_the_write(layers, expected):
+    bricks = [Memory(name) for name in "abc"]
+    top = Afr.recommended("mirror", bricks)
+    for layer in reversed(layers):
+        top = layer(layer.__name__, [top])
+    async with volgraph.open(top) as vol:
+        file = await vol.open("/f", "ab")
+        bricks[0].crash()
+        bricks[1].crash()
+        assert nothing_changed(await error_of(file.write(b"text"))) == expected
 
 
 @pytest.mark.parametrize("top", [Plugin, lambda *args: WriteBehind(*args, active=True)], ids=["plugin", "write-behind"])
@@ -204,3 +255,64 @@ def test_copy_is_judged_as_a_whole(link, tmp_path):
         assert not is_refused(vol.copy_in, tmp_path, "/to")
         link.reachable = False
         assert is_refused(vol.copy_in, tmp_path, "/to")
+
+
+@pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+@pytest.mark.parametrize("method", CHANGES)
+async def test_mirror_records_every_change_that_it_sends(method, mirror):
+    links = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
+    async with volgraph.open(mirror("mirror", links)) as vol:
+        await vol.write_bytes("/f", b"old")
+        await vol.setxattr("/f", "user.k", b"old")
+        await vol.mkdir("/d")
+
+        def lose_reply():
+            raise fail(errno.ENOTCONN)
+
+        for name in CHANGING_FOPS - {"open"}:
+            after_fop(vol.graph.top, name, lose_reply)
+        assert not nothing_changed(await error_of(getattr(vol, method)(*CHANGES[method])))
+
+
+# --- reads ------------------------------------------------------------------------------------------------------------
+
+
+def test_failed_read_can_be_repeated(link):
+    with volgraph.open_sync(link) as vol:
+        vol.write_bytes("/f", b"one\ntwo\n")
+        with vol.open("/f") as file:
+            link.reachable = False
+            for method in (vol.read_bytes, vol.read_text, vol.stat, vol.exists, vol.listdir, vol.listxattr, vol.open):
+                assert is_refused(method, "/f")
+            for method in (file.read, file.readline, file.stat, file.__next__, lambda: file.readinto(bytearray(1))):
+                assert is_refused(method)
+            assert not any(map(is_refused, (file.fsync, file.readlines, lambda: vol.fsync("/f"))))
+            link.reachable = True
+            assert file.read() == b"one\ntwo\n"
+
+
+@pytest.mark.parametrize("size", [100, -1])
+@pytest.mark.parametrize("is_own_buffer", [False, True])
+def test_buffered_read_is_never_refused(link, is_own_buffer, size):
+    with volgraph.open_sync(link) as vol:
+        vol.write_bytes("/f", bytes(200))
+        with io.BufferedReader(vol.open("/f"), 16) if is_own_buffer else vol.open("/f", buffering=16) as file:
+            file.read(1)
+            link.reachable = False
+            assert not is_refused(file.read, size)  # the buffer has dropped 15 bytes
+            link.reachable = True
+
+
+@pytest.mark.parametrize("method", ["makedirs", "restore_trash", "copy_out"])
+async def test_read_after_a_change_of_the_same_call_counts(link, method, tmp_path):
+    async with volgraph.open(Trash("trash", [link])) as vol:
+        await vol.makedirs("/d/e")
+        await vol.write_bytes("/d/e/f", b"text")
+        await vol.unlink("/d/e/f")
+        after_fop(vol.graph.top, "readdirp" if method == "copy_out" else "mkdir", link.go_down)
+        calls = {
+            "makedirs": lambda: vol.makedirs("/new/below"),
+            "restore_trash": lambda: vol.restore_trash("/d", to="/new"),
+            "copy_out": lambda: vol.copy_out("/d", tmp_path / "out"),
+        }
+        assert not nothing_changed(await error_of(calls[method]()))

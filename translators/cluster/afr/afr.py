@@ -41,8 +41,8 @@ from volgraph.graph import (
     Xattrs,
     children_first,
 )
+from volgraph.graph.attempt import QuorumSource
 from volgraph.graph.features import Features
-from volgraph.graph.quorum_wait import QuorumSource
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import FINAL_CTIME_KEY, LAZY_CLOSE_KEY, MISSED_KEY, PRESUME_ABSENT_KEY, SUSPECT_KEY
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
@@ -145,6 +145,8 @@ class Afr(Assembly, QuorumSource):
 
     # --- `quorum-wait`: calls wait above the graph -------------------------------------------------------------------
 
+    tracks_attempts = True
+
     @property
     def quorum_wait_seconds(self) -> float:
         return self.quorum_wait
@@ -152,10 +154,6 @@ class Afr(Assembly, QuorumSource):
     @property
     def has_quorum(self) -> bool:
         return self.state is State.UP and self.replicas.quorum.met(self.replicas.up)
-
-    @property
-    def tracks_attempts(self) -> bool:
-        return self.strict_writes and type(self) is Afr  # a subclass may take steps of its own
 
     def cleanup_done(self) -> Awaitable[None]:
         return all_settled([*self.finishing])

@@ -331,7 +331,12 @@ class Shard(Translator, Placed, ChangeSource):
         file = self._files[fd.gfid]
         if file.changed_ns:
             time_ns, file.changed_ns = file.changed_ns, 0
-            await self._set_mtime(call, fd, time_ns)
+            try:
+                await self._set_mtime(call, fd, time_ns)
+            except OSError as error:
+                if error.errno == errno.ENOTCONN:  # the flush may be repeated
+                    file.changed_ns = file.changed_ns or time_ns
+                raise
 
     async def _publish_change(self, call: Call, fd: Fd) -> None:
         """Apply a deferred mtime update now, unless that was done within `PUBLISH_SECONDS`.

@@ -61,6 +61,7 @@ from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .reconcile.databases import heal_database_of_new_log
 from .state import DefaultMirror
+from .txn.change import note_failed_syncs
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import WHOLE, DataWriter, Span, change_attributes, change_counters
@@ -405,6 +406,7 @@ class DefaultFops(ProtocolFops):
             await self._transactions.close(fd.gfid)
             await self._transactions.arrived()
         if outcomes is not None:
+            note_failed_syncs(afr, outcomes)
             reply = afr.replicas.quorum_reply(outcomes)
         self._transactions.raise_sync_error(fd.gfid)
         afr.files.refuse_lost(fd)
@@ -415,7 +417,9 @@ class DefaultFops(ProtocolFops):
         afr = self._afr
         await self._transactions.close(fd.gfid)
         await self._transactions.arrived()
-        return afr.replicas.quorum_reply(await afr.fencing.fan_out(Translator.fsyncdir, call, fd, datasync))
+        outcomes = await afr.fencing.fan_out(Translator.fsyncdir, call, fd, datasync)
+        note_failed_syncs(afr, outcomes)
+        return afr.replicas.quorum_reply(outcomes)
 
     # --- listings ----------------------------------------------------------------------------------------------------
 

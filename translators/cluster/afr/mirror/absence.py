@@ -29,8 +29,8 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.features import PRESUMED_SECONDS
-from volgraph.graph.quorum_wait import forbid_repeat
 from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import PRESUME_ABSENT_KEY

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection
 
 from volgraph.graph import Gfid
 from volgraph.graph._attrs import define
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.common.data_loss import FILES_MAX, unpack_verifiers
 
 SUPERSEDED_KEY = "trusted.glusterfs.volgraph-superseded.1"
@@ -136,6 +137,7 @@ class UnsyncedWrites:
         loss = self._losses.get(gfid)
         if loss is None or (loss.is_reported and client not in loss.writers):
             return False
+        forbid_repeat()  # a translator above may raise the ENOTCONN of another step in place of this error
         loss.is_reported = True
         loss.writers.discard(client)
         if not loss.writers:

@@ -10,7 +10,7 @@ from stat import S_ISVTX
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
-from volgraph.graph.quorum_wait import forbid_repeat
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import FRESH_GFID_KEY, STRICT_KEY

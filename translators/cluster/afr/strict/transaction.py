@@ -8,13 +8,14 @@ since it could undo the caller's next change.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, TypeAlias, TypeVar
 
 from volgraph.graph import Fd, Gfid, Loc, ReplyFuture, fail, host
 from volgraph.graph._attrs import define, field
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer, is_outcome_unknown
-from volgraph.graph.quorum_wait import forbid_repeat
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.translators.common.descriptors import SHORTAGE
 
@@ -131,6 +132,8 @@ class Transaction:
     """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
     removed: Collection[Gfid] = ()
     """The directories to which the caller has just found no path, so that none is searched again."""
+    repaired: set[int] = field(factory=set)
+    """The replicas on which it has tried to rewrite an unreadable block of a current copy."""
 
     def __getitem__(self, gfid: Gfid) -> Hold:
         """Return the hold on an object. Raise `Restart` if the transaction has none."""
@@ -212,6 +215,27 @@ class Transaction:
             await self.commit(changed)
         afr.changed()
         return agreed
+
+    @asynccontextmanager
+    async def truncating(
+        self, hold: Hold, sources: Collection[int], fop: str, args: Sequence[Any]
+    ) -> AsyncIterator[None]:
+        """Rule 32: truncate the unreadable sources of a file, so that the block can recover it and commit that change.
+
+        Until then it is an interrupted change, which is not attempted again.
+        """
+        self.afr.application_locks.require_held(args[1])
+        forbid_repeat()
+        outcomes = await ask_each(self.afr, sources, lambda each: getattr(hold.node(each), fop)(*args))
+        self.sent = Sent(fop, args, hold, False, {})  # without outcomes, since no receipt may confirm it
+        if all(isinstance(each.error, PermissionError) for each in outcomes.values()):
+            raise combined_error([*outcomes.values()])
+        with finishing([hold]):
+            for replica, outcome in outcomes.items():
+                hold.keep_dirty(replica)
+                if outcome.errno in _DISCONNECTED:
+                    hold.drop(replica, outcome.error)
+            yield
 
 
 def common_members(holds: Sequence[Hold]) -> frozenset[int]:

@@ -7,7 +7,7 @@ for entry operations with unanimous replies.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -27,12 +27,14 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
 
 from ..rules import fail_gfid_mismatches, fail_short_writes, judge, unanimous
+from ..state import DefaultMirror
 from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
 from .transaction import Stage, Transaction
@@ -133,6 +135,8 @@ class Change(Generic[R]):
         if participants.file_arbiters or self.stale_replicas:
             live = live - participants.file_arbiters - self.stale_replicas
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
+        if self.fop.__name__ != "fsync":  # see `note_failed_syncs`
+            forbid_repeat()
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
 
@@ -152,6 +156,7 @@ class Change(Generic[R]):
                 return
         if stale_replicas := self.stale_replicas & transaction.participants.live:
             outcomes |= yield from self.apply_to_stale(outcomes, sorted(stale_replicas))
+        note_failed_syncs(transaction.afr, outcomes.values())
         yield from self.probe_before_verdict(outcomes)
         yield from self._judge(outcomes)
 
@@ -286,6 +291,12 @@ class Change(Generic[R]):
         transaction = self.transaction
         outcomes = yield transaction.update_phase("post-op", transaction.participants.live, target, update)
         transaction.participants.live &= {child for child, outcome in outcomes.items() if outcome.ok}
+
+
+def note_failed_syncs(afr: DefaultMirror, outcomes: Iterable[Outcome[Any]]) -> None:
+    """Let a sync or flush be repeated only if a second one cannot hide a loss. A disk reports its error only once."""
+    if not afr.replicas.unsynced.sees_all_losses or any(each.errno not in (0, errno.ENOTCONN) for each in outcomes):
+        forbid_repeat()
 
 
 async def run_single_change(change: Change[R]) -> Change[R]:

@@ -40,6 +40,7 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
@@ -441,6 +442,7 @@ class EntryWriter:
         if shared is None:
             return self.change(touched, None, expected, fop, call, *args)
         asks, epoch = None if expected is None else {PRE_IMAGE_KEY: expected}, afr.replicas.epoch
+        forbid_repeat()
         replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
             reply: R | None = plain_reply(shared, call, epoch, replies) if type(replies) is list else None

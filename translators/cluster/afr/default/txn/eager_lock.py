@@ -23,6 +23,7 @@ from typing import Any, Protocol
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.cluster.afr.mirror.changelog import Counters, one_change
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.replica_set import OPEN_MAX, RENEWALS_MAX
@@ -469,6 +470,7 @@ class OpenTransactions:
         """
         error = self._sync_errors.pop(gfid, None)
         if error is not None and not (is_verified and error.errno == errno.ENOTCONN):
+            forbid_repeat()
             raise error
 
     def _end(self, transaction: OpenTransaction) -> None:

@@ -34,6 +34,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
@@ -430,6 +431,7 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
 
     Unless all reply alike, a transaction then blames those that failed and reads the counters from a good one.
     """
+    forbid_repeat()
     outcomes = await fan_out(afr.children, _fop(target), call, target, ADD, values)
     for child, outcome in enumerate(outcomes):
         if outcome.errno == errno.EOVERFLOW:

@@ -282,6 +282,7 @@ class ApplicationLocks:
         slot: OpenFd | None = lost.fd.slots.get(self._afr)
         if slot is not None:
             slot.lost = True
+            self._afr.graph.node_changed()  # the lock's `with` block then tries the fd
         for lock in self.held.released(lost.fd):
             self._afr.tasks.start(self._unlock(lock, lock.on))
 
