@@ -92,6 +92,15 @@ def kind_of(replica: Translator) -> BrickKind:
     return endpoint.brick_kind if isinstance(endpoint, BrickEndpoint) else BrickKind.OTHER
 
 
+def is_encoded(replica: Translator) -> bool:
+    """Return whether there is a `BlockTransform` above the endpoint."""
+    if len(replica.below) != 1:
+        return False
+    from ..base.block_transform import BlockTransform  # imported late: most replicas have no wrapper
+
+    return isinstance(replica, BlockTransform) or is_encoded(replica.below[0])
+
+
 def obstacle_in(replica: Translator) -> Translator | None:
     """Return the topmost node that makes a stack ineligible, or None. What a server exports is checked on connecting.
 

@@ -34,7 +34,14 @@ from volgraph.graph.translator import is_below_a_mirror
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.base.exchange import behind
 from volgraph.translators.common.data_loss import loss_state_of
-from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, endpoint_of, kind_of, obstacle_in
+from volgraph.translators.storage.strict_mode import (
+    BrickEndpoint,
+    BrickKind,
+    endpoint_of,
+    is_encoded,
+    kind_of,
+    obstacle_in,
+)
 
 from ..wire import codecs, handshake, rpc
 from ..wire.procedures import RESULT
@@ -352,6 +359,7 @@ class Session:
             certificates=hasattr(self.connection, "peer_certificate"),
             outline=outline_of(volume),
             brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
+            encoded=codecs.old_text(self._options, handshake.STRICT_WRITES_KEY) == "1" and is_encoded(volume),
             losses=loss_state_of(volume),
             incarnation=self._incarnation(volume),
         )

@@ -91,6 +91,7 @@ UPDATES_KEY = "volgraph-accepts-updates"
 STRICT_WRITES_KEY = "volgraph-strict-writes"
 """Sent by clients whose mirrors check a brick's mode marker: 1 below a mirror with `strict-writes`, otherwise 0."""
 BRICK_KEY = "volgraph-brick"
+ENCODED_SUFFIX = "-encoded"
 VERIFIERS_KEY = "volgraph-verifiers"
 ALERTS_KEY = "volgraph-alerts"
 INCARNATION_KEY = "volgraph-incarnation"
@@ -253,6 +254,8 @@ class Limits:
     """The volume's placement declarations. They are sent only if the client's nodes could violate them."""
     brick: BrickKind = field(default=BrickKind.OTHER, kw_only=True)
     """Whether the volume is a brick that supports `strict-writes`, and whether it is marked."""
+    encoded: bool = field(default=False, kw_only=True)
+    """Sent to a strict mirror if a crash can tear blocks. Earlier ones, which might copy from those, decline."""
     losses: LossState = field(default=LossState(), kw_only=True)
     fresh_gfids: bool = field(default=False, kw_only=True)
     """The server accepts `FRESH_GFID_KEY`. GlusterFS, even behind an older server, would try to store it."""
@@ -285,7 +288,7 @@ class Limits:
             FRESH_GFIDS_KEY: int(self.fresh_gfids),
             RELEASES_KEY: int(self.releases),
             **({CERTIFICATES_KEY: 1} if self.certificates else {}),
-            BRICK_KEY: self.brick.value,
+            BRICK_KEY: self.brick.value + (ENCODED_SUFFIX if self.encoded else ""),
             VERIFIERS_KEY: self.losses.verifiers,
             ALERTS_KEY: self.losses.alerts,
             **_outline_options(self.outline),
@@ -304,7 +307,8 @@ class Limits:
         limits = cls(record_bytes, open_fds, *knows, heals_all=heals_all, fresh_gfids=fresh_gfids, releases=releases)
         limits = attrs.evolve(limits, certificates=codecs.old_text(answered, CERTIFICATES_KEY) == "1")
         first_release = is_ours and record_bytes == NO_LIMIT
-        brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
+        exported = (codecs.old_text(answered, BRICK_KEY) or "").removesuffix(ENCODED_SUFFIX)
+        brick = next((kind for kind in BrickKind if kind == exported), BrickKind.OTHER)
         outline = _outline_from_options(answered)
         losses = LossState(answered.get(VERIFIERS_KEY, b""), _number(codecs.old_text(answered, ALERTS_KEY) or "0"))
         return attrs.evolve(
