@@ -32,6 +32,7 @@ from volgraph.graph import (
     Fd,
     Features,
     Flock,
+    Gfid,
     Iatt,
     Loc,
     LockCommand,
@@ -52,10 +53,13 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import PathQuery, Resolved, Resolver
 from volgraph.graph.linking.placement import Assumption, placement_of
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import APPEND_KEY, BASELINE_KEY, CONTENT_KEY, ENCODED_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, MissedChange, pack, unpack
+from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
+
+from .files import Files
 
 log = get_logger()
 
@@ -162,7 +166,21 @@ class BlockTransform(Translator):
             call = call.with_xdata({key: value for key, value in call.xdata.items() if key != CONTENT_KEY})
         below = [self._child_fd(each) if isinstance(each, Fd) else each for each in args]
         reply: R = await getattr(self.child, fop.__name__)(call, *below, **kwargs)
+        if isinstance(reply, Entries) and (hidden := await self._hidden_in(args[0].gfid)):
+            shown = [entry for entry in reply.entries if entry.name not in hidden]
+            if reply.entries and not shown and not reply.end:  # an empty page would end the listing
+                return await self.relay(fop, call, args[0], args[1], reply.entries[-1].offset)
+            reply.entries = shown
         return self._plain_reply(reply)
+
+    async def _hidden_in(self, directory: Gfid) -> set[bytes]:
+        """Return the names that a listing omits. No mirror can verify this node's own files after a power loss."""
+        names = set[bytes]()
+        for reserved in sorted(placement_of(self).reserves) if directory == UNVERIFIED_INDEX_GFID else ():
+            if reserved.startswith("/"):
+                with ignoring(log, errno.ENOENT):
+                    names.add((await Files(self.child, Call()).iatt(reserved)).gfid.text.encode())
+        return names
 
     def features(self, inherited: Features) -> Features:
         kept = inherited.only("batched_resolve", "noop_flush")
@@ -502,6 +520,8 @@ class _StoredFile:
         stored = await self._fetch(self._place(_blocks_in(offset + size, block)) + node.overhead - start, start)
         end = min(offset + size, self.size)
         if end <= offset:
+            if size and self.size:  # a mirror that has read past a cut elsewhere must not find the end of the file here
+                await self.read(1, self.size - 1)
             return b""
         stop = node.stored_size(end) if end == self.size else self._place(_blocks_in(end, block))
         length = min(stop, node.stored_size(self.size)) - start
@@ -534,18 +554,17 @@ class _StoredFile:
         return self._blocks[index]
 
     async def next_data(self, offset: int) -> int:
+        """The last byte always counts as data, so that a comparison finds a damaged header or a torn end."""
         stored = await self._seek(self._place(offset // self._block), SEEK_DATA)
-        found = max(offset, (stored - self._node.header_size) // self._step * self._block)
-        if found >= self.size:
-            raise fail(errno.ENXIO, f"seek from {offset}")
-        return found
+        index = min((stored - self._node.header_size) // self._step, (self.size - 1) // self._block)
+        return max(offset, index * self._block)
 
     async def next_hole(self, offset: int) -> int:
         """Return the start of the next block that lies entirely in a hole of the child, or the size."""
         stored = self._place(offset // self._block)
         while True:
             index = _blocks_in(await self._seek(stored, SEEK_HOLE) - self._node.header_size, self._step)
-            if index >= self.size // self._block:
+            if index >= (self.size - 1) // self._block:
                 return self.size
             stored = max(await self._seek(self._place(index), SEEK_DATA), self._place(index) + 1)
             if stored >= self._place(index + 1):

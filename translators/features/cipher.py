@@ -22,11 +22,11 @@ from volgraph.graph import (
     Call,
     ChildDown,
     ChildUp,
-    Entries,
     Event,
     Features,
     Flock,
     FopKind,
+    Gfid,
     HoldsSecrets,
     Loc,
     LockCommand,
@@ -299,12 +299,10 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
             reply.xdata = _without_record(reply.xdata)
         if isinstance(reply, Xattrs) and RECORD_XATTR in reply.values:
             reply.values = _without_record(reply.values)
-        if isinstance(reply, Entries) and args[0].gfid == ROOT_GFID:
-            shown = [entry for entry in reply.entries if entry.name != RECORD_NAME]
-            if reply.entries and not shown and not reply.end:  # an empty page would end the listing
-                return await self.relay(fop, call, args[0], args[1], reply.entries[-1].offset)
-            reply.entries = shown
         return reply  # type: ignore[no-any-return]
+
+    async def _hidden_in(self, directory: Gfid) -> set[bytes]:
+        return {RECORD_NAME} if directory == ROOT_GFID else await super()._hidden_in(directory)
 
     def features(self, inherited: Features) -> Features:
         features = super().features(inherited)
