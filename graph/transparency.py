@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 from .features import overrides
 from .fops import FOPS
-from .translator import Translator
+from .translator import Translator, is_server
 
 
 def is_transparent(node: Translator, fops: Collection[str] = FOPS) -> bool:
@@ -26,3 +26,9 @@ def look_through(node: Translator, fops: Collection[str] = FOPS) -> Translator:
     while is_transparent(node, fops):
         (node,) = node.below
     return node
+
+
+def outermost(node: Translator) -> Translator:
+    """Return the highest of the filters above a node, or the node. Its cluster knows it by that name."""
+    above = [parent for parent in node.parents if not is_server(parent)]
+    return outermost(above[0]) if len(above) == 1 and above[0].children_allowed == (1, 1) else node

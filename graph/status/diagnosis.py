@@ -18,6 +18,7 @@ from ..helpers import NO_FILES, entries_of
 from ..linking.placement import misplaced_nodes
 from ..logs import get_logger, log_ignored
 from ..translator import State, Translator, implementation_of
+from ..transparency import is_transparent, look_through
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
 from .problems import STALE_READS, Code, Impact, Problem, Remedy
@@ -60,7 +61,7 @@ def down_reason(node: Translator) -> str:
     """Return why a node is not up, or "" if it is."""
     if node.down_reason or node.state is not State.UNKNOWN:
         return node.down_reason
-    silent = [child.name for child in node.below if child.state is State.UNKNOWN]
+    silent = [child.name for child in look_through(node).below if child.state is State.UNKNOWN]
     return f"no reply yet from {', '.join(silent)}" if silent else "no reply yet"
 
 
@@ -182,7 +183,8 @@ def not_up(top: Translator, waited: float, spec: SpecWords) -> OSError:
     for node in down:
         remote = implementation_of(node, Remote)
         address, reason = (remote and remote.failure) or ("", node.down_reason)
-        if not reason or not any(child.down_reason == reason for child in node.below):
+        is_repeated = any(child in down and child.down_reason == reason for child in node.below)
+        if not (is_repeated and (reason or is_transparent(node))):
             reason = reason or (f"no reply in {waited:g} s" if node.state is State.UNKNOWN else "down")
             groups.setdefault(reason, {})[node.name] = address
     reasons = "; ".join(f"{_with_addresses(group)}: {reason}" for reason, group in groups.items())

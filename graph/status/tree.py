@@ -184,6 +184,22 @@ def nodes_of(tree: NodeStatus) -> list[NodeStatus]:
     return list(found.values())
 
 
+def _filter_chain(node: NodeStatus) -> list[NodeStatus]:
+    """Return a node and those below it, down to the first that is a leaf or a cluster."""
+    is_filter = len(node.children) == 1 and not node.is_mirror
+    return [node, *_filter_chain(node.children[0])] if is_filter else [node]
+
+
+def below_filters(node: NodeStatus) -> NodeStatus:
+    """Return the leaf or cluster that a node stands for. A status rests on no fop, so it passes every filter."""
+    return _filter_chain(node)[-1]
+
+
+def same_state(node: NodeStatus) -> list[NodeStatus]:
+    """Return a node and, if it is a filter, the nodes below whose state it only passes on."""
+    return [each for each in _filter_chain(node) if (each.state, each.reason) == (node.state, node.reason)]
+
+
 def with_served(tree: NodeStatus) -> list[NodeStatus]:
     """Like `nodes_of`, but include the volumes behind servers."""
     found = nodes_of(tree)

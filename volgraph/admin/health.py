@@ -27,6 +27,7 @@ from volgraph.graph.status.text import counted, duration, hint, human, lines, mo
 from volgraph.graph.status.tree import (
     Fields,
     NodeStatus,
+    below_filters,
     node_as_json,
     node_from_json,
     nodes_of,
@@ -34,6 +35,7 @@ from volgraph.graph.status.tree import (
     problem_as_json,
     problem_from_json,
     row_text,
+    same_state,
     tree_text,
     unreadable,
     with_served,
@@ -194,8 +196,8 @@ def leaves_of(tree: NodeStatus) -> int:
 
 def is_tiered(tree: NodeStatus) -> bool:
     """Return whether a child of a mirror is a mirror too, in this process or behind a server."""
-    children = [child for node in nodes_of(tree) if node.is_mirror for child in node.children]
-    return any((child.behind or child).is_mirror for child in children)
+    children = [below_filters(child) for node in nodes_of(tree) if node.is_mirror for child in node.children]
+    return any(below_filters(child.behind or child).is_mirror for child in children)
 
 
 def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
@@ -402,25 +404,28 @@ def _title(cluster: NodeStatus, child: NodeStatus) -> str:
 def _outage(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
     """Yield a finding for each offline node of a volume that is down, unless it only repeats its child's reason."""
     mirror_of = {child.name: node for node in nodes if node.is_mirror and not node.is_up for child in node.children}
-    for node in filter(_is_missing, nodes):
-        remedies = remedies_in(node.problems_of(Impact.OFFLINE))
+    covered = {each.name for node in nodes for each in same_state(node)[1:]}
+    for node in (each for each in nodes if _is_missing(each) and each.name not in covered):
+        *_, origin = chain = same_state(node)
+        remedies = remedies_in(problem for each in reversed(chain) for problem in each.problems_of(Impact.OFFLINE))
+        name = node.name if node.name in mirror_of else origin.name
         if node.name in mirror_of:
             mirror = mirror_of[node.name]
             if any(child.is_up for child in mirror.children):
                 remedies += tuple(_fill_new_disks(node))
             remedies += tuple(_last_resorts(mirror, node))
-        elif node.has(Code.BLANK) and not any(each.is_mirror or each.is_pool for each in nodes):
+        elif origin.has(Code.BLANK) and not any(each.is_mirror or each.is_pool for each in nodes):
             remedies += (  # the cluster is in a client, which cannot accept the disk while the brick is down
-                Remedy(f"if the disk of {node.name} is not mounted, mount it"),
-                Remedy(f"only if {node.name} has a new disk, restart its server, and check the status on a client"),
+                Remedy(f"if the disk of {name} is not mounted, mount it"),
+                Remedy(f"only if {name} has a new disk, restart its server, and check the status on a client"),
             )
-        if remedies or not (node.reason and any(child.reason == node.reason for child in node.children)):
-            yield Problem(Code.OFFLINE, node.name, f"{node.name} is offline{_because(node)}", remedies, Impact.OFFLINE)
+        if remedies or not (node.reason and any(child.reason == node.reason for child in origin.children)):
+            yield Problem(Code.OFFLINE, name, f"{name} is offline{_because(node)}", remedies, Impact.OFFLINE)
 
 
 def _because(node: NodeStatus) -> str:
     """Return why a node is offline. A cluster's `reason` may repeat those of its children, and its problem does not."""
-    reason = next((problem.message for problem in node.problems_of(Impact.OFFLINE)), "") or node.reason
+    reason = next((each.message for each in same_state(node)[-1].problems_of(Impact.OFFLINE)), "") or node.reason
     return f" ({reason})" if reason else ""
 
 
@@ -431,7 +436,7 @@ def _last_resorts(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Remedy]:
     if Code.UNREACHABLE in codes and may_forget:
         lost = f"only if the server of {name} is lost for good (afterwards, remove {name} from {SPEC})"
         yield Remedy.run(lost, "forget", name)
-    if replica.has(Code.READ_ONLY):  # a mirror does not use such a disk, but it may be the last one
+    if below_filters(replica).has(Code.READ_ONLY):  # a mirror does not use such a disk, but it may be the last one
         argv = ("volgraph", "cp", "-r", "--copy", name, f"{SPEC}:/", "DIRECTORY")
         yield Remedy(f"to save the files of {name} while its disk is read-only", argv)
 
@@ -481,7 +486,7 @@ def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
     remedies, codes = remedies_in(causes), {cause.code for cause in causes}
     if Code.MISCONFIGURED in codes:
         remedies += (_run("then, to check the result", "status"),)
-    elif cluster.is_mirror and child.has(Code.REPLACED):  # the brick checks the new directory within seconds
+    elif cluster.is_mirror and below_filters(child).has(Code.REPLACED):  # the brick checks it within seconds
         remedies += (_run(f"in a few seconds, to see whether {name} has its own disk", "status"),)
     elif cluster.is_mirror:
         remedies += (_run(f"when {name} is back", "heal"),)
@@ -552,7 +557,7 @@ def _no_space_for_quorum(mirror: NodeStatus) -> Iterator[Problem]:
         return
     active = [replica for replica in mirror.children if replica.is_active]
     inactive = [replica for replica in mirror.children if not replica.is_active]
-    full = [replica for replica in active if _is_full(replica) or _is_nearly_full(replica) or _shortfall(replica)]
+    full = [each for each in active if _is_full(each) or _is_nearly_full(below_filters(each)) or _shortfall(each)]
     if full and inactive and len(active) - len(full) <= len(mirror.children) // 2:
         message = f"writes may fail with 'No space left on device': {_are(full)} full and {_are(inactive)} not in use"
         yield Problem(Code.FULL, mirror.name, message, (FREE_SPACE,))
@@ -566,7 +571,8 @@ def _nearly_full_parts(pool: NodeStatus) -> Iterator[Problem]:
 
 def _shortfall(replica: NodeStatus) -> int:
     """Return how many more free bytes a replica needs for its pending heals."""
-    return 0 if replica.free is None else max(replica.lacks - replica.free, 0)
+    free = below_filters(replica).free
+    return 0 if free is None else max(replica.lacks - free, 0)
 
 
 def _is_full(replica: NodeStatus) -> bool:

@@ -29,7 +29,7 @@ from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.status.probe import status_behind
-from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
+from volgraph.graph.status.tree import Fields, NodeStatus, below_filters, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
 
 from .encoding import report_from_json
@@ -149,7 +149,7 @@ async def _heal_behind(client: Translator, remote: Remote, request: Request) -> 
         return HealReport()
     if remote.server_heals is None:
         served = await retried(lambda: status_behind(client))
-        if served is not None and served.children and request.verify:
+        if served is not None and below_filters(served).children and request.verify:
             log.warning("the server of %s is too old to compare its replicas on request", client.name)
         return HealReport(pending=[] if served is None else list(unavailable(served)))
     request = attrs.evolve(request, job=client.seams.new_gfid().text)

@@ -18,7 +18,7 @@ from volgraph.graph import host
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import Code, Impact, Problem, SpecWords, remedies_of
 from volgraph.graph.status.text import lines
-from volgraph.graph.status.tree import NodeStatus, nodes_of
+from volgraph.graph.status.tree import NodeStatus, below_filters, nodes_of
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME
 
@@ -51,7 +51,7 @@ def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
             yield f"{node.name}{where} does not report which of its replicas may stop"
         for child in node.children:
             if child.name in (node.required or ()):
-                replica = f"{child.name} ({child.server})" if child.server else child.name
+                replica = f"{child.name} ({server})" if (server := below_filters(child).server) else child.name
                 yield f"do not stop replica {replica}: {node.name}{where} would lose its quorum or access to files"
         if node.behind is not None:
             yield from stop_warnings(node.behind, f" at the server of {node.name}")

@@ -56,6 +56,7 @@ from volgraph.graph.runtime.local_files import privacy_warning, sync_file
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.disks import mark_taken_in
 from volgraph.graph.status.text import hints, lines, sh_quoted
+from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import HostOwned
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
@@ -651,10 +652,10 @@ def _refuse_other_volumes(args: argparse.Namespace, nodes: Sequence[Translator],
 async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root], empty: Sequence[str]) -> bool:
     """Run the first heal, then convert to strict-writes if the spec asks for it. Return whether both succeeded."""
     graph, is_strict = without_self_heal(await linked(args, args.spec)), False
-    if isinstance(graph.top, ModeUser) and graph.top.strict_writes:
+    if isinstance(cluster := look_through(graph.top), ModeUser) and cluster.strict_writes:
         # Only the default rules merge existing files, so the conversion comes last.
         is_strict = True
-        graph.top._use_default_rules()
+        cluster._use_default_rules()
     if not (is_strict and any(root.is_strict for root in roots.values())):
         async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
             try:

@@ -27,6 +27,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.local_names import LocalNames, require_storable
+from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 
@@ -736,7 +737,8 @@ class VolumeTree:
         top, counters = self.volume.graph.top, b""
         key = f"trusted.afr.{top.name}"
         with ignoring(log, errno.ENODATA, errno.ERANGE, *NO_XATTRS):  # the xattr is absent unless a mirror wrote it
-            counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
+            if not look_through(top, ("getxattr",)).below:
+                counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"")
         if is_arbiter_marker(counters):
             raise OSError(errno.ENODATA, f"{top.name} is an arbiter for this file: other replicas hold its contents")
 

@@ -21,6 +21,7 @@ from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Code, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
 from volgraph.graph.translator import exporting_server, implementation_of
+from volgraph.graph.transparency import look_through
 
 from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
@@ -56,7 +57,7 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
         for mirror in mirrors:
             if not ((membership := implementation_of(mirror, Membership)) and membership.logs_outages):
                 _log_outages(mirror, lost.setdefault(mirror, set()))
-        for node in dict.fromkeys([*mirrors, graph.top]):
+        for node in dict.fromkeys([*mirrors, look_through(graph.top)]):
             remedies = _ways_back(node) if node.state is State.DOWN else ()
             if node.state is State.DOWN and not (node in down and down[node].issuperset(remedies)):
                 down.setdefault(node, set()).update(remedies)  # log again for a new one, as after a wrong password

@@ -22,7 +22,7 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Impact, Problem, SpecWords, one_line
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import counted
-from volgraph.graph.status.tree import NodeStatus, node_from_json, nodes_of
+from volgraph.graph.status.tree import NodeStatus, node_from_json, nodes_of, same_state
 
 from ..admin.encoding import decoded
 from ..admin.health import Health, judge
@@ -209,7 +209,7 @@ class StatusEvents:
                     self._log_heals(mirror, replica)
             if is_counted:
                 self.heals.log_versions(mirror.name, mirror.versions)
-        for node in [*mirrors, tree]:
+        for node in [*mirrors, same_state(tree)[-1]]:
             self._log_availability(node)
 
     def _log_availability(self, node: NodeStatus) -> None:

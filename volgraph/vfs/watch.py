@@ -23,10 +23,12 @@ import anyio.lowlevel
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, ObjectsChanged, ReplyFuture, Translator, fail, host
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.fops import FOPS
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes, why_changes_are_missed
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.graph.transparency import is_transparent
 
 from ..errors import CLOSED, at_path
 from . import dirs
@@ -124,7 +126,8 @@ class Route(PathResolver):
 
 
 def _has_plugin_filter(nodes: Iterable[Translator]) -> bool:
-    return any(node.below and is_plugin(type(node).__module__) for node in nodes)
+    plugins = [node for node in nodes if node.below and is_plugin(type(node).__module__)]
+    return not all(is_transparent(node, (*FOPS, "notify", "rise")) for node in plugins)
 
 
 class Watcher:

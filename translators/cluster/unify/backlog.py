@@ -45,6 +45,7 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import DISPLACED_KEY
 from volgraph.translators.common.cluster import with_tag
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
@@ -98,7 +99,8 @@ class LocationRecord:
         mtime counts. Otherwise, and on a mirror or a server, only an earlier mtime counts, as the replicas of a mirror
         record slightly different times for one write.
         """
-        if its_disk != self.disk and self.mtime_ns and file.is_file and not (data_child.below or data_child.remote):
+        brick = look_through(data_child)
+        if its_disk != self.disk and self.mtime_ns and file.is_file and not (brick.below or brick.remote):
             return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
         return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
 

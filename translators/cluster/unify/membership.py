@@ -46,6 +46,7 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import retried
+from volgraph.graph.transparency import look_through
 from volgraph.translators.common.cluster import NAMESPACE_ID, Label, first_error, synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
@@ -142,12 +143,17 @@ def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
 # missing forever, although all its files are there.
 
 
+ID_FOPS = ("lookup", "setxattr")
+"""The fops that read and write a disk id."""
+
+
 async def inherit_id(members: Members, child: Translator, missed: Collection[str]) -> bool:
     """If `child`, which has no id, is a mirror with a `missed` id on one replica, give it that id and return True."""
-    if child not in mirrors_in(child):
+    mirror = look_through(child, ID_FOPS)
+    if mirror not in mirrors_in(child):
         return False
     keys = members.keys.disk_id, members.keys.generation
-    up = [copy for copy in child.children if copy.state is State.UP]
+    up = [copy for copy in mirror.children if copy.state is State.UP]
     outcomes = await fan_out(up, Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
     roots = [each.reply.xdata or {} for each in outcomes if each.ok]
     with_id = [root for root in roots if bytes(root.get(keys[0]) or b"").hex() in missed]
@@ -644,7 +650,8 @@ async def _quarantine_blank(members: Members, roots: Roots, comparison: IdCompar
     known, found = roots.known, roots.found
     awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
     for name in comparison.new:  # a mirror that is to inherit a disk's id must not get a new one
-        if not found[name] and any(replica.name in awaited for replica in members.by_name[name].children):
+        replicas = look_through(members.by_name[name], ID_FOPS).children
+        if not found[name] and any(replica.name in awaited for replica in replicas):
             comparison.quarantined.setdefault(name, Quarantine(Cause.BLANK))
     unmounted = await _unmounted(members, comparison.new, known, found)
     comparison.quarantined.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))

@@ -41,6 +41,7 @@ from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import Converted
 from volgraph.graph.status import Problem, Remedy, one_line, refusal
 from volgraph.graph.translator import FopTable, implementation_of
+from volgraph.graph.transparency import look_through
 from volgraph.translators.base.block_transform import is_transform
 from volgraph.translators.common.encryption import Secret, secret_file, secret_problems
 
@@ -301,7 +302,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
     @asynccontextmanager
     async def _detached_store(self, owner: Translator) -> AsyncIterator[Store]:
         """Run `owner` as a graph of its own, in place of the volume."""
-        disk = self.target and implementation_of(self.target, LocalDisk)
+        disk = self.target and implementation_of(look_through(self.target), LocalDisk)
         async with Graph(owner, attrs.evolve(self.seams, blocking=self.seams.blocking.alone())):
             target = DirectoryTarget(disk.directory) if disk else self._target_for(owner)
             with closing(target), self._settings().temporary_store(target, owner.seams) as store:

@@ -19,13 +19,14 @@ from volgraph.graph.admin import (
     Remaining,
     Replicating,
     SelfHealing,
+    find_all,
     members_of,
 )
 from volgraph.graph.healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import diagnose
-from volgraph.graph.translator import implementation_of
+from volgraph.graph.transparency import outermost
 
 from .assembly import Assembly
 from .heal.conflict_copies import count_conflict_copies
@@ -85,11 +86,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def conflict_copies(self) -> int:
         """A pool's namespace has none, because its entries stand for files in other mirrors."""
-        afr = self.afr
-        is_namespace = any(
-            implementation_of(parent, Checkable) and afr not in parent.children for parent in afr.parents
-        )
-        return 0 if is_namespace else await count_conflict_copies(afr)
+        member = outermost(self.afr)
+        is_namespace = any(member not in pool.children for pool in find_all(member.parents, Checkable))
+        return 0 if is_namespace else await count_conflict_copies(self.afr)
 
     async def explain(self, report: HealReport, compare: Collection[Gfid] = ()) -> HealReport:
         return await self.afr.protocol.explain(report, compare)

@@ -220,7 +220,8 @@ class ReplicaSet(AfrSettings):
     @cached_property
     def servers(self) -> Sequence[Translator]:
         """The nodes below that connect to a server, or simulate one."""
-        return [node for node in children_first(self) if node.remote or features_of(node).native_server]
+        found = [node for node in children_first(self) if node.remote or features_of(node).native_server]
+        return [node for node in found if not any(child in found for child in node.below)]  # filters inherit features
 
     @property
     def children_check_expected(self) -> bool:

@@ -31,6 +31,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.transparency import look_through
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
@@ -204,9 +205,9 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
 
     Below a cluster, only online children are asked. What an offline one knows is healed when it returns.
     """
-    if len(node.below) > 1:
+    if len(members := look_through(node, ("getxattr", "opendir", "readdir")).below) > 1:
         everything: set[Gfid] = set()
-        for below in node.below:
+        for below in members:
             if below.state is not State.UP:
                 continue
             part = await index_of(below, call, indices)

@@ -41,6 +41,7 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
 from volgraph.graph.status.diagnosis import retried
+from volgraph.graph.transparency import look_through
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
@@ -499,7 +500,7 @@ class ConsistencyCheck:
         adopted before the split, a write to one would change both.
         """
         entries = await entries_of(child, self.members.own_call(), directory, True)
-        if self.change and child.below:
+        if self.change and look_through(child, ("lookup", "readdirp")).below:
             for entry in entries:
                 if entry.iatt is None and entry.kind != DIRECTORY:
                     await self._step()
@@ -810,7 +811,7 @@ class ConsistencyCheck:
         """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
         members = self.members
         child = None if location is None else members.child_with(location.disk)
-        if child is not None and not child.below:
+        if child is not None and not look_through(child, ("link",)).below:
             with best_effort(log):
                 async with locked(members, (loc,)):
                     if await is_at(members, members.namespace, gfid, loc):

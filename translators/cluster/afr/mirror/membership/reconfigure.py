@@ -16,6 +16,7 @@ from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
+from volgraph.graph.transparency import look_through
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
@@ -325,4 +326,4 @@ def remedies_of(problems: Iterable[Problem]) -> list[Remedy]:
 
 def _problems_of(node: Translator) -> list[Problem]:
     """Return why a child is offline or failing."""
-    return causes(node) or diagnose(node)
+    return causes(node) or diagnose(look_through(node, ()))
