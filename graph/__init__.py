@@ -1,24 +1,32 @@
 """The translator API: nodes, their fops, and how a graph of them is linked, started and stopped.
 
-In reading order:
+The core, in reading order:
 
     fops, translator            the fop table; the base class of nodes, capabilities and events
     types, replies, errors      the arguments, results and errors of fops
     options                     option declarations and value types
+    link, graph                 from a spec to nodes; their lifecycle
     fanout                      one fop on several children; compound requests
+    features, transparency      optional fast paths; which guarantees pass through a layer
+
+For the authors of translators:
+
     helpers                     complete I/O and listings; attribute copies; inode contexts; invalidation; clock skew
-    sparse                      copies that keep holes
-    running                     changes in progress, which locks must outlast
-    features, xdata             optional fast paths; the table of xdata keys
-    admin, status, healing      the protocols of the control plane; problems and heal reports as data
-    following                   the lag of an off-site copy; restore requests and reports
-    walk                        tree walks; reading the replicas below a node directly
-    registry, link, graph       type names; from a spec to nodes; the lifecycle
-    class_checks, reply_checks  diagnostics for plugin authors
-    profile, meter              calls and latency of each node; the wrappers that count them
-    render, redaction           diagrams; hiding secrets
-    host, linux_errnos          errnos, flags and other names that differ between operating systems
-    local_names                 which names a copy may give to local files
+    sparse, walk                copies that keep holes; tree walks
+    xdata                       the table of xdata keys
+    attempt                     a mirror's record of whether a call has sent a change
+    host, logs                  errnos and flags on every operating system; the loggers
+
+The control plane:
+
+    admin                       its protocols
+    healing, following          the requests and reports of heals and of off-site copies
+    status, profile             problems and the status tree; calls and latency of each node
+
+Support:
+
+    linking                     type names, placement, secrets and diagrams
+    plugins                     checks of translators that the graph does not know
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     compat, in_full             released names and import paths
     _attrs                      attrs classes that are cheap to import

@@ -10,25 +10,28 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     clients.not-knowing.   getxattr of the root       decimal         afr               server
     clocks                 getxattr of the root       packed times    afr               server
     contents               mknod                      bytes           vfs, afr          brick
+    displaced              rename                     any             unify             posix
     drift                  stat, fstat, lookup        yes or no       afr               brick
     encoded                lookup of a file           1               (unasked)         block transform
     end-incarnation        getxattr of the root       empty           afr               server
+    final-ctime            stat, opendir, a change    any             mount             afr
     free-path              create, mknod              path            vfs               server
     fresh-gfid             any creation               gfid            vfs, mount        afr
     handle-time            getxattr                   decimal         afr               posix
     heal                   getxattr of the root       JSON            admin             server
-    final-ctime            stat, opendir, a change    any             mount             afr
     holder                 statfs                     child's name    copy              unify
     host-owned             lookup, setattr            bits            afr               posix
     itself                 fsyncdir                   any             clusters, shard   posix
     last-equal             get/setxattr, setattr      baseline        afr               brick
     lazy-close             flush                      any             mount             afr
+    locations              getxattr of the root       paths           mount             server
     lost                   getxattr, unlink           empty, gfid     afr               unify
     marks-first            fsync                      any             afr               posix
     missed                 xattrop, get/removexattr   journal page    afr               brick
     missed-name            getxattr of the root       entry name      afr               brick
     missed-partial         getxattr of the root       any             (reply only)      distribute
     nameless               link, get/removexattr      any, page       unify             posix
+    namesakes              lookup                     packed stats    afr               posix
     presume-absent         lookup                     any             mount             afr
     remembered             getxattr of a file         size, mtime     afr               unify
     settle                 lookup                     bit set         afr               afr below it
@@ -37,7 +40,8 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     strict                 several                    flags           afr               brick
     suspect                lookup of the root         0 or 1          clusters, status  brick
     sync-failed            lookup, fsync              1, step         afr               brick
-    unadopted              readdirp                   packed stat     afr, init         posix
+    taken-in               getxattr of the root       empty           admin             posix
+    trash                  getxattr of the root       directory name  vfs               trash
     verifier               lookup of the root         8 bytes each    afr               brick, afr below it
     way                    lookup                     path hint       client            server
     withdraw               an unlock                  any             afr, client       brick
