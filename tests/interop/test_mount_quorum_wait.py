@@ -46,6 +46,7 @@ def deployed(workdir, rules):
             volume(name, "protocol/client", {**address, "remote-port": port}) for name, port in servers.ports.items()
         )
         spec += volume("mirror", "cluster/afr", {**RULES[rules], "quorum-wait": 3600}, *"abc")
+        spec += volume("trash", "features/trash", {}, "mirror")
         with mounted(workdir, spec=spec) as mount:
             yield servers, mount
 

@@ -55,7 +55,7 @@ def down():
 @contextmanager
 def interrupted_while_waiting(volume):
     def interrupt():
-        wait_until(lambda: volume._wrapped._caller.front._waiters)
+        wait_until(lambda: volume.graph.waiting_calls)
         os.kill(os.getpid(), signal.SIGINT)
 
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
