@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise, product
+from stat import S_IMODE
 from typing import Any, NamedTuple, TypeVar
 
 from volgraph.graph import (
@@ -25,13 +26,13 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph.errors import ABSENT, UNUSABLE
-from volgraph.graph.helpers import entries_of, read_in_full
-from volgraph.graph.logs import get_logger
+from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
+from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
-from volgraph.graph.sparse import next_data
-from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY, SYNC_FAILED_KEY, HostOwned, Rewrite
+from volgraph.graph.sparse import PAGE_BYTES, next_data
+from volgraph.graph.xdata import CHANGED, DRIFT_KEY, ENCODED_KEY, STRICT_KEY, SYNC_FAILED_KEY, HostOwned, Rewrite
 from volgraph.translators.common.cluster import range_checksums
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
@@ -52,6 +53,7 @@ from ..mirror.heal.decisions import Step
 from ..mirror.journal import journal_from_above
 from ..mirror.query import query
 from ..mirror.replica_set import ReplicaSet
+from ..mirror.report import on_replicas
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, inspecting, seen_in, unknown_among
 from .rules import Action, Record
@@ -66,6 +68,26 @@ BLOCKS_IN_FLIGHT = 8
 PLACEHOLDER_XATTRS = {RECORD_KEY: rules.PLACEHOLDER.pack(), DIRTY_KEY: ONE}
 ENTRY_ERRORS = (*ABSENT, errno.ENODATA, *filter(None, UNUSABLE))
 """The errors that concern one name, and not the copy of its directory."""
+UNREADABLE = (errno.EIO, *DAMAGED)
+"""The errors of a read that may concern only one block: a bad sector, or a block that a transform cannot decode."""
+
+
+class BadBlock(NamedTuple):
+    offset: int
+    code: int
+
+
+class UnreadableFile(OSError):
+    """Each of the `sources` of a file has a block that it cannot read, and that no equal copy can supply."""
+
+    sources: frozenset[int]
+
+    @classmethod
+    def of(cls, hold: Hold, blocks: Mapping[int, BadBlock]) -> UnreadableFile:
+        codes = [(hold.afr.replicas.name_of(replica), block.code) for replica, block in sorted(blocks.items())]
+        error = cls(codes[0][1], "no online replica can read all of its newest version", hold.gfid.text)
+        error.sources = frozenset(blocks)
+        return on_replicas(error, codes)
 
 
 class Image(NamedTuple):
@@ -89,6 +111,10 @@ class Image(NamedTuple):
     @property
     def attributes(self) -> CopyAttributes:
         return CopyAttributes(self.iatt, self.xdata)
+
+    @property
+    def is_encoded(self) -> bool:
+        return ENCODED_KEY in self.xdata
 
     @property
     def outline(self) -> object:
@@ -211,16 +237,24 @@ async def add_placeholders(hold: Hold) -> None:
         hold.keep_dirty(replica)
 
 
-async def equal_members(transaction: Transaction, hold: Hold) -> list[frozenset[int]]:
-    """Compare the current copies in full, and return the groups of equal ones. An unreadable copy leaves the hold."""
-    groups, seen = list[frozenset[int]](), hold.seen
+async def equal_members(transaction: Transaction, hold: Hold) -> tuple[list[frozenset[int]], dict[int, OSError]]:
+    """Compare the current copies in full. Return the groups of equal ones, and the errors of the unreadable ones.
+
+    Those stay current, so that they still serve and supply their other blocks.
+    """
+    groups, seen, unreadable = list[frozenset[int]](), hold.seen, dict[int, BadBlock]()
     alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.members})
-    while left := sorted(hold.members.difference(*groups)):
+    while left := sorted(hold.members.difference(unreadable, *groups)):
         copier = Copier(transaction, hold, left[0])
         others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
         with suppress(QuorumLost):
-            groups.append(frozenset([copier.source, *[each for each in others if await copier.is_equal(each)]]))
-    return groups
+            equal = [each for each in others if await copier.is_equal(each)]
+            if await copier.is_readable():
+                groups.append(frozenset([copier.source, *equal]))
+        unreadable |= copier.unreadable
+    if unreadable and not groups and rules.sources(hold.copies) <= hold.members:
+        raise UnreadableFile.of(hold, unreadable)
+    return groups, {replica: fail(block.code) for replica, block in unreadable.items()}
 
 
 async def for_each_block(
@@ -276,6 +310,8 @@ class Copier:
         """The copies that are rewritten in full, since their checksums are those of the page cache."""
         self._images: dict[int, Image] = {}
         self._equal: dict[frozenset[int], bool] = {}
+        self.unreadable: dict[int, BadBlock] = {}
+        """The copies with a block that they cannot read. Such a copy equals no other, and is not a source."""
         self.created: list[Gfid] = []
         """The placeholders that were created for entries."""
 
@@ -328,8 +364,7 @@ class Copier:
     async def choose_among_clean(self, candidates: Collection[int], dirty: Collection[int]) -> None:
         """Prefer a source that a dirty copy equals.
 
-        A scrub leaves a copy dirty if it cannot read it. Overwriting that from a rotten one would give the rot a
-        majority.
+        A copy that fails in a scrub is left dirty. Overwriting it from a rotten one would give the rot a majority.
         """
         order = self.by_preference(candidates)
         for source, witness in product(order, sorted(dirty)):
@@ -339,7 +374,31 @@ class Copier:
                     return
         self.source = order[0]
 
+    async def choose_readable(self, sources: frozenset[int]) -> None:
+        """Rule 31: replace a source that cannot read all its data, before its stamp outranks the other `sources`.
+
+        That may cost a pass over the file, so it needs a reason: a block has failed, or a crash may have torn one.
+        """
+        hold, first = self._hold, self.source
+        may_be_torn = not hold.settled and (len(sources) > 1 or (await self.image(first)).is_encoded)
+        if first not in self.unreadable and not may_be_torn:
+            return
+        for source in (first, *self.by_preference(sources - {first})):
+            self.source = source
+            if await self._may_replace(source, first) and await self.is_readable():
+                return
+        if hold.errors and not self._transaction.failed_before:
+            raise hold.lost()
+        raise UnreadableFile.of(hold, {each: self.unreadable[each] for each in sources & self.unreadable.keys()})
+
+    async def is_readable(self) -> bool:
+        """Return whether the source can read all its data, as it has if a comparison has found an equal copy."""
+        has_equal = any(is_equal and self.source in pair for pair, is_equal in self._equal.items())
+        return has_equal or not (await self.image(self.source)).iatt.is_file or await self.is_equal(self.source)
+
     async def is_equal(self, replica: int) -> bool:
+        if self.source in self.unreadable or replica in self.unreadable:
+            return False
         if (pair := frozenset((self.source, replica))) not in self._equal:
             self._equal[pair] = await self._compare(replica)
         return self._equal[pair]
@@ -360,6 +419,8 @@ class Copier:
                     sinks.add(replica)
                     await self._require_no_obstacle(replica)
             hold.node(self.source)
+        if self.source in self.unreadable:  # the next attempt chooses another
+            raise hold.lost()
         return sinks
 
     async def _require_no_obstacle(self, sink: int) -> None:
@@ -381,7 +442,6 @@ class Copier:
 
     async def overwrite(self, sink: int) -> None:
         """Make a sink equal to the source. A source whose sync has failed is its own sink, and stays complete."""
-        hold = self._hold
         if sink != self.source:
             self.assert_flagged(sink)
         await self._announce(sink, Rewrite.BEGIN)
@@ -390,8 +450,7 @@ class Copier:
         if good.iatt.is_dir:
             await self.set_entries(sink, old.entries, good.entries)
         elif good.iatt.is_file:
-            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size))
-            await self._for_each_block(sink, good.iatt, partial(self._copy_block, sink, old.iatt.size))
+            await self._overwrite_data(sink, good, old)
         await self._copy_attributes(sink, good, old)
         await self._announce(sink, Rewrite.END)
 
@@ -405,6 +464,8 @@ class Copier:
         name = afr.replicas.name_of(sink)
         if sink in self.failed_syncs:
             rule = f"a sync failed on {name}, so its disk may lack the data"
+        elif sink in self.unreadable:
+            rule = f"{name} cannot read a block of it"
         elif stale.partial:
             rule = f"the copy on {name} is incomplete, or its disk was accepted again"
         elif stale.term < newest.term:
@@ -479,6 +540,12 @@ class Copier:
             kept, *old = ({iatt.gfid for iatt in image.entries.values()} for image in images)
             await run_concurrently(check, sorted(set[Gfid]().union(*old) - kept))
 
+    async def _may_replace(self, replica: int, damaged: int) -> bool:
+        """An edited copy is not trusted, unless both were edited below a transform, which rejects what has changed."""
+        image, other = await self.image(replica), await self.image(damaged)
+        is_only_damaged = image.is_encoded and other.is_edited and image.iatt.size == other.iatt.size
+        return replica == damaged or not image.is_edited or is_only_damaged
+
     async def save_edit(self, sink: int) -> None:
         hold = self._hold
         if (await self.image(sink)).is_edited:
@@ -487,40 +554,129 @@ class Copier:
 
     # --- data ---------------------------------------------------------------------------------------------------------
 
-    async def _ask_both(self, replica: int, request: Callable[[Translator], Awaitable[R]]) -> list[R]:
+    async def _ask_both(self, replica: int, request: Callable[[Translator], Awaitable[R]]) -> dict[int, R]:
         hold, both = self._hold, {self.source, replica}
         replies = await hold.round(both, lambda each: request(hold.node(each)))
         if replies.keys() != both:
             raise hold.lost()
-        return [*replies.values()]
+        return replies
 
     async def _for_each_block(self, replica: int, good: Iatt, work: Callable[[int], Awaitable[bool]]) -> bool:
         """Skip only what is a hole in both copies."""
 
         async def seek(start: int, end: int) -> int:
-            return min(
-                await self._ask_both(replica, lambda node: next_data([(node, self._call, self._fd)], start, end))
-            )
+            found = await self._ask_both(replica, lambda node: next_data([(node, self._call, self._fd)], start, end))
+            return min(found.values())
 
         return await for_each_block(self._hold.afr, good, seek, work)
 
-    async def _is_block_equal(self, replica: int, offset: int) -> bool:
-        ours, theirs = await self._ask_both(
-            replica, lambda node: range_checksums([node], self._call, self._fd, offset, BLOCK_BYTES)
-        )
-        return ours == theirs
+    async def _checksum(self, offset: int, node: Translator) -> bytes:
+        return (await range_checksums([node], self._call, self._fd, offset, BLOCK_BYTES))[0]
 
-    async def _copy_block(self, sink: int, old_size: int, offset: int) -> bool:
-        hold, call, fd, is_hole = self._hold, self._call, self._fd, offset >= old_size
+    async def _is_block_equal(self, replica: int, offset: int) -> bool:
+        async def first_attempt(node: Translator) -> bytes | None:
+            with ignoring(log, *UNREADABLE):
+                return await self._checksum(offset, node)
+            return None
+
+        replies = await self._ask_both(replica, first_attempt)
+        sums = {checksum or await self.recheck(each, offset) for each, checksum in replies.items()}
+        return len(sums) == 1 and None not in sums
+
+    async def _overwrite_data(self, sink: int, good: Image, old: Image) -> None:
+        """Copy the blocks that differ. An encoded sink that refuses them, as with a damaged header, is emptied."""
+        hold = self._hold
+
+        async def copy(old_size: int, *expected: int) -> None:
+            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size), *expected)
+            await self._for_each_block(sink, good.iatt, partial(self._copy_block, sink, old_size, expected))
+
+        try:
+            await copy(old.iatt.size, *(UNREADABLE if old.is_encoded and sink != self.source else ()))
+        except OSError as error:
+            if isinstance(error, QuorumLost) or error.errno not in UNREADABLE:
+                raise
+            self.unreadable[sink] = BadBlock(0, error.errno)
+            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, 0))
+            await copy(0)
+        self.unreadable.pop(sink, None)
+
+    async def _copy_block(self, sink: int, old_size: int, expected: Collection[int], offset: int) -> bool:
+        hold, is_hole = self._hold, offset >= old_size
         if not is_hole and sink not in self.failed_syncs and await self._is_block_equal(sink, offset):
             return True
-        data = bytes(await hold.ask(self.source, lambda node: read_in_full(node, call, fd, BLOCK_BYTES, offset)))
+        is_repair = sink in self.unreadable
+        data = None if is_repair else await self._read(self.source, offset, BLOCK_BYTES)
+        if data is None and await self.recheck(self.source, offset):
+            data = await self._read_agreed(self.source, offset)
+        if data is None:
+            hold.drop(sink, OSError(errno.EIO, f"its sources differ or are unreadable at offset {offset}"))
+            raise hold.lost()
         if not is_hole or data != bytes(len(data)):
-            written = await hold.ask(sink, lambda node: node.writev(call, fd, data, offset))
-            if written.count < len(data):
-                hold.drop(sink, fail(errno.ENOSPC))
-                raise hold.lost()
+            await hold.ask(sink, lambda node: write_in_full(node, self._call, self._fd, data, offset), *expected)
+        if is_repair:
+            await hold.ask(sink, partial(self._checksum, offset), *expected)
         return True
+
+    # --- unreadable blocks (rule 30) ----------------------------------------------------------------------------------
+
+    async def recheck(self, replica: int, offset: int) -> bytes | None:
+        """Return the checksum of a block that has failed, or None. A current copy gets the block from its equals."""
+        try:
+            return await self._hold.ask(replica, partial(self._checksum, offset), *UNREADABLE)
+        except OSError as error:
+            self._hold.node(replica)
+            block = BadBlock(offset, error.errno or errno.EIO)
+        if replica in self._current and (data := await self._read_agreed(replica, offset)) is not None:
+            return await self._repair(replica, offset, data)
+        self.unreadable[replica] = block
+        return None
+
+    @property
+    def _current(self) -> list[int]:
+        return [each for each in sorted(self._hold.members) if not self._hold.seen[each].copy.record.partial]
+
+    async def _read(self, replica: int, offset: int, length: int) -> bytes | None:
+        hold, call, fd = self._hold, self._call, self._fd
+        try:
+            return bytes(
+                await hold.ask(replica, lambda node: read_in_full(node, call, fd, length, offset), *UNREADABLE)
+            )
+        except OSError:
+            hold.node(replica)
+            return None
+
+    async def _read_agreed(self, replica: int, offset: int, length: int = BLOCK_BYTES) -> bytes | None:
+        """Read a range of a copy from all that are known to equal it. Return None if they differ, or all fail.
+
+        A copy that differs has rotted, and must not gain a vote. If all fail, they may do so in different pages.
+        """
+        size, versions = (await self.image(replica)).iatt.size, set[bytes | None]()
+        for each in self._current if replica in self._current else [replica]:
+            if await self._may_replace(each, replica) and self._images[each].iatt.size == size:
+                versions.add(await self._read(each, offset, length))
+        versions.discard(None)
+        if versions or length <= PAGE_BYTES:
+            return versions.pop() if len(versions) == 1 else None
+        first = await self._read_agreed(replica, offset, length // 2)
+        second = first and await self._read_agreed(replica, offset + length // 2, length // 2)
+        return None if first is None or second is None else first + second
+
+    async def _repair(self, replica: int, offset: int, data: bytes) -> bytes:
+        """Rewrite a block of a current copy, and read it back. That changes no contents, so the copy stays current.
+
+        A copy that fails leaves the hold, and is a sink in the next.
+        """
+        hold, image = self._hold, await self.image(replica)
+        rule = f"it cannot read the block at offset {offset}"
+        hold.afr.heal_log.record(Step.OVERWRITE_DATA, hold.loc, [replica], {*self._current} - {replica}, rule)
+        self._transaction.repaired.add(replica)
+        await self.save_edit(replica)
+        await hold.ask(replica, lambda node: write_in_full(node, self._call, self._fd, data, offset, host.O_SYNC))
+        if xattrs := self._xattrs(image, image):  # a write clears file capabilities
+            await self._set(replica, "setxattr", xattrs)
+        await self._set(replica, "setattr", NewAttributes(S_IMODE(image.iatt.mode), mtime_ns=image.iatt.mtime_ns))
+        return await hold.ask(replica, partial(self._checksum, offset))
 
     # --- attributes ---------------------------------------------------------------------------------------------------
 
@@ -534,7 +690,7 @@ class Copier:
 
     async def _set(self, replica: int, fop: str, argument: object, *expected: int) -> None:
         """Change an attribute. A file is addressed by an fd, since it may be open and have no name."""
-        is_file = self._images[self.source].iatt.is_file
+        is_file = (await self.image(self.source)).iatt.is_file
         name, target = ("f" + fop, self._fd) if is_file else (fop, self._hold.loc)
         call = self._call.with_xdata(SKIP_HOST_OWNED) if fop == "setattr" else self._call
         await self._hold.ask(replica, lambda node: getattr(node, name)(call, target, argument), *expected)

@@ -51,6 +51,7 @@ from ..mirror.quorum import combined_error, with_agreed_drift
 from ..mirror.replica_set import with_current_time
 from ..mirror.unsynced import lost_writes_error
 from .changes import Change
+from .copying import UnreadableFile
 from .holds import Hold, Outcomes
 from .names import Names
 from .reads import LOOKUPS_MAX, METADATA_READS, Reader, may_skip_recovery
@@ -70,6 +71,10 @@ DATA_CHANGES = frozenset(("writev", "truncate", "ftruncate", "fallocate", "disca
 
 def _named_only(call: Call) -> Call:
     return call.with_xdata({**(call.xdata or {}), NAMED_ONLY_KEY: 1})
+
+
+def _resizes(fop: str, args: Sequence[Any]) -> bool:
+    return fop in ("truncate", "ftruncate") or (fop in ("setattr", "fsetattr") and args[0].size is not None)
 
 
 class StrictFops(ProtocolFops):
@@ -106,9 +111,17 @@ class StrictFops(ProtocolFops):
     async def read(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
         there, children = await self._object(call, target), self._afr.children
         is_metadata = fop.__name__ in METADATA_READS and may_skip_recovery(call)
-        return await self._reader.read(
-            there, lambda each: getattr(children[each], fop.__name__)(call, there, *args), is_metadata=is_metadata
-        )
+
+        def ask(replica: int) -> Awaitable[R]:
+            reply: Awaitable[R] = getattr(children[replica], fop.__name__)(call, there, *args)
+            return reply
+
+        try:
+            return await self._reader.read(there, ask, is_metadata=is_metadata)
+        except UnreadableFile as error:
+            if not is_metadata:
+                raise
+            return await self._afr.fencing.ask(source := min(error.sources), lambda _: ask(source))
 
     async def stat(self, call: Call, target: T) -> Attributes:
         fop: Any = Translator.fstat if isinstance(target, Fd) else Translator.stat
@@ -144,9 +157,14 @@ class StrictFops(ProtocolFops):
         prefer = afr.choice.of(up, fd.gfid, spread=True) if up and not call.attributes else None
         if afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
             call = attrs.evolve(call, attributes=True)
-        return await self._reader.read(
-            there, lambda each: afr.children[each].readv(call, fd, size, offset, flags), prefer=prefer
-        )
+
+        def ask(replica: int) -> Awaitable[Data]:
+            return afr.children[replica].readv(call, fd, size, offset, flags)
+
+        try:
+            return await self._reader.read(there, ask, prefer=prefer)
+        except UnreadableFile as error:
+            return await self._reader.read_undamaged(fd.gfid, ask, error)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         return self._list(call, fd, size, offset, attributes=False)
@@ -238,10 +256,9 @@ class StrictFops(ProtocolFops):
             self._afr.application_locks.failed_on(target, members.difference(outcomes))
         reply = outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
         self._reader.remember_change(hold.gfid, fop, args, reply)
-        resizes = fop in ("setattr", "fsetattr") and args[0].size is not None
         if fop == "fsync":
             self._afr.replicas.unsynced.synced(hold.gfid, era)
-        elif (fop in DATA_CHANGES or resizes) and not stable and not self._afr.is_inner:
+        elif (fop in DATA_CHANGES or _resizes(fop, args)) and not stable and not self._afr.is_inner:
             self._afr.replicas.unsynced.written(hold.gfid, call.client, era)
         return reply
 
@@ -256,10 +273,19 @@ class StrictFops(ProtocolFops):
     async def _change(self, fop: str, call: Call, target: T, *args: Any) -> Any:
         there = await self._object(call, target)
 
-        async def operation(transaction: Transaction) -> Any:
+        async def apply(transaction: Transaction) -> Any:
             hold = await self._hold_for(transaction, there)
             hold.size = None
             return await self._apply(transaction, hold, fop, call, there, *args)
+
+        async def operation(transaction: Transaction) -> Any:
+            try:
+                return await apply(transaction)
+            except UnreadableFile as error:
+                if not _resizes(fop, args):
+                    raise
+                async with transaction.truncating(transaction[there.gfid], error.sources, fop, (call, there, *args)):
+                    return await apply(transaction)
 
         result_of = partial(self._confirmed, fop, there, args)
         reply = await Change(self._recovery, {there.gfid: None}, operation, result_of).run()

@@ -36,6 +36,7 @@ from ..mirror.report import replica_errors
 from ..mirror.scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
+from .copying import UnreadableFile
 from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
 from .survey import Need, Survey, names, report_unknown, survey
 from .sweep import Sweeper
@@ -426,6 +427,8 @@ class HealRun:
             self.left[gfid] = before.undecided().as_item(afr)
             return ()
         except OSError as error:
+            if isinstance(error, UnreadableFile) and before.need is not Need.RECOVERY:  # no index lists it
+                self.undecided.add(gfid)
             if error.errno == errno.ESTALE:
                 self._removed.add(gfid)
             else:
@@ -471,6 +474,8 @@ def _failed(item: HealItem, error: OSError) -> HealItem:
         item.reason, item.conflicts = "too few complete replicas are online", ()
     elif not isinstance(error, OnlyPartialCopies):
         item.reason, item.errors, item.conflicts = str(error.strerror), replica_errors(error), ()
+        if isinstance(error, UnreadableFile):
+            item.reason += "; save what is readable, then overwrite or remove it"
     elif error.gfid != item.gfid:
         item.reason, item.code, item.conflicts = "another directory must be healed first", HealCode.BLOCKED, ()
     return item

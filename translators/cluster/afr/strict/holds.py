@@ -370,8 +370,8 @@ class Hold:
         assert self.members <= self.seen.keys() <= self.live <= self._locked
         if self.members != self.live:  # another client may have left out a copy that this one still reads
             self.afr.replicas.invalidate(self.gfid)
-        if self.settled:
-            self.size = self.seen[min(self.members)].iatt.size
+        if self.settled:  # the median, or an append would overwrite the others at the end of a copy that was cut
+            self.size = sorted(self.seen[each].iatt.size for each in self.members)[len(self.members) // 2]
         await self._flag_for_heal()
 
     async def _flag_for_heal(self) -> None:

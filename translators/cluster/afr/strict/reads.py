@@ -20,6 +20,7 @@ from volgraph.graph import (
     ROOT_LOC,
     Attributes,
     Call,
+    Data,
     Entries,
     Entry,
     Fd,
@@ -54,6 +55,7 @@ from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import version_of
 from ..mirror.resolve import alike
 from . import rules
+from .copying import UnreadableFile
 from .holds import Hold, Seen, ask_each, copies_in, inspecting, seen_in
 from .recovery import Recovery, despite_outages, is_named, needs_name
 from .survey import Need, survey
@@ -293,9 +295,12 @@ class Reader:
             self._remember_held(held)
             return await self.read(loc, any_member)
         known = self._afr.replicas.known_readable(loc.gfid)
-        while not (known := known or await self._inspect(loc)):
-            if (locked := await self._read_while_lock_is_needed(loc, any_member, None, None)) is not None:
-                return await locked
+        try:
+            while not (known := known or await self._inspect(loc)):
+                if (locked := await self._read_while_lock_is_needed(loc, any_member, None, None)) is not None:
+                    return await locked
+        except UnreadableFile as error:  # it can still be opened, to be read in part or truncated
+            return error.sources
         return known
 
     # --- attributes without a current copy ----------------------------------------------------------------------------
@@ -323,6 +328,8 @@ class Reader:
         """Return what equal copies share, besides owner and mode. Each brick has its own clock and labels."""
         keys, reply = self._afr.replicas.keys, outcome.value
         masked = dict.fromkeys((STRICT_KEY, HOST_OWNED_KEY, *HOST_XATTRS), b"")
+        if isinstance(reply, Data):
+            return bytes(reply.data), reply.end
         if isinstance(reply, Xattrs):
             return {**hide_own(keys, reply).values, **masked}
         if not isinstance(reply, Attributes | LookedUp):
@@ -340,6 +347,13 @@ class Reader:
             if outcome.errno not in FAILURES and self._witnesses(after) == self._witnesses(before):
                 return outcome
         return None
+
+    async def read_undamaged(self, gfid: Gfid, ask: Callable[[int], Awaitable[Data]], error: UnreadableFile) -> Data:
+        """Read a range of a file that cannot be recovered. Raise `error` unless all witnesses have the same data."""
+        seen, _ = await self._holds.inspect(gfid)
+        if (agreed := await self._ask_witnesses(gfid, seen, ask)) is None:
+            raise error
+        return agreed.reply
 
     def remember(self, iatt: Iatt) -> None:
         self._afr.replicas.inodes[iatt.gfid].attributes = iatt
@@ -503,10 +517,12 @@ class Reader:
             except OSError as error:
                 if error.errno in ABSENT:
                     return None
-                # A file whose recovery does not fit must still be found, or it could not be removed.
+                # A file whose recovery does not fit, or has no source, must still be found, or it could not be removed.
                 copies = {replica: each.copy for replica, each in seen.items() if each.iatt.is_file}
-                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT) and not call.internal
-                if not (is_full and rules.has_quorum(copies, self._replicas) and rules.sources(copies)):
+                is_stuck = error.errno in (errno.ENOSPC, errno.EDQUOT) or isinstance(error, UnreadableFile)
+                if call.internal or not (
+                    is_stuck and rules.has_quorum(copies, self._replicas) and rules.sources(copies)
+                ):
                     raise
                 reply = outcomes[min(rules.sources(copies))].reply
         xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata

@@ -23,7 +23,7 @@ from ..mirror.membership.resync import report_data_loss
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import INDICES, unverified
 from . import rules
-from .copying import Copier, add_placeholders, equal_members, find
+from .copying import BadBlock, Copier, add_placeholders, equal_members, find
 from .holds import Hold, Seen, abandoning, unknown_among
 from .rules import Action, Intent
 from .transaction import ATTEMPTS_MAX, Claim, Holds, Restart, Transaction, common_members
@@ -82,6 +82,8 @@ class Hints:
     """This client has sent a creation with this gfid."""
     first_term: int = 0
     """The term of that creation."""
+    unreadable: Mapping[int, BadBlock] = field(factory=dict)
+    """The blocks that the last recovery could not read. The next one tries them first."""
 
 
 def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
@@ -195,12 +197,15 @@ class Recovery:
                 raise hold.lost()
             with suppress(StaleParent):
                 await self._require_existing(transaction, hold, by_name=False)
-                if verify and len(groups := await equal_members(transaction, hold)) > 1:
-                    if chosen not in hold.members:
-                        raise CopiesDiffer(gfid, groups, unknown_among(hold.errors))
-                    hold.members &= next(group for group in groups if chosen in group)
+                if verify:
+                    await _keep_equal_members(transaction, hold, chosen)
                 if hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
                     healed = await self._recover(transaction, hold, everywhere=True, chosen=chosen)
+            if transaction.repaired - hold.live and not transaction.failed_before:  # it can still be a sink
+                raise hold.lost()
+            if repaired := transaction.repaired & hold.members:
+                healed.sinks |= repaired
+                healed.source = min(hold.members - healed.sinks or repaired)
             healed.errors = hold.errors
             healed.stale = frozenset(range(hold.replicas)) - hold.members
             return healed
@@ -416,6 +421,7 @@ class Recovery:
         working = sources.difference(failed) or sources
         copier = Copier(transaction, hold, self._afr.choice.of(working & hold.members or working, hold.gfid))
         intact = await copier.intact(sources & hold.members or sources)
+        await self._recheck_bad_blocks(hold, copier)
         candidates = intact.difference(failed)
         if awaited := _awaited_sources(hold, intact) & copier.viable(working):
             candidates, copier.source = awaited, min(awaited)
@@ -427,8 +433,16 @@ class Recovery:
             await copier.choose_among_dirty(candidates)
         elif len(candidates) > 1 and (dirty := sources - hold.members):
             await copier.choose_among_clean(candidates, dirty)
+        await copier.choose_readable(sources & hold.live)
         copier.assert_source(copies)
-        return copier, intact
+        return copier, intact.difference(copier.unreadable)
+
+    async def _recheck_bad_blocks(self, hold: Hold, copier: Copier) -> None:
+        hints = self.hints[hold.gfid]
+        for replica, block in sorted(hints.unreadable.items()):
+            if replica in rules.sources(hold.copies):
+                await copier.recheck(replica, block.offset)
+        hints.unreadable = copier.unreadable
 
     async def _correct_old_entry(self, transaction: Transaction, copier: Copier, intent: Intent) -> None:
         """Give the source of the old directory the old entry if and only if the new directory lacks the new one.
@@ -448,6 +462,19 @@ class Recovery:
             moved = await find(old, source, Loc(intent.gfid))
             wanted = {} if moved is None else {intent.old_name: moved[0]}
         await copier.set_entries(source, {} if left is None else {intent.old_name: left[0]}, wanted)
+
+
+async def _keep_equal_members(transaction: Transaction, hold: Hold, chosen: int | None) -> None:
+    """Compare the current copies. Keep the only readable version if a majority has it, or else the `chosen` one."""
+    groups, unreadable = await equal_members(transaction, hold)
+    if len(groups) == 1 and (not unreadable or hold.is_majority(groups[0])):
+        hold.members &= groups[0]
+    elif winners := next((group for group in groups if chosen in group & hold.members), None):
+        hold.members &= winners
+    elif groups:
+        raise CopiesDiffer(hold.gfid, groups, unknown_among(hold.errors) | unreadable)
+    else:  # a dirty copy may be readable
+        hold.members.clear()
 
 
 def _awaited_sources(hold: Hold, intact: frozenset[int]) -> frozenset[int]:

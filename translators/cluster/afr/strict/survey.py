@@ -34,7 +34,7 @@ class Need(Enum):
     SOURCE = auto()
     """All online copies of the highest term are partial."""
     DECISION = auto()
-    """A scrub has found that its clean copies differ, and no version has the most copies."""
+    """A scrub has found that its clean copies differ or are unreadable, and no version has the most copies."""
 
 
 @frozen
@@ -78,7 +78,7 @@ class Survey:
                 frozenset(self.copies),
             )
         elif self.need is Need.DECISION:
-            item.reason, choices = "the copies differ: one was changed outside the volume", rules.sources(self.copies)
+            item.reason, choices = "a copy is damaged, or was changed outside the volume", rules.sources(self.copies)
         elif self.stale & absent and not self.unknown:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
         empty = {each for each in choices if self.copies[each].record.partial and not self.iatts[each].size}
