@@ -352,10 +352,11 @@ class Batch:
     call: Call = field(init=False)
     _epoch: int = field(init=False)
     """The membership epoch at the start."""
+    _departures: list[int] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
-        self._epoch = self.afr.replicas.epoch
+        self._epoch, self._departures = self.afr.replicas.epoch, self.afr.replicas.departures
 
     # --- copying -----------------------------------------------------------------------------------------------------
 
@@ -403,6 +404,10 @@ class Batch:
         answers: Answers[Any] | None = None,
     ) -> list[SmallFile]:
         """Run one step for all files concurrently. Return those that hit no error other than `harmless` ones."""
+        if self.afr.replicas.departures != self._departures:  # a replica has lost the locks, and may be back
+            for file in files:
+                file.answers = []
+            return []
         answers = Answers() if answers is None else answers
         ends = list[int]()
         for file in files:
@@ -740,6 +745,7 @@ class MissingFiles(Batch):
         made = [
             (file.healing.gfid, child)
             for file in files
+            if file.answers
             for child, answer in zip(sorted(file.need.sinks), file.answers, strict=True)
             if answer.ok
         ]

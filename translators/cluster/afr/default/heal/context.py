@@ -29,6 +29,7 @@ from volgraph.graph import (
     LookedUp,
     NewAttributes,
     Outcome,
+    State,
     Translator,
     children_first,
     fail,
@@ -215,6 +216,8 @@ class HealContext:
     """The lock that excludes clients, and the exit stack that releases it."""
     _locked_on: frozenset[int] | None = field(init=False, default=None)
     """The children on which the object is locked, or None if it is not locked."""
+    _departures: list[int] | None = field(init=False, default=None)
+    """While it is locked: `Replicas.departures` from before the first lock request."""
 
     @property
     def loc(self) -> Loc:
@@ -288,10 +291,12 @@ class HealContext:
         return self.run.request.is_scrub or self.gfid in self.run.findings.to_compare
 
     def child(self, number: int) -> Translator:
-        """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
-        if number in self.afr.fencing.fenced:
+        """Return a child. Raises ENOTCONN if it is fenced, or has returned without the lock of this heal."""
+        node, member = self.afr.children[number], self.afr.replicas.members[number]
+        has_lost_lock = self._departures is not None and self._departures[number] != member.departures
+        if number in self.afr.fencing.fenced or (has_lost_lock and node.state is State.UP):
             raise fail(errno.ENOTCONN, self.name(number))
-        return self.afr.children[number]
+        return node
 
     def name(self, number: int) -> str:
         return name_in_report(self.afr, number)
@@ -809,6 +814,7 @@ class HealContext:
         elif kind is Kind.METADATA:
             lock = InodeLock.for_metadata(self.loc)
         self.select_kind(kind)
+        departures = self.afr.replicas.departures
         async with AsyncExitStack() as locks:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.protocol.transactions.released((self.gfid,)))
@@ -816,11 +822,11 @@ class HealContext:
             release = await locks.enter_async_context(AsyncExitStack())
             self._client_lock = lock, release
             await self._take(lock, self.afr.stored_name, True, release)
-            self._locked_on = frozenset(self.members)
+            self._locked_on, self._departures = frozenset(self.members), departures
             try:
                 yield
             finally:
-                self._locked_on = None
+                self._locked_on = self._departures = None
 
     @asynccontextmanager
     async def allowing_changes(self) -> AsyncIterator[None]:

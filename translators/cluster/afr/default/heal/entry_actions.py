@@ -76,7 +76,7 @@ class EntryActions:
         3. The child has the directory elsewhere: HealBlocked is raised, since that location must be healed first.
         4. The child has the file elsewhere: this name is linked to it.
         """
-        healing, node = self.healing, self.healing.child(child)
+        healing = self.healing
         stray = healing.misplaced.get((child, iatt.gfid))
         if stray is not None and await self._is_at(child, stray, iatt.gfid):
             await self._move(child, stray, name, iatt, holders)
@@ -94,7 +94,7 @@ class EntryActions:
             healing.run.renames.disputed.add(iatt.gfid)
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
-            await node.link(healing.call, Loc(iatt.gfid), self.at(name))
+            await healing.child(child).link(healing.call, Loc(iatt.gfid), self.at(name))
         healing.afr.heal_log.record(Step.CREATE, self.at(name), [child], holders, IS_MISSING)
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
@@ -158,7 +158,7 @@ class EntryActions:
         The holders blame the new copy first, so that its contents and attributes are healed next. A suspect replica
         that is being rebuilt receives those without blame. A file gets its set-id bits only together with its owner.
         """
-        healing, node = self.healing, self.healing.child(sink)
+        healing = self.healing
         if sink not in healing.afr.suspects.rebuilding:
             for witness in holders:
                 pre_images = await self._pre_images_for(witness, sink, iatt, out_of_band)
@@ -171,12 +171,12 @@ class EntryActions:
         making = stamped(creating_like(healing.afr, healing.call, iatt).with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
         with naming_full_replica(healing.name(sink)):
             if iatt.is_dir:
-                await node.mkdir(making, self.at(name), stat.S_IMODE(iatt.mode), 0)
+                await healing.child(sink).mkdir(making, self.at(name), stat.S_IMODE(iatt.mode), 0)
             elif iatt.is_symlink:
                 read = await healing.child(holders[0]).readlink(healing.call, Loc(iatt.gfid), 65536)
-                await node.symlink(making, read.target, self.at(name), 0)
+                await healing.child(sink).symlink(making, read.target, self.at(name), 0)
             else:
-                await node.mknod(making, self.at(name), iatt.mode & ~SETID_BITS, iatt.rdev, 0)
+                await healing.child(sink).mknod(making, self.at(name), iatt.mode & ~SETID_BITS, iatt.rdev, 0)
                 healing.run.findings.empty_files.setdefault(iatt.gfid, set()).add(sink)
         if not is_small_file(iatt):
             healing.run.findings.unfilled.setdefault(iatt.gfid, set()).add(sink)
@@ -212,7 +212,7 @@ class EntryActions:
                 directories.append(attrs.evolve(place, gfid=iatt.gfid))
             else:
                 self.log(Step.REMOVE, path, child, verdict)
-                await node.unlink(call, place)
+                await self.healing.child(child).unlink(call, place)
                 gone[path] = True
             return iatt.is_dir
 
@@ -227,7 +227,7 @@ class EntryActions:
             for place in reversed(directories):
                 await checkpoint()
                 self.log(Step.REMOVE, paths[place.gfid], child, verdict)
-                await node.rmdir(call, place)
+                await self.healing.child(child).rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
                 if not self.healing.nonmembers:
@@ -266,7 +266,7 @@ class EntryActions:
         new = await self._parking_place(child, name, wanted.gfid)
         if not await self._is_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
             making = call.with_xdata({"gfid-req": wanted.gfid})
-            await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
+            await healing.child(child).mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         old, created = [await Access.read(node, call, each.gfid) for each in (iatt, wanted)]
         if (old.principals, old.acls) != (created.principals, created.acls):
             access = attributes_to_copy(iatt, times=False)
@@ -278,7 +278,9 @@ class EntryActions:
         if missed.entries or (below and not await keeps_journal(node, call)):
             await healing.store(healing.keys.blame(others, [Kind.ENTRY]) | missed, [child], wanted.gfid)
         for inside, _ in below:
-            await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
+            await healing.child(child).rename(
+                call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside)
+            )
         await node.rmdir(call, self.at(name))
         await node.rename(call, new, self.at(name))
         healing.misplaced.pop((child, wanted.gfid), None)
@@ -302,7 +304,7 @@ class EntryActions:
             return Step.REMOVE
         new_place = place if stays else await self._parking_place(child, place.name, iatt.gfid)
         if new_place != place:
-            await node.rename(healing.call, place, new_place)
+            await healing.child(child).rename(healing.call, place, new_place)
         if healing.misplaced.get((child, iatt.gfid)) != new_place:
             healing.misplaced[child, iatt.gfid] = new_place
             healing.progress = True

@@ -155,7 +155,8 @@ def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapp
     ]
     if all(len(steps) == len(locks) + len(marked) for steps in done.values()):
         return [(child, step.values) for child, steps in done.items() for step in steps[len(locks) :]]
-    dirty_counts = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
+    live = transaction.participants.live
+    dirty_counts = {child: max(0, len(steps) - len(locks)) for child, steps in done.items() if child in live}
     yield from post_op_and_unlock(transaction, dirty_counts)
     transaction.drop({child: outcome for child, outcome in outcomes.items() if _error(outcome) == errno.ENOTCONN})
     return ()

@@ -108,7 +108,7 @@ def check_stale_copies(transaction: Transaction, stale: Collection[int]) -> Phas
     transaction.participants.live -= pre_images.keys() - unchanged
     if unchanged:
         update = keys.heal_targets(target.gfid, unchanged)
-        journaled = yield transaction.update_phase("pre-op", witnesses, target, update)
+        journaled = yield transaction.update_phase("pre-op", witnesses & transaction.participants.live, target, update)
         _drop_failed(transaction, {child: each for child, each in journaled.items() if not each.ok}, stale)
 
 
@@ -718,7 +718,7 @@ class Transaction:
         children: Collection[int] = participants.live
         for target in marked:
             answers: Answers[Any] = Answers()
-            self.xattrop(answers, self.afr.fencing.unfenced(children), target, update)
+            self.xattrop(answers, self.afr.fencing.unfenced(participants.live & {*children}), target, update)
             if answers.flawless and not to_blame and self.moved is None:
                 continue
             outcomes = yield sent("post-op", answers)
