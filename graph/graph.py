@@ -23,6 +23,7 @@ from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
 from .fops import FOPS
 from .logs import best_effort, get_logger
+from .plugins.draining import add_drains
 from .plugins.reply_checks import checked_fops
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
@@ -396,6 +397,7 @@ class Graph(RetiredOptions):
     def enter(self) -> None:
         """Bind every fop for use, children first."""
         self.entered = True
+        add_drains(self.nodes)
         for node in self.nodes:
             bind(node, self.entered)
 

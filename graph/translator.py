@@ -189,6 +189,8 @@ class Translator(Fops, RetiredHooks):
     _fop_interceptors: tuple[Callable[[FopTable], FopTable], ...] = attrs.field(init=False, default=(), repr=False)
     _fop_links: tuple[tuple[str, partial[Any]], ...] = attrs.field(init=False, default=(), repr=False)
     """The child's fops that `wrap_fops` and the interceptors were given, by name. See `retarget`."""
+    _event_filters: tuple[Callable[[Event], bool], ...] = attrs.field(init=False, default=(), repr=False)
+    """Each sees the events that this node is about to send to its parents, and returns False to hold one back."""
     _profile_meter: Callable[[Features], Features] | None = attrs.field(init=False, default=None, repr=False)
     """The node's `Meter` while it is profiled."""
     _feature_source: _FeatureSource | None = attrs.field(init=False, default=None, repr=False)
@@ -222,6 +224,8 @@ class Translator(Fops, RetiredHooks):
     """True if the node binds a port and exports the volumes below it. Callers use `is_server`."""
     exchanges_child: ClassVar[bool] = False
     """True if the node may replace its only child while the graph is open."""
+    _simulates_link: ClassVar[bool] = False
+    """True if the node stands for a connection in tests: it drops its locks and late requests when it goes down."""
     has_other_users: ClassVar[bool] = False
     """True if other clients change the files below this node, as the mounts of a GlusterFS cluster do.
 
@@ -369,6 +373,8 @@ class Translator(Fops, RetiredHooks):
 
     def rise(self, event: Event) -> None:
         """Send an event to the parents. `ChildUp` and `ChildDown` also set this node's `state`."""
+        if not all(passes(event) for passes in self._event_filters):
+            return
         if isinstance(event, ChildUp):
             self.state, self.down_reason = State.UP, ""
         elif isinstance(event, ChildDown):

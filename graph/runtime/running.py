@@ -20,6 +20,7 @@ CHANGING_FOPS = frozenset(
     name for name, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 ) - {"fsync"} | {"open"}
 """The fops that can change what another client reads. `open` may truncate."""
+INTERNAL_LOCKS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
 
 
 class RunningChanges:

@@ -29,10 +29,11 @@ from volgraph.graph.helpers import reporting_upwards
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Peer
 from volgraph.graph.plugins.reply_checks import describe_fault
+from volgraph.graph.runtime.running import INTERNAL_LOCKS
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import is_server
 from volgraph.graph.types import as_buffer
-from volgraph.graph.xdata import CHECKED_CREATE_KEY, STRICT_KEY
+from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.translators.base.exchange import behind
 
 from ..client.fds import REOPENING
@@ -68,7 +69,6 @@ LOCKS_WAITING_MAX = 65536
 """Maximum number of blocked lock requests per client."""
 SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": serve_virtual_xattr, "lookup": serve_hinted_lookup}
 """Special-case handlers by fop. Each returns None for an ordinary call."""
-INTERNAL_LOCKS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
 EMPTY_DIRECTORY_OFFSET = 1
 """The offset after `.` and `..` in an empty directory."""
 SUCCESS = RESULT.pack(0, 0) + codecs.NULL_DICT
@@ -103,8 +103,8 @@ class Dispatcher:
     _fop_of: Callable[[Translator, str], Callable[..., Awaitable[Any]]] = field(init=False)
     serves_cluster: bool = field(init=False, default=False)
     """The client is a cluster translator: it has taken an internal lock, or looked something up for itself."""
-    has_strict_locks: bool = field(init=False, default=False)
-    """The client has requested a lock for `strict-writes`. None of its requests may run once that lock is lost."""
+    has_internal_locks: bool = field(init=False, default=False)
+    """The client has requested an internal lock. None of its requests may run once that lock is lost."""
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)
@@ -220,7 +220,7 @@ class Dispatcher:
             raise fail(errno.ENOLCK)
         if procedure.fop in INTERNAL_LOCKS or (call.internal and procedure.fop == "lookup"):
             self.serves_cluster = True
-            self.has_strict_locks |= procedure.locks and call.asked(STRICT_KEY) is not None
+            self.has_internal_locks |= procedure.locks
         if procedure.locks and self.lease is not None:
             self.lease.watch()
         if self.names is not None:

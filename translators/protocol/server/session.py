@@ -422,13 +422,13 @@ class Session:
         state_changed, self._reported_state = now is not self._reported_state, now
         if now is State.DOWN:
             end_incarnation(volume)
-        if state_changed and now is State.DOWN and self.serving.has_strict_locks:
-            self.end("the volume has dropped its locks")  # requests in transit could arrive after it is up again
-        elif now is State.UP and self._accepts_updates:
+        if now is State.UP and self._accepts_updates:
             if state_changed or (_varying(volume), self._incarnation(volume)) != self._advertised:
                 self._call_back(handshake.CHILD_UP, handshake.child_up(self._advertise(self.serving)))
         elif state_changed:
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
+            if now is State.DOWN and self.serving.has_internal_locks:  # requests in transit could find it up again
+                self.end("the volume has dropped its locks", in_order=True)
 
     def send_contention(self, event: Contention) -> None:
         """Notify the client that another client is waiting for one of its locks."""

@@ -13,7 +13,7 @@ import errno
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, Final, ParamSpec, TypeVar
 
 import attrs
 
@@ -179,6 +179,8 @@ class FaultInjector(Translator):
         factory=list, init=False, repr=False
     )
     """Outstanding late replies: the fop, a function that produces the reply, and the future that the caller awaits."""
+
+    _simulates_link: ClassVar[bool] = True
 
     def watch(self, decide: Decide | None = None) -> None:
         """Take fates from `decide` from now on (from `fates` if it is None), and reset `moments` and the ordinals."""

@@ -1,0 +1,212 @@
+"""Keeps the requests in a wrapper from outliving the locks under which a mirror sent them.
+
+A wrapper may retry, delay or queue a request, in any task and with any `Call`. So what it sends cannot be attributed to
+a request. The rule needs only the order of events: **a wrapper is drained before its locks change hands.**
+
+- An unlock enters the wrapper once its client's earlier changes of that object have returned.
+- A brick or connection that goes down loses all locks. Until the requests in the wrapper have returned, its child
+  refuses fops with EBADFD, and its parents do not learn that it is up again.
+
+A server drains a whole session in the same way, before it releases the locks of a client that has gone.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any
+
+from .. import host
+from ..errors import fail
+from ..features import overrides
+from ..fops import FOPS
+from ..runtime.futures import ReadyReply, ReplyFuture
+from ..runtime.running import CHANGING_FOPS, INTERNAL_LOCKS, RunningChanges
+from ..translator import (
+    ChildDown,
+    ChildUp,
+    Event,
+    FopTable,
+    State,
+    Translator,
+    exporting_server,
+    is_below_a_mirror,
+    is_exclusive,
+    is_server,
+)
+from ..types import Call, EntryLockCommand, Flock, LockType
+
+Fop = Callable[..., Awaitable[Any]]
+
+
+def add_drains(nodes: Iterable[Translator]) -> None:
+    """Give a `Drain` to each wrapper that overrides a fop and that a mirror can reach. Other nodes pay nothing."""
+    for node in nodes:
+        is_new = _is_wrapper(node) and not node._event_filters and overrides(type(node), Translator, FOPS)
+        if is_new and (is_below_a_mirror(node) or exporting_server(node)):
+            drain = Drain(node)
+            node._fop_interceptors += (drain.wrap_wrapper,)
+            node.child._fop_interceptors += (drain.wrap_child,)
+            node._event_filters += (drain.hold_child_up,)
+            drain.keeper._event_filters += (drain.watch_keeper,)
+
+
+def _is_wrapper(node: Translator) -> bool:
+    has_own_rules = is_server(node) or is_exclusive(node) or node.exchanges_child or node._simulates_link
+    return len(node.children) == len(node.below) == 1 and not has_own_rules
+
+
+class _Abandoned(BaseException):
+    """Ends a request that retries after EBADFD. Like a cancellation, it passes `except Exception`."""
+
+
+class Drain:
+    """The requests in one wrapper."""
+
+    def __init__(self, wrapper: Translator) -> None:
+        self._wrapper = self.keeper = wrapper
+        while _is_wrapper(self.keeper):  # find the brick, client or cluster that keeps the locks
+            self.keeper = self.keeper.child
+        is_cluster = bool(self.keeper.below) and not self.keeper._simulates_link
+        self._guarded = CHANGING_FOPS if is_cluster else frozenset(FOPS)
+        """A cluster that is down still keeps some locks and their waiters, and reports its status."""
+        self._is_active = self._is_replica = is_below_a_mirror(wrapper)
+        """In a server, false until a client shows that it is a cluster, by requesting an internal lock."""
+        self._requests: dict[Awaitable[Any], set[str]] = {}
+        """What the wrapper has returned for each running request, with the fops that were refused to it."""
+        self._changes = RunningChanges()
+        self._locks_lost = False
+        """Whether the keeper has gone down since the last request entered."""
+        self._holds_child_up = False
+
+    @property
+    def _is_draining(self) -> bool:
+        return self._locks_lost and bool(self._requests)
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def watch_keeper(self, event: Event) -> bool:
+        self._locks_lost |= isinstance(event, ChildDown)
+        return True
+
+    def hold_child_up(self, event: Event) -> bool:
+        if not isinstance(event, ChildUp | ChildDown):
+            return True
+        self._holds_child_up = isinstance(event, ChildUp) and self._is_draining
+        if self._holds_child_up:
+            self._wrapper.down_reason = f"{self._wrapper.name} has not finished its requests from before the outage"
+        return not self._holds_child_up
+
+    def _end(self, answer: Awaitable[Any]) -> None:
+        wrapper = self._wrapper
+        if self._requests.pop(answer, None) is None or self._requests or not self._locks_lost:
+            return
+        if self._holds_child_up:
+            wrapper.rise(ChildUp(wrapper))
+        elif wrapper.child.state is State.UP and wrapper.state is State.DOWN:  # its preparations were refused
+            wrapper.notify(ChildUp(wrapper.child))
+
+    # --- fops that enter the wrapper ----------------------------------------------------------------------------------
+
+    def wrap_wrapper(self, fops: FopTable) -> FopTable:
+        guarded = {name: partial(self._enter, name in CHANGING_FOPS, fops[name]) for name in self._guarded}
+        return guarded | {name: partial(self._lock, guarded.get(name, fops[name])) for name in INTERNAL_LOCKS}
+
+    def _lock(self, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+        self._is_active = True
+        if self._requests and any(map(_is_unlock, (*args, *kwargs.values()))) and self._current_refusals() is None:
+            scope = self._scope(*args, *kwargs.values())
+            return self._changes.wind(lambda *_: self._started(fop(*args, **kwargs)), *scope)
+        return fop(*args, **kwargs)
+
+    def _scope(self, *args: object) -> list[object]:
+        """A mirror in this process locks in its own name and writes in its caller's, so there the client is ignored."""
+        return [each for each in args if not (self._is_replica and isinstance(each, Call))]
+
+    def _started(self, answer: Awaitable[Any]) -> Awaitable[Any]:
+        return answer if type(answer) is ReadyReply else self._wrapper.tasks.coming(answer)
+
+    def _enter(self, is_change: bool, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+        if self._locks_lost:
+            if self._is_active and (self._requests or State.DOWN in (self.keeper.state, self._wrapper.child.state)):
+                raise self._refusal() if self._current_refusals() is not None else self._offline()
+            self._locks_lost = False
+        answer = fop(*args, **kwargs)
+        if type(answer) is ReadyReply or not self._is_active:
+            return answer
+        if not is_change and not isinstance(answer, ReplyFuture):
+            return self._run_inline(answer)
+        # A change gets a task, because cancelling its caller would not remove it from a queue.
+        running = answer if isinstance(answer, ReplyFuture) else self._wrapper.tasks.start(self._run(answer))
+        reply = ReplyFuture[Any]()
+        self._requests[answer] = set()
+        if is_change:
+            self._changes.track(reply, self._scope(*args, *kwargs.values()))
+        running.when_settled(partial(self._settle, answer, running, reply))
+        return reply
+
+    async def _run(self, answer: Awaitable[Any]) -> Any:
+        try:
+            return await answer
+        except* _Abandoned:
+            pass
+        raise self._offline()
+
+    async def _run_inline(self, answer: Awaitable[Any]) -> Any:
+        self._requests[answer] = set()
+        try:
+            reply = await self._run(answer)
+        except OSError as error:
+            if not self._is_void(error):
+                raise
+        else:
+            if not self._is_void(None):
+                return reply
+        finally:
+            self._end(answer)
+        raise self._offline()
+
+    def _settle(self, answer: Awaitable[Any], running: ReplyFuture[Any], reply: ReplyFuture[Any]) -> None:
+        if error := self._offline() if self._is_void(running.error) else running.error:
+            reply.reject(error)
+        else:
+            reply.resolve(running.result())
+        self._end(answer)
+
+    def _is_void(self, error: BaseException | None) -> bool:
+        """Return whether an outcome must become ENOTCONN.
+
+        After an error, an earlier attempt may have been applied. After a success, the caller would send its next step.
+        """
+        if error is None:
+            return self._locks_lost and self.keeper.state is State.UP
+        return self._locks_lost and isinstance(error, OSError) and error.errno != errno.ENOTCONN
+
+    def _offline(self) -> OSError:
+        return fail(errno.ENOTCONN, f"{self._wrapper.name}: {self._wrapper.down_reason or 'its child was down'}")
+
+    # --- fops that leave it -------------------------------------------------------------------------------------------
+
+    def wrap_child(self, fops: FopTable) -> FopTable:
+        return {name: partial(self._leave, name, fops[name]) for name in self._guarded}
+
+    def _leave(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+        if self._is_draining:
+            raise self._refusal(name)
+        return fop(*args, **kwargs)
+
+    def _refusal(self, fop: str = "") -> BaseException:
+        if (refused := self._current_refusals()) is not None:
+            if fop in refused:
+                return _Abandoned()
+            refused.add(fop)
+        return fail(host.EBADFD, f"{self._wrapper.name}: the locks of this request were lost")
+
+    def _current_refusals(self) -> set[str] | None:
+        """Return the entry in `_requests` of the coroutine that is calling, or None if it is not one of them."""
+        return next((fops for answer, fops in self._requests.items() if getattr(answer, "cr_running", False)), None)
+
+
+def _is_unlock(argument: object) -> bool:
+    return argument is EntryLockCommand.UNLOCK or (isinstance(argument, Flock) and argument.type == LockType.UNLOCK)
