@@ -425,17 +425,22 @@ class Cluster:
 
     @asynccontextmanager
     async def process(self, host: str) -> AsyncIterator[Graph]:
-        """Run a client process and yield its graph. After `kill_client`, exit once the client's downtime is over."""
-        self.network.revive(host)
-        with anyio.CancelScope() as scope:
-            self._processes[host] = scope
-            try:
-                async with self.client(host) as graph:
-                    yield graph
-            finally:
-                del self._processes[host]
-        if scope.cancelled_caught:
-            await anyio.sleep(self._downtime.pop(host))
+        """Run a client process and yield its graph. After `kill_client`, exit once the client's downtime is over.
+
+        A process that is killed while it starts has no graph to yield, so its successor takes its place.
+        """
+        graph = None
+        while graph is None:
+            self.network.revive(host)
+            with anyio.CancelScope() as scope:
+                self._processes[host] = scope
+                try:
+                    async with self.client(host) as graph:
+                        yield graph
+                finally:
+                    del self._processes[host]
+            if scope.cancelled_caught:
+                await anyio.sleep(self._downtime.pop(host))
 
     def kill_client(self, host: str, seconds: float) -> None:
         """Kill a client process as with SIGKILL, so that it sends nothing more. It stays down for `seconds`."""
