@@ -13,7 +13,8 @@ from traceback import extract_tb, format_exception, walk_tb
 from types import FrameType
 from typing import Protocol, TypeAlias, TypeVar
 
-from volgraph.graph import Translator, host
+from volgraph.graph import Graph, Translator, host
+from volgraph.graph.link import check
 
 # --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
@@ -200,6 +201,12 @@ def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
     if hasattr(top, "put"):
         raise TypeError(f"{kind} is not a translator: pass a class with put() and get() as store={kind}")
     raise TypeError(f"the factory must return a translator, not {top!r}: lambda disk: Meter('meter', [disk])")
+
+
+def validate_stack(top: Translator) -> None:
+    """Raise the `SpecError` with which `volgraph.open` would refuse a stack. This instance cannot be opened later."""
+    __tracebackhide__ = True
+    check(Graph(top))
 
 
 def own_paths(without: Iterable[str]) -> frozenset[str]:

@@ -1,7 +1,8 @@
 """The kit's released names, with their own arguments and their own ways of reporting a failure.
 
 They run the same code as the checks that replace them. `check` and `like_a_directory` write no lower-case letters,
-because a released example, a translator that upper-cases what it reads, must pass them.
+because a released example, a translator that upper-cases what it reads, must pass them. Likewise, the sweeps accept a
+stack that `open` refuses, because their released example does not declare its several children.
 """
 
 from __future__ import annotations

@@ -38,9 +38,21 @@ from ._common import (
     refusal_hints,
     replay_call,
     shrink,
+    validate_stack,
 )
 from .payloads import excerpts, mixed_payload
-from .positions import AS_REPLICA, IN_MIRROR, POSITIONS, REPLICAS, WITH_FOLLOWER, WITH_TRASH, Layout, Link, Subject
+from .positions import (
+    AS_REPLICA,
+    IN_MIRROR,
+    POSITIONS,
+    REPLICAS,
+    STRICT,
+    WITH_FOLLOWER,
+    WITH_TRASH,
+    Layout,
+    Link,
+    Subject,
+)
 from .replicators import Replicators, with_left_out
 from .restart import rebuilt
 from .runtime.loop import run
@@ -49,7 +61,7 @@ from .simulation.cluster import server_of
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
 
-SEARCHED = ("leg", "above")
+SEARCHED = ("leg", "above", "leg-strict", "above-strict")
 """The positions of `check_in_mirror`, which also get random scenarios."""
 _PATH, _SIZE = r"(/[\w-]+)+", r"\d{1,7}"
 STEP = re.compile(
@@ -98,12 +110,12 @@ class Scenario(NamedTuple):
 
 
 def fixed_scenarios(position: str) -> Iterator[str]:
-    """Yield the steps of each fixed scenario. In a mirror, each replica misses every kind of change."""
-    if position in AS_REPLICA:
+    """Yield the steps of each fixed scenario. In a mirror, a replica misses every kind of change."""
+    if position in ("leg", "served"):
         yield CASE
     if position in IN_MIRROR:
         yield READ_ONLY
-    if position in SEARCHED:
+    if position in ("leg", "above"):
         for replica in REPLICAS:
             for end in ("heal", "restart; heal"):
                 yield f"{SETUP}; offline {replica}; {CHANGES}; {end}"
@@ -235,6 +247,7 @@ class Runner:
     """Runs one scenario on a new stack."""
 
     subject: Subject
+    position: str
     layout: Layout
     seed: int
     model: Tree = attrs.field(factory=dict)
@@ -387,8 +400,11 @@ class Runner:
             raise Violation("heal-converges", f"{self.activity} left {report!r}: {report.items[-1]}")
 
     async def _compare_stored(self, volume: Volume) -> None:
-        if not self._links(REPLICAS[0]):
+        if self.position.endswith(STRICT) or self.position not in IN_MIRROR:
             await self._compare(volume, "after a restart")
+            if self.position in AS_REPLICA:  # a strict mirror does not serve from one replica, so bypass it
+                b = Volume(volume.graph.subgraph(volume.graph.top.children[1]), umask=0o022)
+                await self._compare(b, "on replica b alone, after the heal and a restart")
         else:
             for replica, other in (REPLICAS, REPLICAS[::-1]):
                 await self._disconnect(other)
@@ -476,7 +492,7 @@ def check_in_mirror(
     factory: Factory | None = None,
     *,
     brick: Brick = memory_brick,
-    positions: Collection[str] = SEARCHED,
+    positions: Collection[str] = ("leg", "above"),
     allowed_errors: Iterable[int] = (),
     examples: int = 10,
     seed: int = 0,
@@ -490,8 +506,8 @@ def check_in_mirror(
     replica alone, the volume must show exactly those changes. Raise `CheckFailed` with the shortest failing scenario.
 
     - `brick` returns an empty brick for each replica. To check a storage backend, pass only this.
-    - `positions` holds `"leg"`, `"above"` or both.
-    - `allowed_errors` holds the errnos of deliberate refusals. With any, the translator is on both legs.
+    - `positions` may also hold `"leg-strict"` and `"above-strict"`, which use the recommended mirror.
+    - `allowed_errors` holds the errnos of deliberate refusals. With any, the translator is on every leg.
     - `examples` is the number of random scenarios per position. The fixed ones run first.
 
     Scenarios run on virtual time. A restart constructs every node again with the same arguments. Entries in the root
@@ -499,9 +515,11 @@ def check_in_mirror(
     """
     __tracebackhide__ = True
     if isinstance(positions, str) or not positions or not set(positions) <= set(SEARCHED):
-        raise ValueError(f"positions={positions!r}: choose ['leg'], ['above'] or both")
+        raise ValueError(f"positions={positions!r}: choose one or more of {list(SEARCHED)}")
     subject = Subject(factory, brick, allowed_errors=errnos_of(allowed_errors))
-    stats = run_scenarios(subject, positions if factory else ["leg"], _options.search(examples, seed, replay))
+    if factory is None:  # a brick cannot be above anything
+        positions = dict.fromkeys(each.replace("above", "leg") for each in positions)
+    stats = run_scenarios(subject, positions, _options.search(examples, seed, replay))
     stats.left_out = {**stats.left_out, **Replicators.of(subject.alone()).left_out(["heal-converges"])}
     return stats
 
@@ -514,7 +532,7 @@ def run_scenarios(subject: Subject, positions: Collection[str], search: _options
         return stats
 
     def attempt(scenario: Scenario) -> Violation | None:
-        runner = Runner(subject, POSITIONS[scenario.position].layout(subject), search.seed)
+        runner = Runner(subject, scenario.position, POSITIONS[scenario.position].layout(subject), search.seed)
         if violation := _run(runner, scenario):
             violation.hints = runner.hints
         stats.scenarios += 1
@@ -523,6 +541,7 @@ def run_scenarios(subject: Subject, positions: Collection[str], search: _options
         return violation
 
     for scenario in _scenarios(search, positions):
+        validate_stack(POSITIONS[scenario.position].stack(subject))
         if violation := attempt(scenario):
             if not search.replay:
                 scenario, violation = _shrink(scenario, violation, attempt)
@@ -582,9 +601,10 @@ def _shrink(
 
 
 def _failure(subject: Subject, scenario: Scenario, violation: Violation, seed: int) -> CheckFailed:
-    on_both = scenario.position == "leg" and subject.allowed_errors
-    where = "on the replicas a and b of a mirror" if on_both else POSITIONS[scenario.position].description
-    end = "(heal, restart, and read each replica)" if scenario.position in IN_MIRROR else "(restart, and read)"
+    where = POSITIONS[scenario.position].description
+    if scenario.position.removesuffix(STRICT) == "leg" and subject.allowed_errors:
+        where += ", and on every other replica"
+    end = "(heal, restart, and read)" if scenario.position in IN_MIRROR else "(restart, and read)"
     lines = [str(violation), f"with the translator {where}:", *(f"  {step}" for step in (*scenario.steps, end))]
     lines += violation.hints
     return CheckFailed("\n".join(lines), str(scenario), replay_call("check_in_mirror", str(scenario), seed))

@@ -29,7 +29,8 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from volgraph.graph import FOPS, FopKind, Graph, ReplyFuture, Translator, host
+from volgraph.graph import FOPS, FopKind, ReplyFuture, Translator, host
+from volgraph.opening import graph_of
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volume import Volume
 
@@ -497,7 +498,7 @@ class StackMachine(RuleBasedStateMachine):
         top = made_by(self.stack, [brick._new_node() for brick in self.bricks.values()])
         self._replicators: Replicators = Replicators.of(top)
         self._starts += 1  # a new seed, or gfids would repeat
-        graph, started = Graph(top, simulated(self._starts)), ReplyFuture[None]()
+        graph, started = graph_of(top, seams=simulated(self._starts)), ReplyFuture[None]()
         self._stopping = ReplyFuture()
 
         async def serve() -> None:

@@ -18,6 +18,7 @@ from .simulation.cluster import to_brick
 from .sweeps.injection import FaultInjector
 
 REPLICAS = ("a", "b")
+STRICT_REPLICAS = (*REPLICAS, "c")
 
 
 @attrs.define(eq=False)
@@ -58,7 +59,7 @@ class Subject:
         return self.over(self.brick)
 
     def link(self, replica: str = "") -> Translator:
-        return Link("link", [stack_of(None, self.brick)], replica=replica)
+        return Link("test-link", [stack_of(None, self.brick)], replica=replica)
 
 
 class Layout(NamedTuple):
@@ -80,24 +81,29 @@ class Layout(NamedTuple):
 # --- building each stack ----------------------------------------------------------------------------------------------
 
 
-def _mirror(subject: Subject, translated: Sequence[str] = ()) -> Translator:
+def _mirror_of(replicas: Sequence[Translator]) -> Translator:
+    """Return the default mirror of a pair, or the recommended mirror of more."""
+    return (Afr if len(replicas) == 2 else Afr.recommended)("test-mirror", replicas)
+
+
+def _mirror(subject: Subject, names: Sequence[str], translated: Sequence[str] = ()) -> Translator:
     """Return a mirror with the translator on the replicas in `translated`."""
 
     def replica(name: str) -> Translator:
         link = partial(subject.link, name)
         return rebuilt(subject.over(link) if name in translated else link(), f"-{name}")
 
-    return Afr("test-mirror", [*map(replica, REPLICAS)])
+    return _mirror_of([*map(replica, names)])
 
 
-def _leg(subject: Subject) -> Translator:
-    """A translator that refuses changes goes on both replicas. On one, each refusal would leave that replica stale."""
-    return _mirror(subject, REPLICAS if subject.allowed_errors else ["b"])
+def _leg(names: Sequence[str], subject: Subject) -> Translator:
+    """A translator that refuses changes goes on all replicas. On one, each refusal would leave that replica stale."""
+    return _mirror(subject, names, names if subject.allowed_errors else ["b"])
 
 
-def _served_replicas(subject: Subject) -> Layout:
-    servers = {top.name: top for top in map(rebuilt, _mirror(subject, REPLICAS).children)}
-    return Layout([Afr("test-mirror", [*map(to_brick, servers)])], servers)
+def _served_replicas(names: Sequence[str], subject: Subject) -> Layout:
+    servers = {top.name: top for top in map(rebuilt, _mirror(subject, names, names).children)}
+    return Layout([_mirror_of([*map(to_brick, servers)])], servers)
 
 
 def _two_clients(subject: Subject) -> Layout:
@@ -145,11 +151,22 @@ class Position(NamedTuple):
         return self.distributed(subject) if self.distributed else Layout([self.stack(subject)])
 
 
+def _in_mirror(suffix: str, mirror: str, names: Sequence[str]) -> dict[str, Position]:
+    return {
+        f"leg{suffix}": Position(f"as replica b of {mirror}", partial(_leg, names)),
+        f"above{suffix}": Position(f"above {mirror}", lambda s: s.over(lambda: _mirror(s, names))),
+        f"served{suffix}": Position(
+            f"in the servers of {mirror}", lambda s: _mirror(s, names, names), partial(_served_replicas, names)
+        ),
+    }
+
+
+STRICT = "-strict"
+"""The suffix of a position's counterpart in the recommended mirror."""
 POSITIONS = {
     "two-clients": Position("in use by two clients, which take turns", Subject.alone, _two_clients),
-    "leg": Position("as replica b of a mirror, beside a plain replica a", _leg),
-    "above": Position("above a mirror of the replicas a and b", lambda s: s.over(lambda: _mirror(s))),
-    "served": Position("in the servers of the replicas a and b", lambda s: _mirror(s, REPLICAS), _served_replicas),
+    **_in_mirror("", "a mirror of a and b", REPLICAS),
+    **_in_mirror(STRICT, "the recommended mirror of a, b and c", STRICT_REPLICAS),
     "above-itself": Position("above itself", lambda s: s.over(lambda: rebuilt(s.alone(), "-lower"))),
     "above-pool": Position("above a pool", lambda s: s.over(lambda: _pool(s.brick))),
     "below-pool": Position("on each disk of a pool", lambda s: _pool(s.alone)),
@@ -160,8 +177,8 @@ POSITIONS = {
     "above-follower": Position("above a follower", lambda s: s.over(lambda: _follower(s.link))),
     "below-follower": Position("below a follower", lambda s: _follower(lambda: s.over(s.link))),
 }
-AS_REPLICA = ("leg", "served")
-IN_MIRROR = (*AS_REPLICA, "above")
+AS_REPLICA = ("leg", "served", "leg-strict", "served-strict")
+IN_MIRROR = (*AS_REPLICA, "above", "above-strict")
 WITH_TRASH = ("above-trash", "below-trash")
 WITH_FOLLOWER = ("above-follower", "below-follower")
 WITH_CIPHER = ("above-cipher", "below-cipher")

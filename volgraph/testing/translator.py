@@ -15,16 +15,17 @@ import attrs
 
 from volgraph.graph import EVERYTHING, Translator, all_capabilities, children_first, host, misplaced_nodes
 from volgraph.translators import Posix
+from volgraph.volspec import SpecError
 
 from . import _options
-from ._common import Brick, CheckFailed, errnos_of, memory_brick, own_paths, quiet, replay_call
+from ._common import Brick, CheckFailed, errnos_of, memory_brick, own_paths, quiet, replay_call, validate_stack
 from .conformance.catalog import contracts, titles_by_name
 from .conformance.check import ORDERS, check_conformance
 from .in_mirror import run_scenarios
 from .model.rules import LINKS
 from .model.runner import check_against_directory
 from .model.steps import OPERATIONS
-from .positions import AS_REPLICA, POSITIONS, WITH_CIPHER, Subject, obstacles
+from .positions import AS_REPLICA, POSITIONS, STRICT, WITH_CIPHER, Subject, obstacles
 from .replicators import Replicators, with_left_out
 from .simulation.consistency import check_consistency
 
@@ -72,17 +73,19 @@ def check_translator(
     seed: int = 0,
     replay: str | None = None,
 ) -> TranslatorStats:
-    """Check a translator alone, with a second client, in a mirror, and above and below other translators.
+    """Check a translator alone, with a second client, in both kinds of mirror, and above and below other types.
 
         testing.check_translator(lambda child: Meter("meter", [child]))
 
     Raise `CheckFailed` at the first stage that fails. A position that the translator rules out, by its `Placement` or
-    by the capabilities that it `needs` and `loses`, is left out. So is whatever uses a real directory, except on Linux.
+    by the capabilities that it `needs` and `loses`, is left out. So is one that `volgraph.open` refuses, and, except on
+    Linux, whatever uses a real directory.
 
     - `brick` returns an empty brick. To check a storage backend, pass only this.
     - `children` is the number of children of a cluster. `factory` then takes a list.
     - `allowed_errors` holds the errnos with which the translator refuses changes on purpose, such as `errno.EPERM`.
     - `without` maps what to skip to the reason. A key is a stage, a contract, or a key of `check_against_directory`.
+      A stage such as `leg` includes its counterpart `leg-strict`.
     - `temp_dir` is where the real directories are created.
     - `examples` scales the number of random cases. The fixed ones always run.
     """
@@ -105,12 +108,14 @@ def check_translator(
             return TranslatorStats(passed, left_out)
         left_out |= Replicators.of(subject.alone()).left_out(["heal-converges"])
         for stage in [replayed] if replayed else stages:
-            reason = without.get(stage, _obstacle(subject, stage))
+            reason = without.get(stage, without.get(stage.removesuffix(STRICT), _obstacle(subject, stage)))
             if reason is not None:
                 left_out[stage] = reason
                 continue
             try:
                 passed[stage] = "\n".join(map(str, checks.run(stage)))
+            except SpecError as error:
+                left_out[stage] = f"volgraph.open refuses this stack: {error.problems[0].message}"
             except CheckFailed as error:
                 raise _failure(stage, error, search.seed) from error.__cause__
     return TranslatorStats(passed, left_out)
@@ -156,6 +161,7 @@ def _refuse_unusable(subject: Subject) -> None:
         raise ValueError(f"{top.name} needs {fewest} children: pass children={fewest}, and a factory that takes a list")
     if problems := misplaced_nodes(top):
         raise ValueError(f"the stack under test breaks the placement rule: {problems[0].message}")
+    validate_stack(top)
 
 
 @attrs.frozen
@@ -184,7 +190,9 @@ class _Checks:
         else:
             replays_steps = case.startswith("[")
             if not replays_steps:
-                yield run_scenarios(subject, [stage], self.search._replace(replay=case and f"{stage}: {case}"))
+                count = (examples + 3) // 4 if stage.endswith(STRICT) else examples  # these take longer
+                search = self.search._replace(examples=count, replay=case and f"{stage}: {case}")
+                yield run_scenarios(subject, [stage], search)
             if replays_steps or (stage in MODELLED and not case):
                 if host.IS_LINUX:
                     yield self._directory(partial(POSITIONS[stage].stack, subject), (examples + 1) // 2)

@@ -18,7 +18,12 @@ from volgraph.testing.translator import STAGES
 from volgraph.translators import Afr, Shard
 from volgraph.translators.base import ChangeHook
 
-LEFT_OUT = {NoCase: {"leg", "served"}, Stripe: {"above-trash", "above-follower"}}
+STRICT_REPLICA = {"leg-strict", "served-strict"}
+LEFT_OUT = {
+    NoCase: {"leg", "served", *STRICT_REPLICA},
+    Store: STRICT_REPLICA,
+    Stripe: {"above-trash", "above-follower", *STRICT_REPLICA},
+}
 
 
 def over(cls, **options):

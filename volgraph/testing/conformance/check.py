@@ -30,6 +30,7 @@ from .._common import (
     refusal_hints,
     replay_call,
     stack_of,
+    validate_stack,
 )
 from ..runtime.loop import SocketlessLoop, outside_loop
 from .catalog import contracts, titles_by_name
@@ -147,6 +148,7 @@ def run_contracts(
     """Implement `check_conformance`. `large` is the contents for a large file."""
     __tracebackhide__ = True
     top = stack_of(factory, brick)  # report an error in the factory once, not for every contract
+    validate_stack(top)
     classes = dict.fromkeys(map(type, children_first(top)))
     misspelt = [warning for cls in classes for _, warning in misspelt_fops(cls)]
     asked = contracts() if only is None else list(only)

@@ -45,6 +45,7 @@ from volgraph.graph.features import fast_paths
 from volgraph.graph.fops import FOPS
 from volgraph.graph.graph import intercept
 from volgraph.graph.helpers import read_in_full, write_in_full
+from volgraph.graph.link import check
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import FopTable, is_exclusive
@@ -471,7 +472,7 @@ class Contract:
             raise NotApplicable("the stack declares that it does not keep the journal")
         if self.faults:
             bench.disks.install_below(top)
-        graph = Graph(top)
+        check(graph := Graph(top))
         graph.options.disabled_features |= fast_paths(disable)
         async with graph:
             try:

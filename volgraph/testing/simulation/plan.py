@@ -15,7 +15,8 @@ from typing import Any, get_args
 import attrs
 
 from volgraph.graph import Translator, host
-from volgraph.translators.cluster.afr import Afr
+from volgraph.graph.options import read_text
+from volgraph.translators.cluster.afr import Afr, recommended_options
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Keep, Memory
 
@@ -153,8 +154,14 @@ def unify(name: str, *children: Tree, namespace: Tree) -> Tree:
     return Tree(name, UNIFY, children, namespace=namespace)
 
 
-def node(make: type[Translator], *children: Tree, name: str = "", **options: Any) -> Tree:
-    """Return a node for a custom translator. `name` defaults to the class name in lower case."""
+def node(make: Callable[..., Translator], *children: Tree, name: str = "", **options: Any) -> Tree:
+    """Return a node for a custom translator. `name` defaults to the class name in lower case.
+
+    `node(Afr.recommended, ...)` is an `afr` with the recommended options, named `mirror` by default.
+    """
+    if make == Afr.recommended:
+        preset, _ = read_text(Afr, recommended_options(over_servers=True))
+        return afr(name or "mirror", *children, **(preset | options))
     return Tree(name or make.__name__.lower(), make.__name__, children, make=make, options=tuple(options.items()))
 
 

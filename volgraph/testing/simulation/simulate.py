@@ -28,13 +28,13 @@ from volgraph.graph.host import errorcode
 from volgraph.graph.logs import best_effort, get_logger
 
 from .. import _common, _options
-from .._common import CheckFailed, innermost_error, quiet, replay_call
+from .._common import CheckFailed, innermost_error, quiet, replay_call, validate_stack
 from ..payloads import payload
 from ..replicators import with_left_out
 from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import with_arbiters_filled
-from .cluster import Cluster
+from .cluster import Cluster, to_brick
 from .failover import draw_failovers, replicas_of
 from .filesystem import ENTRY_CHANGES, FIELD_CHANGES
 from .history import (
@@ -65,6 +65,7 @@ from .plan import (
     Step,
     Tree,
     Workload,
+    build,
     draw_faults,
     draw_workload,
     same,
@@ -217,6 +218,8 @@ def simulate(
 
     An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
+    for top in (tree, *tree.servers().values()):
+        validate_stack(build(attrs.evolve(top, served=False), to_brick))
     if progress:
         replicas_of(tree)  # refuse an unsuitable tree before the run
         linearizable = True

@@ -26,7 +26,7 @@ from volgraph.translators.storage.memory import Keep
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
-from .._common import innermost_error, made_by
+from .._common import innermost_error, made_by, validate_stack
 from ..payloads import ALPHABET
 from .cluster import Cluster, Gate, Write, to_brick
 from .plan import AFR, Fault, Go, Tree, brick
@@ -76,11 +76,11 @@ MakesStore: TypeAlias = Callable[[list[Volume]], Store]
 
 
 def validate_factory(factory: Factory | None, disks: str) -> None:
-    """Raise `TypeError` unless `factory` returns a translator. In a simulation the error would be harder to read."""
+    """Raise unless `factory` returns a stack that opens. In a simulation the error would be harder to read."""
     __tracebackhide__ = True
     below: list[Translator] = [to_brick(name) for name in disks]
     if factory is not None:
-        made_by(factory, below)
+        validate_stack(made_by(factory, below))
 
 
 class Files:

@@ -17,8 +17,9 @@ from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
 from volgraph.translators.storage.memory import Memory, MemoryStore
+from volgraph.translators.storage.strict_mode import ModeUser
 
-from .._common import made_by
+from .._common import made_by, validate_stack
 from ..replicators import Replicators
 from ..runtime.loop import SimLoop
 from ..runtime.network import SimClock, simulated
@@ -198,9 +199,11 @@ HEAL_ROUNDS_MAX = 10
 
 
 def replicators_in(replicate: Replicate, copies: int) -> Replicators:
-    """Classify the stack that a factory builds."""
+    """Validate and classify the stack that a factory builds."""
     __tracebackhide__ = True
-    return Replicators.of(made_by(replicate, _links([MemoryStore() for _ in range(copies)], range(copies))))
+    top = made_by(replicate, _links([MemoryStore() for _ in range(copies)], range(copies)))
+    validate_stack(top)
+    return Replicators.of(top)
 
 
 def _links(stores: Sequence[MemoryStore], reached: Collection[int]) -> list[FaultInjector]:
@@ -221,7 +224,10 @@ class Bench:
         self._stores = [MemoryStore() for _ in range(copies)]
         self.everyone = tuple(range(copies))
         self.names = [link.name for link in _links(self._stores, self.everyone)]
-        self._graph = open_inline(self._client(self.everyone))
+        top = self._client(self.everyone)
+        if any(isinstance(node, ModeUser) and node.strict_writes for node in children_first(top)):
+            raise ValueError("strict-writes needs an event loop, which this check lacks: use check_consistency")
+        self._graph = open_inline(top)
         self._children = self._graph.find(FaultInjector)
         self._below = {
             node.name: [self._children.index(each) for each in _injectors(node)] for node in self._graph.nodes
