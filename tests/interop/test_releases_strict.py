@@ -15,7 +15,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
-from tests.support.gluster.volfiles import client_volume
+from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.partitions.cluster import Cluster, active_replicas, mirror_spec
 from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
@@ -88,6 +88,26 @@ def test_old_servers_are_neither_marked_nor_converted(release, tmp_path):
             anyio.run(volgraph.convert, clients + mirror_volume(True))
         with volgraph.open_sync(clients + mirror_volume(False)) as vol:
             vol.write_bytes("/file", b"data")
+
+
+def test_client_that_could_recover_from_a_torn_copy_declines_served_ciphers(releases, tmp_path):
+    (key := tmp_path / "key").write_text("11" * 32)
+    with ExitStack() as stack:
+        clients = ""
+        for name in "abc":
+            (tmp_path / name).mkdir()
+            volumes = volume("disk", "storage/posix", {"directory": tmp_path / name})
+            volumes += volume("cipher", "features/cipher", {"key-file": key}, "disk")
+            server = stack.enter_context(CURRENT.serve_volume(tmp_path / f"{name}.vol", volumes, "cipher"))
+            clients += client_volume(name, server.port, "cipher")
+        specs = [clients + mirror_volume(True), *(clients + mirror_volume(False, **each) for each in VARIANTS[::2])]
+        with volgraph.open_sync(specs[0]) as vol:
+            vol.write_bytes("/file", b"data")
+        assert append_with(releases("0.4.0"), tmp_path, specs) == ["refused"] * 3
+        with open(tmp_path / "a/file", "r+b") as stored:
+            stored.write(b"rot")
+        with volgraph.open_sync(specs[0]) as vol:
+            assert (vol.read_bytes("/file"), len(vol.heal(verify=True).healed)) == (b"data", 1)
 
 
 # --- 0.3.0 ------------------------------------------------------------------------------------------------------------
