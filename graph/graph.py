@@ -29,6 +29,7 @@ from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks, discard
 from .translator import FopTable, GraphServices, OpenOptions, ParentDown, ParentUp, State, Translator, is_server
+from .transparency import look_through
 
 if TYPE_CHECKING:
     from volgraph.volspec import Spec
@@ -149,8 +150,9 @@ def exported_volume(top: Translator) -> Translator:
     with several independent exports is returned itself.
     """
     while is_server(top):
-        parts = {node for child in top.children for node in children_first(child) if node is not child}
-        whole = [child for child in top.children if child not in parts]
+        parts = {node for child in top.children for node in children_first(child)[:-1]}
+        inner = {node for child in top.children for node in children_first(look_through(child))[:-1]}
+        whole = [child for child in top.children if child not in parts and look_through(child) not in inner]
         if len(whole) != 1:
             break
         top = whole[0]

@@ -25,6 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
+from volgraph.graph.graph import reached_only_through
 from volgraph.graph.helpers import reporting_upwards
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Peer
@@ -32,6 +33,7 @@ from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.runtime.running import INTERNAL_LOCKS
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.translator import is_server
+from volgraph.graph.transparency import is_transparent, look_through
 from volgraph.graph.types import as_buffer
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.translators.base.exchange import behind
@@ -114,7 +116,9 @@ class Dispatcher:
     def inspect_volume(self) -> None:
         self.names = nested_names(self.volume)
         self.supports_resolve = self.names is None and supports_resolve(self.volume)
-        self._fop_of = getattr if all(map(is_server, behind(self.volume).parents)) else _fop_of_subvolume
+        volume = behind(self.volume)
+        is_whole = all(map(is_server, volume.parents)) and (not is_transparent(volume) or reached_only_through(volume))
+        self._fop_of = getattr if is_whole else _fop_of_subvolume
 
     def end(self) -> None:
         """Clean up after a disconnected client. In-flight calls finish, but their replies are dropped."""
@@ -355,7 +359,7 @@ def _by(process: Peer, call: Call) -> Call:
 
 def _fop_of_subvolume(volume: Translator, name: str) -> Callable[..., Awaitable[Any]]:
     """Return a fop of a volume that is also part of another one, as the brick of a server-side mirror is."""
-    return reporting_upwards(behind(volume), name, getattr(volume, name))
+    return reporting_upwards(look_through(behind(volume)), name, getattr(volume, name))
 
 
 async def _opened_again(volume: Translator, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
