@@ -19,6 +19,7 @@ import anyio
 from ..errors import fail
 from ..host import IS_PYODIDE, IS_WINDOWS, strerror
 from ..runtime.futures import ReplyFuture, running_loop
+from ..runtime.markers import MarkerFiles
 from ..types import Buffer
 from .base import (
     RECEIVE_BYTES,
@@ -138,6 +139,8 @@ def _require_sockets() -> None:
 
 class Sockets:
     """The `Network` used in production."""
+
+    _markers = MarkerFiles()
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         _require_sockets()

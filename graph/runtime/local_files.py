@@ -9,12 +9,13 @@ import errno
 import os
 import stat
 import sys
+import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from ..host import IS_LINUX, geteuid
-from ..logs import get_logger
+from ..logs import best_effort, get_logger
 
 log = get_logger()
 
@@ -87,6 +88,22 @@ def runtime_dir() -> str:
     return directory
 
 
+POSTDATE_SECONDS = 5 * 365 * 86400
+
+
+def postdate(path: Path) -> None:
+    """Keep age-based cleaners from a path in the runtime directory, and from its parents there. Call after each change.
+
+    Unlike a lock or a periodic touch, times in the future also protect the files of a stopped or killed process.
+    """
+    mtime = time.time() + POSTDATE_SECONDS
+    with best_effort(log):
+        top = runtime_dir()
+        while path.is_relative_to(top):
+            os.utime(path, (mtime + 1, mtime))  # with relatime, a read keeps only an atime that is after the mtime
+            path = path.parent
+
+
 # --- markers ----------------------------------------------------------------------------------------------------------
 # A marker is a small file that counts only while its creator holds it, so it has no effect after a kill or a reboot.
 #
@@ -137,6 +154,7 @@ else:
         except OSError:
             remove_marker(begun, fd)
             raise
+        postdate(path)
         return fd
 
     def read_marker(path: Path) -> bytes | None:
@@ -149,11 +167,13 @@ else:
                 except BlockingIOError:
                     return file.read()
                 path.unlink()
+                postdate(path.parent)
         return None
 
     def remove_marker(path: Path, fd: int) -> None:
         try:
             path.unlink(missing_ok=True)
+            postdate(path.parent)
         finally:
             os.close(fd)
 

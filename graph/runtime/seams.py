@@ -26,6 +26,7 @@ from ..net.base import Network
 from ..types import Gfid
 from . import log_queue
 from .futures import ReplyFuture, running_loop
+from .markers import Markers, MemoryMarkers
 from .syscalls import Disk
 
 # --- thread pool ------------------------------------------------------------------------------------------------------
@@ -264,6 +265,12 @@ class Seams:
 
     _near: int = field(init=False, default=0)
     _near_left: int = field(init=False, default=0)
+    _unshared: Markers = field(init=False, repr=False, factory=lambda: MemoryMarkers(Clock().monotonic))
+
+    @property
+    def _markers(self) -> Markers:
+        """The markers of this graph's host, which the network determines. An unknown network shares none."""
+        return getattr(self.network, "_markers", self._unshared)
 
     def new_gfid(self) -> Gfid:
         """Return a new random gfid in the form of a version 4 UUID.

@@ -302,6 +302,8 @@ class UnreachableFile(OSError):
 
 INTERNAL_PID = -1
 """The pid of internal calls."""
+DEGRADED_DOMAIN_SUFFIX = ".volgraph-unused"
+"""Ends the domain of the locks by which the client of a mirror shows that it is not using a replica."""
 REFUSALS = (errno.EOPNOTSUPP, errno.EPERM, errno.EACCES, errno.EROFS)
 """Errors that mean a child cannot store such xattrs. The cluster then works without them."""
 NEVER_SYNCED = (*REFUSALS, errno.EINVAL)

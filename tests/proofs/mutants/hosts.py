@@ -24,7 +24,7 @@ from tests.support.storage.unprivileged import run_unprivileged
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, ReadyReply, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.testing.runtime.network import simulated
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.cluster.afr.mirror.locks import open_fds
 from volgraph.translators.storage.posix import lifecycle
@@ -43,9 +43,9 @@ def directories() -> Iterator[tuple[Path, Path, Path]]:
         yield a, b, spare
 
 
-def opened(seed: int, *bricks: Path, metadata: str = "auto"):
+def opened(seed: int, *bricks: Path, metadata: str = "auto", network: SimNetwork | None = None):
     replicas = [Posix(each.name, directory=each, metadata=metadata) for each in bricks]
-    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=False), seams=simulated(seed))
+    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=False), seams=simulated(seed, network=network))
 
 
 async def heal_unreadable_files() -> None:
@@ -92,8 +92,9 @@ async def change_beside_too_many_open_files() -> None:
 
 
 async def revert_to_recent_snapshot(in_place: bool = False) -> None:
+    network = SimNetwork(0) if in_place else None  # a copy must be detected without the host's markers
     with directories() as (a, b, snapshot):
-        async with opened(0, a, b) as vol:
+        async with opened(0, a, b, network=network) as vol:
             await vol.write_bytes("removed", b"x")
             await anyio.sleep(10)
             subprocess.run(["cp", "-a", b, snapshot], check=True)
@@ -105,7 +106,7 @@ async def revert_to_recent_snapshot(in_place: bool = False) -> None:
         else:
             shutil.rmtree(b)
             snapshot.rename(b)
-        async with opened(1, a, b) as vol:
+        async with opened(1, a, b, network=network) as vol:
             await vol.heal(full=True)
         require(not (a / "removed").exists(), "no-resurrection", "the snapshot has brought a removed file back")
 

@@ -164,7 +164,7 @@ def _mode_file_is_not_synced() -> AbstractContextManager[object]:
 
 
 def _new_brick_is_not_synced() -> AbstractContextManager[object]:
-    return mock.patch.object(BrickOwner, "begin", lambda self: self._write(clean=False))
+    return mock.patch.object(BrickOwner, "begin", lambda self, markers: self._write(clean=False))
 
 
 def _tree_removal_is_not_synced() -> AbstractContextManager[object]:

@@ -17,7 +17,7 @@ from volgraph.testing.simulation.cluster import to_brick
 from volgraph.testing.simulation.plan import Fault, Go
 from volgraph.translators import Afr, Client, Memory
 from volgraph.translators.cluster.afr.mirror import query, superblock
-from volgraph.translators.cluster.afr.mirror.membership import clients, pair
+from volgraph.translators.cluster.afr.mirror.membership import pair
 from volgraph.translators.protocol.server.session import Session
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volume import Volume
@@ -252,7 +252,7 @@ async def test_stale_read_warning_lasts_from_accept_until_the_peer_returns(serve
         assert "may-be-newer" not in await codes(volume)
 
 
-def test_replicas_in_conflict_are_not_reported_as_unused(monkeypatch):
+def test_replicas_in_conflict_are_not_reported_as_unused():
     async def scenario(servers):
         await leave_b_stale(servers)
         async with servers.opened() as volume:
@@ -262,7 +262,6 @@ def test_replicas_in_conflict_are_not_reported_as_unused(monkeypatch):
             assert len((await volume.heal()).split_brain) == 1
             assert await codes(volume) & {"no-failover", "not-in-use"} == {"no-failover"}
 
-    monkeypatch.setattr(clients, "_servers", lambda afr: sorted(afr.replicas.up))  # as with real sockets
     simulate(scenario)
 
 

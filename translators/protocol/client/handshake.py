@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
@@ -14,9 +13,7 @@ from volgraph.graph import ProtocolError, State, fail
 from volgraph.graph._attrs import frozen
 from volgraph.graph.host import IS_WINDOWS, strerror
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
-from volgraph.graph.runtime.local_files import is_own, runtime_dir, runtime_path
 from volgraph.graph.runtime.seams import Clock, Seams
 from volgraph.graph.status import Remedy, cause_of, refusal, with_remedies
 
@@ -282,7 +279,7 @@ def reason_of(error: OSError | ProtocolError) -> str:
 # A user who runs several commands in a row waits the full timeout for a hung server only once. Each later process gives
 # that server one second, continues without it and retries in the background.
 #
-# Each entry is an empty file that expires after a minute. A long-running process such as `volgraph keep` keeps retrying
+# Each entry is a marker that expires after a minute. A long-running process such as `volgraph keep` keeps retrying
 # and renews the entry. Without the expiry, a server that is merely slow would never get more than that one second.
 
 QUICK_SECONDS = 1.0
@@ -299,14 +296,10 @@ class Client(Protocol):
 
 
 def is_silent(client: Client) -> bool:
-    if _is_simulated(client):
-        return False
     try:
-        found = os.stat(_marker_path(client))
+        return 0 <= client.seams._markers.age(_marker_name(client)) < NOTED_SECONDS
     except OSError:
         return False
-    age = client.seams.clock.time_ns() / 1e9 - found.st_mtime
-    return is_own(found) and 0 <= age < NOTED_SECONDS
 
 
 def note_silence(client: Client, silent: bool) -> None:
@@ -314,25 +307,16 @@ def note_silence(client: Client, silent: bool) -> None:
 
     Errors are ignored. Without the list's directory, each process waits the full timeout.
     """
-    if _is_simulated(client):
-        return
     with best_effort(log):
         if silent:
-            runtime_dir()
-            with open(_marker_path(client), "wb"):  # updates the mtime if the file exists
-                pass
+            client.seams._markers.touch(_marker_name(client))
         else:
-            os.unlink(_marker_path(client))
+            client.seams._markers.remove(_marker_name(client))
 
 
-def _is_simulated(client: Client) -> bool:
-    """Return whether the network is simulated. Simulated servers may have the same names as real ones."""
-    return not isinstance(client.seams.network, Sockets)
-
-
-def _marker_path(client: Client) -> str:
+def _marker_name(client: Client) -> str:
     endpoint = client.endpoint
     name = f"{endpoint.host.replace('/', '%')}:{endpoint.port or ''}"
     if IS_WINDOWS:  # a colon would name a stream, and "aux.example.org" a device
         name = re.sub(r"[^\w-]", "%", name)
-    return os.path.join(runtime_path(), f"{name}.silent")
+    return f"{name}.silent"

@@ -507,11 +507,11 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         if self._may_hang:
             return
         try:
-            disk = self.seams.blocking.disk
-            self._claimed = BrickOwner.claim(disk, self.directory)
+            disk, markers = self.seams.blocking.disk, self.seams._markers
+            self._claimed = BrickOwner.claim(disk, markers, self.directory)
             if self._claimed is None:
                 self._new_fd = lock_new(disk, self.directory)
-                self._claimed = BrickOwner.claim(disk, self.directory)  # another process may have just made it a brick
+                self._claimed = BrickOwner.claim(disk, markers, self.directory)  # another process may have come first
         except OSError as error:
             if error.errno == errno.EBUSY and not self._may_start_down(error):
                 raise
@@ -598,9 +598,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         try:
             if not self.auto_format and not self._is_accepted and claimed is None:  # only a brick has a lock to claim
                 self._require_brick()
-            alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
+            alone, new_gfid, markers = not self._in_cluster(), self.seams.new_gfid, self.seams._markers
             brick = open_brick(
-                disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares, dry_run
+                disk, markers, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares, dry_run
             )
         except OSError as error:
             _add_brick_path(error, self.directory)

@@ -17,6 +17,7 @@ of its link (`set_latency`). Any number of pieces can be in flight; each directi
 With `black_hole` and `partition`, both sides get ETIMEDOUT after `patience` seconds of silence, as with TCP.
 
 `simulated` returns the `Seams` of a host: virtual time, seeded randomness, inline blocking calls and this network.
+The graphs of one host share their markers in memory, as real processes do in the temporary directory.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
@@ -37,6 +38,7 @@ from volgraph.graph import Buffer, Graph, ReadyReply, ReplyFuture, Seams, fail
 from volgraph.graph.host import getegid, geteuid
 from volgraph.graph.net.base import SEND_HIGH_WATER, SEND_LOW_WATER, Connection, Listener, Peer, Receiver
 from volgraph.graph.net.sockopts import is_path
+from volgraph.graph.runtime.markers import MemoryMarkers
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
 
@@ -72,6 +74,7 @@ class SimNetwork:
         """Maps each partitioned pair of hosts to the time at which the partition began."""
         self._refusing: set[str] = set()
         self._dead: set[str] = set()
+        self._markers = defaultdict[str, MemoryMarkers](partial(MemoryMarkers, Clock().monotonic))
         self._repaired: ReplyFuture[None] = ReplyFuture()
         self._latency: dict[tuple[str, str], float] = {}
         self._frozen_until: dict[str, float] = {}
@@ -148,8 +151,9 @@ class SimNetwork:
         self._refusing.discard(host)
 
     def crash(self, host: str) -> None:
-        """Close a host's listeners and reset all its connections."""
+        """Close a host's listeners, reset all its connections, and end the markers that its processes hold."""
         note(f"crash {host}")
+        self._markers[host].kill_holders()
         self._frozen_until.pop(host, None)
         for key in [key for key in self._listeners if key[0] == host]:
             del self._listeners[key]
@@ -282,6 +286,12 @@ class SimHost:
     def __init__(self, network: SimNetwork, name: str) -> None:
         self._network = network
         self.name = name
+
+    @property
+    def _markers(self) -> MemoryMarkers:
+        if self.name in self._network._dead:  # a killed graph still runs its cleanup, which must leave no trace
+            return MemoryMarkers(Clock().monotonic)
+        return self._network._markers[self.name]
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         return await self._network.connect(self.name, self.name if host in LOOPBACK else host, port, receiver)

@@ -36,6 +36,7 @@ from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
 from volgraph.translators import Client, Server
+from volgraph.translators.common.cluster import DEGRADED_DOMAIN_SUFFIX
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 from volgraph.translators.debug.delay_gen import DelayGen
 from volgraph.translators.storage.changelog import INDEXES
@@ -126,7 +127,9 @@ class HealerTrap:
         return {name: partial(self._call, fop) for name, fop in fops.items()}
 
     def _call(self, fop: Callable[..., Any], /, call: Call, *args: Any, **kwargs: Any) -> Any:
-        if call.pid == HEALER_PID and not call.client:  # with a client, it comes from a healer further up
+        is_own = call.pid == HEALER_PID and not call.client  # with a client, it comes from a healer further up
+        is_degraded_lock = any(isinstance(arg, str) and arg.endswith(DEGRADED_DOMAIN_SUFFIX) for arg in args)
+        if is_own and not is_degraded_lock:  # recorded plans number the calls without those
             self._calls_left -= 1
             if not self._calls_left:
                 self._owner = call.lk_owner

@@ -1,7 +1,4 @@
-"""A mirror's server is replaced or reconfigured while clients run.
-
-The sockets are real, because only then do clients report to the servers which replicas they lack.
-"""
+"""A mirror's server is replaced or reconfigured while clients run."""
 
 import errno
 from collections.abc import AsyncIterator, Callable

@@ -19,6 +19,7 @@ from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.host import IS_LINUX, register_at_fork
 from volgraph.graph.linking.redaction import redacted
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import refusal
 from volgraph.graph.xdata import VERIFIER_BYTES
@@ -94,33 +95,33 @@ class BrickOwner:
     """Syncs the file system. Set by `Brick`, which records a failure."""
 
     @classmethod
-    def claim(cls, disk: Disk, directory: str) -> BrickOwner | None:
+    def claim(cls, disk: Disk, markers: Markers, directory: str) -> BrickOwner | None:
         """Lock a brick before it is opened. Return None if it has never had an owner. Raises EBUSY like `take`."""
         try:
             fd = disk.open(os.path.join(directory, STATE_DIRECTORY, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
         except FileNotFoundError:
             return None
-        return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
+        return cls._locked(disk, markers, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
-    def take(cls, disk: Disk, glusterfs_fd: int, directory: str) -> BrickOwner:
+    def take(cls, disk: Disk, markers: Markers, glusterfs_fd: int, directory: str) -> BrickOwner:
         """Lock the brick. If another process owns it, raise an EBUSY error that names the process."""
         fd = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
-        return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
+        return cls._locked(disk, markers, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
-    def lock_shared(cls, disk: Disk, glusterfs_fd: int, directory: str) -> BrickOwner:
+    def lock_shared(cls, disk: Disk, markers: Markers, glusterfs_fd: int, directory: str) -> BrickOwner:
         """Take a shared lock for reading. If a process owns the brick, raise an EBUSY error that names it."""
         try:
             fd = disk.open(FILE_NAME, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
         except FileNotFoundError:  # GlusterFS created the brick
             return cls(disk, -1, swept=True, reads=True)
-        owner = cls._locked(disk, fd, directory, fcntl.LOCK_SH)
+        owner = cls._locked(disk, markers, fd, directory, fcntl.LOCK_SH)
         owner.reads = owner.swept = True
         return owner
 
     @classmethod
-    def _locked(cls, disk: Disk, fd: int, directory: str, lock: int) -> BrickOwner:
+    def _locked(cls, disk: Disk, markers: Markers, fd: int, directory: str, lock: int) -> BrickOwner:
         try:
             try:
                 disk.flock(fd, lock | fcntl.LOCK_NB)
@@ -136,7 +137,7 @@ class BrickOwner:
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
             has_lost_cache = unclean and _may_have_lost_cache(disk, fd, last)
-            marker = None if has_lost_cache else RunMarker.parse(disk, last.get(_RUN_KEY, ""))
+            marker = None if has_lost_cache else RunMarker.parse(disk, markers, last.get(_RUN_KEY, ""))
             has_lost_cache |= marker is not None and marker.shows_rollback(disk, directory)
             suspect = last.get("suspect") == "1" or has_lost_cache
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
@@ -162,14 +163,14 @@ class BrickOwner:
             with best_effort(log):
                 spare.abandon()
 
-    def begin(self) -> None:
+    def begin(self, markers: Markers) -> None:
         """Record the new owner. Call this before the first change.
 
         Unless the last shutdown was clean, everything is synced first, in particular the brick's own directories.
         """
         if not self.ended_cleanly:
             self.sync()
-        self._change_run(RunMarker.create(self.disk), clean=False)
+        self._change_run(RunMarker.create(self.disk, markers), clean=False)
 
     def record_check(self, text: bytes) -> None:
         """Note the text that a health check has written. Called on its thread."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.net.base import name_of_user
+from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Remedy, cause_of, refusal
@@ -136,6 +137,7 @@ CONVERT = (
 
 def open_brick(
     disk: Disk,
+    markers: Markers,
     directory: str,
     metadata: str,
     volume_id: str | None,
@@ -161,15 +163,15 @@ def open_brick(
     """
     try:
         if dry_run:
-            return _open_dry(disk, directory, metadata, volume_id, new_gfid, claimed)
-        return _open(disk, directory, metadata, volume_id, new_gfid, claimed, shares)
+            return _open_dry(disk, markers, directory, metadata, volume_id, new_gfid, claimed)
+        return _open(disk, markers, directory, metadata, volume_id, new_gfid, claimed, shares)
     except OSError as error:
         if not or_read or error.errno not in (errno.EROFS, errno.EACCES):
             raise
         refused = error
     try:
         refusing = ReadOnlyDisk(disk, str(refused.strerror)) if cause_of(refused) == LOWER_LAYER else ReadOnlyDisk(disk)
-        brick = _open_read_only(refusing, directory, metadata, volume_id, new_gfid)
+        brick = _open_read_only(refusing, markers, directory, metadata, volume_id, new_gfid)
     except PermissionError:
         raise refused from None
     brick.read_only = refused.with_traceback(None)
@@ -178,6 +180,7 @@ def open_brick(
 
 def _open(
     disk: Disk,
+    markers: Markers,
     directory: str,
     metadata: str,
     volume_id: str | None,
@@ -199,7 +202,7 @@ def _open(
         if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
             _chown_new_brick(disk, root_fd, fd)
         disk = disk_for_owner(disk, fd)
-        owner = claimed or BrickOwner.take(disk, fd, directory)
+        owner = claimed or BrickOwner.take(disk, markers, fd, directory)
         undo.callback(owner.abandon)
         owner.shares = shares
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
@@ -216,7 +219,7 @@ def _open(
 
             assert isinstance(store, SidecarMetadata)
             adopt_copied_brick(brick, store)
-        owner.begin()
+        owner.begin(markers)
         _repair(brick)
         undo.pop_all()
         return brick
@@ -224,6 +227,7 @@ def _open(
 
 def _open_dry(
     disk: Disk,
+    markers: Markers,
     directory: str,
     metadata: str,
     volume_id: str | None,
@@ -247,7 +251,7 @@ def _open_dry(
             return _open_blank(BlankDisk(disk), root_fd, new_gfid)
         with suppress(FileNotFoundError):  # the layout is incomplete
             _check_layer(disk, directory, fd, dry_run=True)
-        brick = _open_read_only(ReadOnlyDisk(disk), directory, metadata, volume_id, new_gfid, claimed)
+        brick = _open_read_only(ReadOnlyDisk(disk), markers, directory, metadata, volume_id, new_gfid, claimed)
         brick.owner.reads = brick.owner.swept = True
         brick.owner.abandon()
         return brick
@@ -291,6 +295,7 @@ def _open_blank(disk: BlankDisk, root_fd: int, new_gfid: Callable[[], Gfid]) -> 
 
 def _open_read_only(
     disk: Disk,
+    markers: Markers,
     directory: str,
     metadata: str,
     volume_id: str | None,
@@ -304,7 +309,7 @@ def _open_read_only(
             fd = _inside(disk, directory, root_fd, undo)
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
-        owner = claimed or BrickOwner.lock_shared(disk, fd, directory)
+        owner = claimed or BrickOwner.lock_shared(disk, markers, fd, directory)
         undo.callback(owner.abandon)
         mode = _recorded_mode(disk, root_fd, fd)
         if not mode:

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
 
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.runtime.local_files import runtime_dir
+from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
@@ -21,62 +20,53 @@ from .health import FILE_NAME, lacks_check
 
 log = get_logger("posix")
 
+DIRECTORY = "runs"
+
 
 @define(eq=False)
 class RunMarker:
     """The marker of one run. `directory_id` distinguishes its directory from that of another user or container."""
 
-    path: Path
+    markers: Markers
+    path: str
     directory_id: str
 
     def __str__(self) -> str:
-        return f"{self.path.name} {self.directory_id}"
+        return f"{os.path.basename(self.path)} {self.directory_id}"
 
     @classmethod
-    def create(cls, disk: Disk) -> RunMarker | None:
+    def create(cls, disk: Disk, markers: Markers) -> RunMarker | None:
         """Create a marker. Return None if the runtime directory is unusable."""
         with best_effort(log):
-            directory, directory_id = _directory(disk)
-            if directory_id:
-                path = directory / os.urandom(16).hex()
-                path.touch(0o600)
-                return cls(path, directory_id)
+            if directory_id := markers.directory_id(DIRECTORY, disk):
+                path = f"{DIRECTORY}/{os.urandom(16).hex()}"
+                markers.touch(path)
+                markers.write(path, b"")  # from now on, cleaners leave it alone
+                return cls(markers, path, directory_id)
         return None
 
     @classmethod
-    def parse(cls, disk: Disk, line: str) -> RunMarker | None:
+    def parse(cls, disk: Disk, markers: Markers, line: str) -> RunMarker | None:
         """Return the marker that an owner record names, or None if this process cannot see its directory."""
         if found := re.fullmatch(r"([0-9a-f]{32}) (.+)", line):
             with best_effort(log):
-                directory, directory_id = _directory(disk)
-                if directory_id == found[2]:
-                    return cls(directory / found[1], directory_id)
+                if markers.directory_id(DIRECTORY, disk) == found[2]:
+                    return cls(markers, f"{DIRECTORY}/{found[1]}", found[2])
         return None
 
     def record_check(self, text: bytes) -> None:
         """Store the text that a health check has written to the brick."""
-        with best_effort(log), self.path.open("r+b") as file:
-            file.write(text)
+        with best_effort(log):
+            self.markers.write(self.path, text)
 
     def remove(self) -> None:
         with best_effort(log):
-            self.path.unlink(missing_ok=True)
+            self.markers.remove(self.path)
 
     def shows_rollback(self, disk: Disk, brick: str) -> bool:
         """Return whether the run has ended, or has made a health check that the brick lacks."""
         try:
-            last_check = self.path.read_bytes()
+            last_check = self.markers.read(self.path)
         except FileNotFoundError:
             return True
         return lacks_check(disk, last_check, os.path.join(os.fsencode(brick), RESERVED_IN_ROOT, FILE_NAME))
-
-
-def _directory(disk: Disk) -> tuple[Path, str]:
-    """Return the directory of the markers and its ID, creating it if needed."""
-    directory = Path(runtime_dir(), "runs")
-    directory.mkdir(0o700, exist_ok=True)
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        return directory, disk.file_id(fd)
-    finally:
-        os.close(fd)

@@ -13,7 +13,7 @@ from tests.support.storage.bricks import MODES, PosixBench, running
 from tests.support.storage.crashes import mark_unclean
 from tests.support.waiting import until
 from volgraph.graph import Gfid, Loc, XattropKind
-from volgraph.translators.storage.posix.disk import run_marker
+from volgraph.graph.runtime import local_files
 
 pytestmark = pytest.mark.anyio
 
@@ -140,10 +140,10 @@ async def test_killed_brick_is_not_suspect_in_another_container(tmp_path: Path, 
     async with running(tmp_path / "brick") as bench:
         bench.brick.brick.owner.abandon()
         bench.brick.brick.owner.marker.remove()
-    monkeypatch.setattr(run_marker, "runtime_dir", lambda: tmp_path / runtime)
+    monkeypatch.setattr(local_files, "runtime_path", lambda: str(tmp_path / runtime / "user"))
     async with running(tmp_path / "brick") as bench:
         assert not bench.brick.suspect
-    assert not list(tmp_path.glob("new/runs/*"))
+    assert not list(tmp_path.glob("new/user/runs/*"))
 
 
 async def test_file_replaced_out_of_band_does_not_inherit_gfid(tmp_path: Path) -> None:

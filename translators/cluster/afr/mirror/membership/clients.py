@@ -12,20 +12,17 @@ None of them has any effect after the client has exited.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Collection, Iterator
-from pathlib import Path
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.admin import Remote, find
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
-from volgraph.graph.net.asyncio import Sockets
-from volgraph.graph.runtime import local_files, processes
+from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.status import Code, Remedy, one_line, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
-from volgraph.translators.common.cluster import REFUSALS
+from volgraph.translators.common.cluster import DEGRADED_DOMAIN_SUFFIX, REFUSALS
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..changelog import NO_REPLICAS
@@ -192,8 +189,8 @@ async def missing_clients(afr: ReplicaSet) -> list[str]:
     A client that is suspended, or has not noticed a restart, takes no degraded-client lock. Servers with standbys are
     skipped, because their clients may use different hosts.
     """
-    remotes = find_all((afr.children[server] for server in _servers(afr)), Remote)
-    servers = [node for node, remote in remotes.items() if not remote.standbys]
+    remotes = {afr.children[server]: find(afr.children[server], Remote) for server in _servers(afr)}
+    servers = [node for node, remote in remotes.items() if remote is not None and not remote.standbys]
 
     async def has_fewer_clients(server: Translator) -> bool:
         key = KNOWING_KEY + afr.replicas.keys.pending[afr.replicas.index[server]]
@@ -239,14 +236,12 @@ async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
 
 
 def _servers(afr: ReplicaSet) -> list[int]:
-    """Return the online children that other clients can reach. Empty in a simulation, which has no operator."""
-    if not isinstance(afr.seams.network, Sockets):
-        return []
+    """Return the online children that other clients can reach."""
     return [each for each in sorted(afr.replicas.up) if any(node.remote for node in children_first(afr.children[each]))]
 
 
 def _domain(afr: ReplicaSet, replica: int) -> str:
-    return f"{afr.replicas.keys.pending[replica]}.volgraph-unused"
+    return afr.replicas.keys.pending[replica] + DEGRADED_DOMAIN_SUFFIX
 
 
 # --- host-local stale markers -----------------------------------------------------------------------------------------
@@ -275,14 +270,13 @@ class StaleMarkers:
     """Whether the operator has abandoned the newer replica through this client, or the client is shutting down."""
     _disks: dict[int, bytes] = field(init=False, factory=dict)
     """Each child's UUID as listed by the replicas, since it may have been offline since this client started."""
-    _own: dict[tuple[int, frozenset[int], str], tuple[Path, int]] = field(init=False, factory=dict)
-    """This client's marker files and the descriptors that lock them, by child, newer replicas and suffix."""
+    _own: dict[tuple[int, frozenset[int], str], Callable[[], object]] = field(init=False, factory=dict)
+    """The functions that release this client's markers, by child, newer replicas and suffix."""
 
     def exchange(self) -> None:
         """Update this client's markers, and set `Member.reported_newer` from those of other clients."""
         afr, members = self.afr, self.afr.replicas.members
-        shared = isinstance(afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
-        if not shared or not any(node.remote for node in children_first(afr)):
+        if not any(node.remote for node in children_first(afr)):
             return
         for identity in filter(None, (members[child].identity for child in sorted(members.admitted))):
             self._disks |= {other: disk for other, disk in enumerate(identity.everyone) if disk != NO_ID}
@@ -307,34 +301,25 @@ class StaleMarkers:
         wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
         for child, newer, ending in wanted - self._own.keys():
             with best_effort(log):  # without the directory, each client knows only of its own changes
-                self._own[child, newer, ending] = _create_marker(
-                    self._disks[child], [keys[other] for other in newer], ending
-                )
+                contents = "\n".join(keys[other] for other in newer).encode("utf-8", "surrogateescape")
+                disk = self._disks[child].hex()
+                self._own[child, newer, ending] = self.afr.seams._markers.hold(disk, ending, contents)
         for outdated in self._own.keys() - wanted:
             with best_effort(log):
-                local_files.remove_marker(*self._own.pop(outdated))
+                self._own.pop(outdated)()
 
     def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
         """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
         here = {self.afr.replicas.keys.pending[each] for each in serving}
         if identity is not None:
-            for newer in _read_markers(identity.own):
+            for newer in _read_markers(self.afr.seams._markers, identity.own):
                 if here.isdisjoint(newer):
                     return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))
         return ()
 
 
-def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
-    """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes."""
-    marker = Path(local_files.runtime_dir(), f"{disk.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
-    return marker, local_files.create_marker(marker, "\n".join(newer).encode("utf-8", "surrogateescape"))
-
-
-def _read_markers(disk: bytes) -> Iterator[list[str]]:
-    """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
-    for marker in Path(local_files.runtime_path()).glob(f"{disk.hex()}.*{ENDING}"):
-        with ignoring(log, errno.ENOENT, errno.EACCES):
-            contents = local_files.read_marker(marker)
-            writer = marker.name.split(".")[1].partition("-")[0]  # it may have left the lock to a forked process
-            if contents is not None and (not marker.name.endswith(EARLY_ENDING) or processes.may_be_running(writer)):
-                yield contents.decode("utf-8", "surrogateescape").split("\n")
+def _read_markers(markers: Markers, disk: bytes) -> Iterator[list[str]]:
+    """Yield, for each marker of a disk that counts, the pending keys of the replicas that have the missed changes."""
+    for name, contents, may_be_running in markers.held(disk.hex(), ENDING):
+        if may_be_running or not name.endswith(EARLY_ENDING):
+            yield contents.decode("utf-8", "surrogateescape").split("\n")
