@@ -36,7 +36,7 @@ VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing
 FSSPEC_TESTS := tests/integration/fsspec
 SOURCE := graph translators volgraph volspec
 
-.PHONY: demo test test-unit test-rest test-site check complexity format docs reference bench interop portable nightly soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest test-layers test-site check complexity format docs reference bench interop portable nightly soak matrix oldest newest pins
 # Targets install into the same environment.
 .NOTPARALLEL:
 
@@ -51,6 +51,10 @@ test-unit: $(TEST_READY)
 
 test-rest: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
+
+# A sample of the outage, status and maintenance tests, with an empty translator on every edge.
+test-layers: $(READY)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) --layers=sample $(ARGS)
 
 check: $(READY) complexity
 	@$(BIN)/ruff format --check .
@@ -88,13 +92,14 @@ interop: $(READY)
 portable: $(READY)
 	@HYPOTHESIS_PROFILE=ci tests/portable/run ci $(VENV) $(JOBS) $(ARGS)
 
-# What CI leaves out for time: the cases marked `nightly`, and all of `test-unit` under Wine. Every part runs even if
-# one fails. pytest exits with 5 if ARGS select nothing in a part.
+# What CI leaves out for time: the cases marked `nightly`, the rest of `test-layers`, and all of `test-unit` under Wine.
+# Every part runs even if one fails. pytest exits with 5 if ARGS select nothing in a part.
 nightly: $(READY)
 	@export HYPOTHESIS_PROFILE=ci; status=0; \
 	for tests in '--ignore tests/interop --ignore tests/portable' '$(INTEROP_TESTS)'; do \
 	    $(PYTEST) $(NIGHTLY) -o faulthandler_timeout=600 $$tests $(ARGS) $(if $(ARGS),|| [ $$? = 5 ]) || status=1; \
 	done; \
+	$(PYTEST) --layers=all $(ARGS) $(if $(ARGS),|| [ $$? = 5 ]) || status=1; \
 	tests/portable/run nightly $(VENV) $(JOBS) $(ARGS) || status=1; \
 	exit $$status
 

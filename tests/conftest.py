@@ -36,7 +36,13 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 os.environ["VOLGRAPH_CACHE_DIR"] = ""  # neither a test nor its child processes use the user's cache
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--layers", choices=("sample", "all"), help="run tests with an empty translator on every edge")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("layers", None):
+        config.pluginmanager.import_plugin("tests.support.empty_layers")
     if not host.IS_LINUX:
         config.pluginmanager.import_plugin("tests.support.other_systems")
 

@@ -2,11 +2,38 @@
 
 import json
 
+import attrs
+
 from tests.support.commands import command
 from volgraph import Health
 from volgraph.admin import admin_of
 from volgraph.admin.health import judge
-from volgraph.graph.status import SpecWords
+from volgraph.graph.status import Impact, SpecWords
+from volgraph.graph.status.problems import STALE_READS
+from volgraph.graph.status.tree import NodeStatus
+
+MEMBER_FIELDS = ("misses", "lacks", "removes", "damaged", "away_since", "may_be_newer", "spec", "cli_version")
+"""The fields of a status that the cluster or server above a node fills in."""
+
+
+def with_layers(node):
+    """Return a status tree as it would be with an empty translator above each node, which takes the node's name."""
+    reported = [each for each in node.problems if each.impact is Impact.QUARANTINED or each.code in STALE_READS]
+    layer = NodeStatus(node.name, "my/empty", node.state, node.reason, problems=tuple(reported))
+    inner = attrs.evolve(
+        node,
+        name=f"{node.name}-inner",
+        children=tuple(map(with_layers, node.children)),
+        behind=node.behind and with_layers(node.behind),
+        problems=tuple(each for each in node.problems if each not in reported),
+        **{name: getattr(layer, name) for name in MEMBER_FIELDS},
+    )
+    return attrs.evolve(layer, children=(inner,), **{name: getattr(node, name) for name in MEMBER_FIELDS})
+
+
+def outcome(health):
+    """Return what no empty translator may change about a volume's health."""
+    return health.verdict, health.replicas, sorted(str(each.code) for each in health.findings), commands(health)
 
 
 async def health_of(graph, spec="SPEC", options=()):

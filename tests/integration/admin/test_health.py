@@ -12,7 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.mirror_kinds import DEFAULT, MirrorKind, on_both_kinds
-from tests.support.status import commands, findings, health_of, printed_commands
+from tests.support.status import commands, findings, health_of, outcome, printed_commands, with_layers
 from volgraph import Graph, NodeStatus, Seams, Translator
 from volgraph.admin.health import Health, judge
 from volgraph.graph import ChildDown, ChildUp
@@ -64,7 +64,10 @@ def accept(name: str) -> Remedy:
 
 
 def judged(tree: NodeStatus) -> Health:
-    return judge(tree, SpecWords("m.vol"))
+    """Return the health of a tree, after checking that empty layers do not change it."""
+    health = judge(tree, SpecWords("m.vol"))
+    assert outcome(judge(with_layers(tree), SpecWords("m.vol"))) == outcome(health)
+    return health
 
 
 @pytest.fixture

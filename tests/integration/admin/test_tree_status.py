@@ -9,6 +9,7 @@ from volgraph.admin.health import judge
 from volgraph.graph.healing import HealProgress
 from volgraph.graph.status import Impact, Problem, SpecWords
 from volgraph.graph.status.probe import probe, status_of
+from volgraph.graph.transparency import look_through
 from volgraph.translators import Afr
 
 HEALING = {"progress": HealProgress(14, 100), "pending": 86}
@@ -84,7 +85,7 @@ def test_unverified_replicas_make_the_volume_degraded(fields, in_pool):
 async def test_server_that_connects_after_the_probe_is_unchecked():
     async with served_tree(2) as tree:
         top = tree.vol.graph.top
-        client = top.children[1]
+        client = look_through(top.children[1])
         async with tree.offline("n10"), tree.offline("n11"):
             probes = await probe([client])
         health = judge(status_of(top, {}, probes), SpecWords("t.vol"))

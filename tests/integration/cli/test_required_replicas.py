@@ -10,6 +10,7 @@ from tests.support.commands import command
 from tests.support.mirror_kinds import on_both_kinds
 from volgraph.cli import heal_wait
 from volgraph.graph import Graph
+from volgraph.graph.status.tree import below_filters
 from volgraph.translators import Afr, Client, Memory, Server
 
 pytestmark = pytest.mark.anyio
@@ -66,7 +67,8 @@ async def test_warnings_cover_nested_and_served_mirrors():
 
 
 async def test_mirror_of_older_server_gets_a_warning():
-    assert len(list(heal_wait.stop_warnings(attrs.evolve(await tree_of(mirror("abc")), required=None)))) == 1
+    tree = below_filters(await tree_of(mirror("abc")))
+    assert len(list(heal_wait.stop_warnings(attrs.evolve(tree, required=None)))) == 1
 
 
 def test_until_healthy_names_required_replica_on_stderr(tmp_path, monkeypatch):
