@@ -43,6 +43,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
+from volgraph.graph.transparency import outermost
 from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.common.descriptors import SHORTAGE, Use, is_available
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
@@ -298,7 +299,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
     def diagnose(self) -> Sequence[Problem]:
         if self.fault is not None:
             # A cluster that is up without this brick has seen its disk. Otherwise the brick may be new.
-            if self._may_create and all(node.state is not State.UP for node in self.parents):
+            if self._may_create and all(node.state is not State.UP for node in outermost(self).parents):
                 remedies = (Remedy(f"mount the disk at {self.directory}"), self._mkdir)
                 return [self._offline(Code.UNMOUNTED, self.fault.message, *remedies)]
             return [self.fault]
@@ -913,7 +914,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
             self.graph.node_changed()
 
     def _ejected_error(self) -> OSError:
-        undo = Remedy("to use the disk again", ("volgraph", "eject", "--undo", SPEC, self.name))
+        undo = Remedy("to use the disk again", ("volgraph", "eject", "--undo", SPEC, outermost(self).name))
         return refusal(errno.ENODEV, "ejected, and safe to unplug", undo, cause=Code.EJECTED)
 
     async def undo_eject(self) -> None:
