@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextvars import ContextVar
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from .runtime.futures import ReadyReply
 
@@ -15,6 +15,8 @@ class Attempt:
 
     changes = 0
     """How many of its steps may take effect, or have done so."""
+    lock_blocks: Sequence[Any] = ()
+    """The `LockBlock`s within which the call began."""
 
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("volgraph.attempt", default=None)

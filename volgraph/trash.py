@@ -44,6 +44,7 @@ from volgraph.translators.features.trash import (
 )
 
 from .errors import StrPath, at_path
+from .vfs.client import Caller
 from .vfs.dirs import with_attributes
 from .vfs.file_ops import VolumeFiles
 
@@ -133,7 +134,7 @@ async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) ->
     for entry in entries:
         if entry.record is None:
             with suppress(FileNotFoundError):  # it has just expired
-                await caller.wind(caller.top.unlink, caller.call, await scan.locate(entry))
+                await caller.wind(caller.changing(Translator.unlink), caller.call, await scan.locate(entry))
     await scan.drop(entries)
     return [entry.item for entry in entries if not entry.is_lost]
 
@@ -315,7 +316,7 @@ class _Scan:
             parents |= {each: call for each in prefixes(location) if each in self._directories}
         for location in sorted(parents.keys() - self._records, reverse=True):
             with best_effort(log):  # it holds other items
-                await caller.wind(caller.top.rmdir, parents[location], self._directories[location])
+                await caller.wind(caller.changing(Translator.rmdir), parents[location], self._directories[location])
 
 
 async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
@@ -511,6 +512,10 @@ class _Restorer:
     _trashed_files: dict[Gfid, _Entry] = field(init=False, factory=dict)
 
     @property
+    def _caller(self) -> Caller:
+        return self.volume._caller
+
+    @property
     def _top(self) -> Translator:
         return self.volume._caller.top
 
@@ -533,7 +538,7 @@ class _Restorer:
                     self._report(self._explained(error, entry))
         finally:
             for call, gfid, mode in reversed(self._final_modes):
-                await self._top.setattr(call, Loc(gfid), NewAttributes(mode))
+                await self._caller.changing(Translator.setattr)(call, Loc(gfid), NewAttributes(mode))
         done = [entry for entry in self._restored.values() if entry is not plan.removal]
         conflicts = await self._conflicts(exposing)
         if self._restored and not has_failed and not conflicts:  # a retry needs these records for the same result
@@ -637,7 +642,9 @@ class _Restorer:
         if item.is_link:
             await self._link(entry, gfid, call, place)
         else:
-            await self._top.rename(call, await self.scan.locate(entry), place)  # the trash keeps what this replaces
+            await self._caller.changing(Translator.rename)(
+                call, await self.scan.locate(entry), place
+            )  # the trash keeps what this replaces
         self._live.add(gfid)
         return True
 
@@ -697,7 +704,7 @@ class _Restorer:
         """Create a directory with the permissions that protected all of its items, or else a private one."""
         if call.uid != self._own.uid:
             await self._top.access(call, Loc(loc.parent), os.W_OK | os.X_OK)
-        made = (await self._top.mkdir(self._making(self._own), loc, 0o700, 0)).iatt
+        made = (await self._caller.changing(Translator.mkdir)(self._making(self._own), loc, 0o700, 0)).iatt
         await remove_xattrs(self._top, self._own, made.gfid, ACL_KEYS)  # inherited from its parent
         self._made.add(made.gfid)
         entries = self._below[path]
@@ -721,16 +728,16 @@ class _Restorer:
         if not has_owner and not await self._chown(call, gfid, None, record.gid):
             return False
         for key in sorted(record.xattrs, reverse=True):  # the access ACL is last: it may deny writing the others
-            await self._top.setxattr(call, Loc(gfid), {key: record.xattrs[key]})
+            await self._caller.changing(Translator.setxattr)(call, Loc(gfid), {key: record.xattrs[key]})
         mode = mode_bits.S_IMODE(record.mode)
-        await self._top.setattr(call, Loc(gfid), NewAttributes(mode | 0o700))
+        await self._caller.changing(Translator.setattr)(call, Loc(gfid), NewAttributes(mode | 0o700))
         if mode & 0o700 != 0o700:
             self._final_modes.append((call, gfid, mode))
         return has_owner and record.exact
 
     async def _chown(self, call: Call, gfid: Gfid, uid: int | None, gid: int) -> bool:
         try:
-            await self._top.setattr(call, Loc(gfid), NewAttributes(uid=uid, gid=gid))
+            await self._caller.changing(Translator.setattr)(call, Loc(gfid), NewAttributes(uid=uid, gid=gid))
         except PermissionError:
             return False
         return True
@@ -767,13 +774,13 @@ class _Restorer:
     async def _link(self, entry: _Entry, gfid: Gfid, call: Call, place: Loc) -> None:
         """Link a file into the trash, and move it from there like any other item."""
         temporary = self._temporary(entry.batch)
-        made = await self._top.link(self._own, Loc(gfid), temporary)
+        made = await self._caller.changing(Translator.link)(self._own, Loc(gfid), temporary)
         temporary.gfid = gfid
         try:
-            await self._top.rename(call, temporary, place)
+            await self._caller.changing(Translator.rename)(call, temporary, place)
         except OSError:
             with best_effort(log):  # otherwise it expires
-                await self._top.unlink(self._own, temporary)
+                await self._caller.changing(Translator.unlink)(self._own, temporary)
             raise
         if (trashed := self._trashed_files.pop(gfid, None)) is not None:
             await self._replace_by_record(trashed, made.iatt)
@@ -785,7 +792,11 @@ class _Restorer:
         """
         batch, temporary = entry.batch, self._temporary(entry.batch)
         record = Record.of(RecordKind.LINK, max(int(entry.item.time * 1e9), 0), file)
-        temporary.gfid = (await self._top.mkdir(self._making(batch.call), temporary, 0o700, 0)).iatt.gfid
+        temporary.gfid = (
+            await self._caller.changing(Translator.mkdir)(self._making(batch.call), temporary, 0o700, 0)
+        ).iatt.gfid
         await write_record(self._top, self._own, Loc(temporary.gfid), record, batch.user, entry.item.path)
-        await self._top.unlink(batch.call, await self.scan.locate(entry))
-        await self._top.rename(batch.call, temporary, Loc(parent=entry.loc.parent, name=entry.loc.name))
+        await self._caller.changing(Translator.unlink)(batch.call, await self.scan.locate(entry))
+        await self._caller.changing(Translator.rename)(
+            batch.call, temporary, Loc(parent=entry.loc.parent, name=entry.loc.name)
+        )

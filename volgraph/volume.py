@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, AnyStr
 import attrs
 
 from volgraph.graph import Graph, host
-from volgraph.graph.attempt import forbid_repeat
+from volgraph.graph.attempt import current_attempt, forbid_repeat
 from volgraph.graph.runtime.futures import running_loop
 
 from . import copy as copying
@@ -215,7 +215,6 @@ class Volume(VolumeFiles):
         """
         from . import trash
 
-        await self._caller.front.begin_changes()
         return await trash.restore(self, path, as_of, to, on_error, user)
 
     @volume_call
@@ -223,7 +222,6 @@ class Volume(VolumeFiles):
         """Remove the caller's items at or below `path` for good, and return them. `older_than` is in seconds."""
         from . import trash
 
-        await self._caller.front.begin_changes()
         return await trash.empty(self, path, older_than)
 
     # --- the off-site copy -----------------------------------------------------------------------------------------
@@ -259,7 +257,8 @@ class Volume(VolumeFiles):
         - `take_over`: after restoring the whole volume in place, make it the owner of the target. If something was not
           restored, that also needs `anyway`.
         """
-        await self._caller.front.begin_changes()
+        await self._caller.front.require_locks(current_attempt.get())
+        forbid_repeat()
         return await self.admin.restore(
             host.fsdecode(path),
             source=source,

@@ -180,8 +180,7 @@ class Caller:
 
     def changing(self, fop: Callable[Concatenate[Any, P], Awaitable[R]]) -> Callable[P, Awaitable[R]]:
         """Return the function to call for a change by path: `changing(Translator.mkdir)`."""
-        front = self.front
-        return self.guarded(front.changing(fop.__name__, current_attempt.get() or Attempt(), front.lock_blocks()))
+        return self.guarded(self.front.changing(fop.__name__, current_attempt.get() or Attempt()))
 
     def guarded(self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
         """Make a change that a lock may guard run as a task that the unlock waits for.

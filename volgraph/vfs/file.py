@@ -148,7 +148,7 @@ class File(Unpicklable):
         self._mode = mode
         self._call: Call = caller.call.owned_by(caller.new_owner())
         self._has_locked = False
-        self._enclosing_blocks = caller.front.lock_blocks()  # its path was resolved under these locks
+        self._enclosing_blocks = (current_attempt.get() or Attempt()).lock_blocks  # it was opened under these locks
         self._call.attributes = mode.append  # only appends need the post-op size
         self._position = 0
         self._is_busy = False  # a call is using the position
@@ -579,7 +579,7 @@ class File(Unpicklable):
 
     def _named(self, error: OSError, is_unchanged: bool = False) -> OSError:
         for block in self._own_blocks:
-            block.is_suspect |= error.errno == host.EBADFD
+            block.is_lost |= error.errno == host.EBADFD
         return at_path(self._caller.explained(error, is_unchanged), self._caller.named(self.name))
 
     def _change(
@@ -590,11 +590,14 @@ class File(Unpicklable):
 
     async def _wind_change(self, name: str, *args: Any) -> Any:
         """If the caller is cancelled, later changes wait for the request. A mirror orders its changes by itself."""
-        attempt = current_attempt.get() or Attempt()
+        if (attempt := current_attempt.get()) is None:
+            attempt = Attempt()
+            if self._enclosing_blocks:
+                attempt.lock_blocks = [each for each in self._enclosing_blocks if each.is_open]
         try:
             if self._caller.yield_due():
                 await self._caller.yield_now()
-            reply = self._caller.front.changing(name, attempt, self._enclosing_blocks)(self._call, *args)
+            reply = self._caller.front.changing(name, attempt)(self._call, *args)
             try:
                 return await reply
             except BaseException:

@@ -41,9 +41,9 @@ from volgraph.graph import (
     host,
 )
 from volgraph.graph.admin import Attached, find
-from volgraph.graph.attempt import Attempt, QuorumSource, current_attempt, forbid_repeat
+from volgraph.graph.attempt import Attempt, QuorumSource, current_attempt
 from volgraph.graph.features import Features, Resolver, decline_lost_fast_paths, overrides
-from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.logs import get_logger
 from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.running import CHANGING_FOPS
 
@@ -102,6 +102,8 @@ def volume_call(method: Method, paths: int = 0) -> Method:
         attempt, tries = None, 1
         if current_attempt.get() is None:
             current_attempt.set(attempt := Attempt())
+            if blocks := _blocks.get():
+                attempt.lock_blocks = [each for each in blocks if each.is_open]
         try:
             while True:
                 try:
@@ -178,7 +180,8 @@ class LockBlock:
         """Create this before the lock is requested."""
         self.front, self._query = front, (call, fd, LockCommand.GET, flock)
         self.is_open = True
-        self.is_suspect = False
+        """Once this is false, only the calls that have begun still need the lock."""
+        self.is_lost = False
         """A call on the fd has failed with EBADFD."""
         self._state_change = front.graph.upcoming_change()
 
@@ -188,19 +191,17 @@ class LockBlock:
 
     async def require_held(self) -> None:
         """Raise EBADFD if the lock is known to be lost, and ENOTCONN if its replicas cannot be reached."""
-        if not (self.is_open and (self.is_suspect or self._state_change.settled)):
-            return
-        state_change = self.front.graph.upcoming_change()
-        try:
-            await self.front.graph.front.lk(*self._query)
-        except OSError as error:
-            if error.errno == host.EBADFD:
-                raise OSError(host.EBADFD, "The lock of the enclosing `with` block was lost") from error
-            if error.errno == errno.ENOTCONN:
-                raise
-            log_ignored(log, error)  # the block may have removed the locked file
-        else:
-            self._state_change = state_change
+        if self._state_change.settled and not self.is_lost:
+            state_change = self.front.graph.upcoming_change()
+            try:
+                await self.front.graph.front.lk(*self._query)
+                self._state_change = state_change
+            except OSError as error:
+                if error.errno == errno.ENOTCONN:
+                    raise
+                self.is_lost |= error.errno == host.EBADFD  # after other errors, the block may have removed the file
+        if self.is_lost:
+            raise OSError(host.EBADFD, "The lock of the enclosing `with` block was lost")
 
 
 _blocks: ContextVar[tuple[LockBlock, ...]] = ContextVar("volgraph.lock_blocks", default=())
@@ -317,36 +318,29 @@ class Front:
         target = self.graph.front
         self.node.name = target.name
         for name in FOPS:
-            vars(self.node)[name] = partial(self._call, name, None, ()) if self.waits else getattr(target, name)
+            vars(self.node)[name] = partial(self._call, name, None) if self.waits else getattr(target, name)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def lock_blocks(self) -> Sequence[LockBlock]:
-        """Return this client's lock blocks that enclose the current call."""
-        blocks = _blocks.get()
-        return blocks and [each for each in blocks if each.is_open and each.front is self]
-
-    def changing(self, name: str, attempt: Attempt, blocks: Sequence[LockBlock]) -> Callable[..., Awaitable[Any]]:
+    def changing(self, name: str, attempt: Attempt) -> Callable[..., Awaitable[Any]]:
         """Return the function to call for a changing fop. It counts in `attempt` from now on, until it is refused."""
         attempt.changes += 1
-        if self._has_evidence or self.waits or blocks or self.graph.top.state is State.DOWN:
-            return partial(self._call, name, attempt, blocks)
+        if self._has_evidence or self.waits or attempt.lock_blocks or self.graph.top.state is State.DOWN:
+            return partial(self._call, name, attempt)
         fop: Callable[..., Awaitable[Any]] = getattr(self.node, name)
         return fop
 
-    async def begin_changes(self) -> None:
-        """Admit a call whose changes do not go through `changing`."""
-        for block in self.lock_blocks():
-            await block.require_held()
-        forbid_repeat()
+    async def require_locks(self, attempt: Attempt | None) -> None:
+        """Raise EBADFD if a call began in the block of a lock that this client has lost."""
+        for block in attempt.lock_blocks if attempt else ():
+            if block.front is self:
+                await block.require_held()
 
     def judge(self, error: OSError, is_unchanged: bool) -> None:
         """Give the error of an outermost call its verdict."""
         (note_refusal if is_unchanged and self.reports_refusals else note_possible_change)(error)
 
-    async def _call(
-        self, name: str, whole: Attempt | None, blocks: Sequence[LockBlock], /, *args: Any, **kwargs: Any
-    ) -> Any:
+    async def _call(self, name: str, whole: Attempt | None, /, *args: Any, **kwargs: Any) -> Any:
         """Send a fop once there is a quorum, and again if an outage interrupts it before it has changed anything."""
         graph, outer = self.graph, current_attempt.get()
         is_unlock = name == "lk" and args[3].type == LockType.UNLOCK
@@ -356,8 +350,8 @@ class Front:
             try:
                 if deadline is not None:
                     await self._hold(name, args, deadline)
-                for block in blocks:
-                    await block.require_held()
+                if whole is not None and whole.lock_blocks:
+                    await self.require_locks(whole)
                 nodes, recovery = graph.nodes, graph.upcoming_change() if graph.top.state is State.DOWN else None
                 current_attempt.set(attempt := Attempt())
                 return await getattr(graph.front, name)(*args, **kwargs)

@@ -317,6 +317,41 @@ async def test_change_that_has_waited_does_not_outlive_the_lock_of_its_block(fil
         assert await volume.read_bytes("/f") == b""
 
 
+async def test_held_call_is_refused_after_the_block_of_its_lost_lock_has_ended():
+    async def write():
+        assert await errno_of(volume.write_bytes("/f", b"late")) == errno.EBADFD
+        await volume.mkdir("/next")
+
+    async with running() as site, site.opening(MIRRORS["recommended"]) as volume, anyio.create_task_group() as group:
+        guard = await volume.open("/lock", "w")
+        with suppress(OSError):
+            async with guard.lock():
+                await site.stop()
+                group.start_soon(write)
+                await anyio.sleep(1)
+        await site.reconnect()
+        assert sorted(await volume.listdir("/")) == ["lock", "next"]
+
+
+@pytest.mark.parametrize("below", MIRRORS)
+@pytest.mark.parametrize("loses_power", [False, True])
+async def test_close_of_an_overwritten_file_waits_and_hides_no_loss_from_fsync(below, loses_power):
+    async with running() as site:
+        volume = await site.open(MIRRORS[below])
+        file = await volume.open("/f", "w")
+        await file.write(b"old")
+        await file.fsync()
+        await volume.fsync("/")
+        await file.pwrite(b"new", 0)
+        await site.stop()
+        for brick in site.bricks.values() if loses_power else ():
+            brick.crash("synced")
+            brick.restart()
+        await site.during_outage(file.close())
+        result = await errno_of(volume.fsync("/f")), await volume.read_bytes("/f")
+        assert result == ((errno.EIO, b"old") if loses_power else (0, b"new"))
+
+
 @both_protocols
 async def test_sync_that_a_disk_has_failed_is_not_repeated(rules):
     async with running() as site:

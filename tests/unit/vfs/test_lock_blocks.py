@@ -39,6 +39,7 @@ def restart(bricks):
 async def test_changes_by_path_fail_until_the_block_ends(stack):
     async with volgraph.open(Trash("trash", [STACKS[stack]()])) as vol:
         await vol.write_bytes("/doc", b"old")
+        await vol.write_bytes("/doc", b"old")  # the trash keeps the first version
         guard, log = await vol.open("/lock", "a"), await vol.open("/log", "a")
         await (lock := guard.lock()).__aenter__()
         inside = await vol.open("/doc", "r+")
@@ -50,6 +51,7 @@ async def test_changes_by_path_fail_until_the_block_ends(stack):
             lambda: vol.rename("/log", "/doc"),
             lambda: vol.rmtree("/"),
             lambda: vol.empty_trash(),
+            lambda: vol.restore_trash("/doc"),
             lambda: inside.write(b"new"),
         ):
             with lost() as caught:

@@ -408,7 +408,8 @@ class DefaultFops(ProtocolFops):
         if outcomes is not None:
             note_failed_syncs(afr, outcomes)
             reply = afr.replicas.quorum_reply(outcomes)
-        self._transactions.raise_sync_error(fd.gfid)
+        # With `quorum-wait`, an outage alone fails no close. The next fsync reports any write that was lost in it.
+        self._transactions.raise_sync_error(fd.gfid, bool(afr.quorum_wait) and afr.replicas.unsynced.sees_all_losses)
         afr.files.refuse_lost(fd)
         return reply
 

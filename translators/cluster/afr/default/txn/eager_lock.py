@@ -465,8 +465,8 @@ class OpenTransactions:
     def raise_sync_error(self, gfid: Gfid, is_verified: bool = False) -> None:
         """Raise a deferred fsync error to the next caller that syncs or closes the file.
 
-        It is raised only once, like a kernel writeback error. `is_verified` means that the writes are known to be
-        durable by now, so that a mere disconnect no longer matters.
+        It is raised only once, like a kernel writeback error. `is_verified` means that a loss of the writes is
+        detected otherwise, so that a mere disconnect no longer matters.
         """
         error = self._sync_errors.pop(gfid, None)
         if error is not None and not (is_verified and error.errno == errno.ENOTCONN):
