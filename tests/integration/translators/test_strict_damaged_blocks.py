@@ -218,7 +218,7 @@ async def test_unreadable_block_is_not_rewritten_from_copies_that_differ(without
 
 
 @virtual
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", nightly_except(PLACES, ci=["client", "server"]))
 async def test_damaged_block_or_header_is_read_elsewhere_and_repaired(cipher, place):
     async with mirror_of(cipher, place) as m:
         for names, offset in product(["a", "ab"], [0, 20, 5000]):  # the magic, the salt and a block
@@ -282,8 +282,13 @@ async def test_recovery_chooses_the_copy_that_is_not_torn(cipher, intact):
 
 
 @virtual
-@pytest.mark.parametrize("remedy", ["overwrite", "truncate", "remove", "replace"])
-@pytest.mark.parametrize("cause", ["rot", "power", "sizes"])
+@pytest.mark.parametrize(
+    ("cause", "remedy"),
+    nightly_except(
+        product(["rot", "power", "sizes"], ["overwrite", "truncate", "remove", "replace"]),
+        ci=[("rot", "overwrite"), ("power", "truncate"), ("sizes", "overwrite"), ("sizes", "remove")],
+    ),
+)
 async def test_file_torn_on_every_copy_is_reported_until_it_is_replaced(cipher, cause, remedy):
     async with mirror_of(cipher) as m:
         for number, name in enumerate("abc"):
@@ -328,7 +333,7 @@ async def test_copies_that_lost_power_do_not_supply_each_other(cipher):
     ("place", "keep", "victims"),
     nightly_except(
         product(PLACES, ["torn", "sizes", "subset"], ["a", "ab", "abc"]),
-        ci=[("local", "torn", "abc"), ("server", "sizes", "abc"), ("client", "subset", "ab")],
+        ci=[("local", "torn", "abc"), ("local", "sizes", "abc"), ("server", "subset", "ab")],
     ),
 )
 async def test_power_loss_costs_at_most_the_blocks_being_written(cipher, place, keep, victims):

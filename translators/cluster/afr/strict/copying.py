@@ -596,7 +596,7 @@ class Copier:
         except OSError as error:
             if isinstance(error, QuorumLost) or error.errno not in UNREADABLE:
                 raise
-            self.unreadable[sink] = BadBlock(0, error.errno)
+            self.unreadable[sink] = BadBlock(0, error.errno or errno.EIO)
             await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, 0))
             await copy(0)
         self.unreadable.pop(sink, None)
