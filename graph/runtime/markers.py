@@ -94,7 +94,7 @@ class MarkerFiles(Markers):
     def directory_id(self, name: str, disk: Disk) -> str:
         directory = Path(local_files.runtime_dir(), name)
         directory.mkdir(0o700, exist_ok=True)
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        fd = os.open(directory, os.O_RDONLY)
         try:
             return disk.file_id(fd)
         finally:
