@@ -71,7 +71,8 @@ class Drain:
         is_cluster = bool(self.keeper.below) and not self.keeper._simulates_link
         self._guarded = CHANGING_FOPS if is_cluster else frozenset(FOPS)
         """A cluster that is down still keeps some locks and their waiters, and reports its status."""
-        self._is_active = self._is_replica = is_below_a_mirror(wrapper)
+        self._is_replica = is_below_a_mirror(wrapper)
+        self._is_active = self._is_replica
         """In a server, false until a client shows that it is a cluster, by requesting an internal lock."""
         self._requests: dict[Awaitable[Any], set[str]] = {}
         """What the wrapper has returned for each running request, with the fops that were refused to it."""
