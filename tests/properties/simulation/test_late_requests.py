@@ -235,7 +235,8 @@ def test_heal_that_waits_for_its_source_does_not_continue_on_a_reconnected_sink(
 
 
 @both_mirrors
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 10))])
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(10))
 def test_no_change_or_heal_is_late_under_random_resets(mirror, seed):
     rng = random.Random(seed)
 
