@@ -307,6 +307,8 @@ def reporting_upwards(node: Translator, name: str, fop: Callable[..., Awaitable[
 def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """Subscribe `callback` to every change of the volume, except those made by `client`."""
     if not node._change_subscribers:
+        for name in REPORTED:
+            _unbind_above(node, name)
         _start_reporting(node)
     node._change_subscribers[callback] = client
     node.notify(ChangesWanted(node))
@@ -329,6 +331,14 @@ def below_change_reports(node: Translator) -> Iterator[None]:
     finally:
         if is_reporting:
             _start_reporting(node)
+
+
+def _unbind_above(node: Translator, name: str) -> None:
+    """Make the layers that are bound to a fop of this node look it up for each call, so that none skips its wrapper."""
+    for parent in node.parents:
+        if vars(parent).get(name) == getattr(node, name):
+            _unbind_above(parent, name)
+            del vars(parent)[name]
 
 
 def _start_reporting(node: Translator) -> None:

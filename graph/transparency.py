@@ -28,6 +28,14 @@ def look_through(node: Translator, fops: Collection[str] = FOPS) -> Translator:
     return node
 
 
+def set_down_reason(node: Translator, reason: str) -> None:
+    """Change why a node is not up, without an event. The filters that had passed on its old reason get the new one."""
+    for parent in node.parents:
+        if parent.children_allowed == (1, 1) and (parent.state, parent.down_reason) == (node.state, node.down_reason):
+            set_down_reason(parent, reason)
+    node.down_reason = reason
+
+
 def outermost(node: Translator) -> Translator:
     """Return the highest of the filters above a node, or the node. Its cluster knows it by that name."""
     above = [parent for parent in node.parents if not is_server(parent)]

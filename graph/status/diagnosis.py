@@ -18,7 +18,7 @@ from ..helpers import NO_FILES, entries_of
 from ..linking.placement import misplaced_nodes
 from ..logs import get_logger, log_ignored
 from ..translator import State, Translator, implementation_of
-from ..transparency import is_transparent, look_through
+from ..transparency import is_transparent
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
 from .problems import STALE_READS, Code, Impact, Problem, Remedy
@@ -61,7 +61,9 @@ def down_reason(node: Translator) -> str:
     """Return why a node is not up, or "" if it is."""
     if node.down_reason or node.state is not State.UNKNOWN:
         return node.down_reason
-    silent = [child.name for child in look_through(node).below if child.state is State.UNKNOWN]
+    if is_transparent(node) and node.below[0].state is State.UNKNOWN:
+        return down_reason(node.below[0])
+    silent = [child.name for child in node.below if child.state is State.UNKNOWN]
     return f"no reply yet from {', '.join(silent)}" if silent else "no reply yet"
 
 

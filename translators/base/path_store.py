@@ -54,6 +54,7 @@ from volgraph.graph.options import Converted, duration, size
 from volgraph.graph.runtime.local_names import may_be_misread
 from volgraph.graph.runtime.running import CHANGING_FOPS, RunningChanges
 from volgraph.graph.status import Code, Impact, Problem
+from volgraph.graph.transparency import set_down_reason
 from volgraph.graph.types import STAT_FIELDS
 from volgraph.graph.xdata import CONTENT_KEY
 
@@ -773,7 +774,7 @@ class PathStore(Translator, Diagnosable):
     def _go_offline(self, reason: str) -> None:
         """Fail all fops and drop all locks. The tree keeps its changes, which are stored before the brick returns."""
         if self.state is State.DOWN:
-            self.down_reason = reason
+            set_down_reason(self, reason)
             return
         log.warning("%s is offline: %s", self.name, reason)
         self.rise(ChildDown(self, reason))

@@ -304,7 +304,7 @@ class DirectoryTarget(Target):
         self._root = root
 
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
-        os.stat(self._root)  # a missing disk is not an empty target
+        self._require_disk()
         todo = [prefix.rstrip("/").encode()]
         while todo:
             path = todo.pop()
@@ -319,6 +319,7 @@ class DirectoryTarget(Target):
                         visit(key.decode(errors="replace"), str(entry.inode()))
 
     async def get(self, key: str, sink: Sink | None) -> Metadata:
+        self._require_disk()
         with self._open(key.encode(), os.O_RDONLY) as fd:
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 raise fail(errno.ENOENT, key)
@@ -328,6 +329,13 @@ class DirectoryTarget(Target):
             with ignoring(log, errno.ENODATA, errno.EOPNOTSUPP):
                 return parse_metadata(os.getxattr(fd, METADATA_KEY))
         return {}
+
+    def _require_disk(self) -> None:
+        """A missing disk is offline, not an empty target."""
+        try:
+            os.stat(self._root)
+        except FileNotFoundError:
+            raise OSError(errno.ENOTCONN, f"the target is offline ({self._root} not found)") from None
 
     @contextmanager
     def _open(self, path: bytes, flags: int) -> Iterator[int]:

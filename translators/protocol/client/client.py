@@ -74,6 +74,7 @@ from volgraph.graph.runtime.seams import boottime_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server, is_below_a_mirror
+from volgraph.graph.transparency import set_down_reason
 from volgraph.graph.xdata import FRESH_GFID_KEY, MISSED_KEY, PATH_HINT_KEY
 from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.common.incarnation import INCARNATION_BYTES, NO_INCARNATION, IncarnationSource
@@ -739,7 +740,7 @@ class Client(
         if not self._reopened:
             return
         if self._remote_state is State.UNKNOWN:
-            self.down_reason = f"{self.server}: {self.remote_subvolume} is still starting on the server"
+            set_down_reason(self, f"{self.server}: {self.remote_subvolume} is still starting on the server")
         elif self._remote_state is State.DOWN and self._attached is not None and self._leaves_when_down:
             self._attached.end(f"{self.remote_subvolume} is down on the server")
         elif self._remote_state is State.DOWN:
@@ -767,7 +768,7 @@ class Client(
         current.failure, current.reason = failure, (self.server if names_volume else self._place, reason)
         reason = "; ".join(sorted(": ".join(each.reason) for each in self._candidates if each.failure))
         if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
-            self.down_reason = reason
+            set_down_reason(self, reason)
         else:
             self.rise(ChildDown(self, reason))
 

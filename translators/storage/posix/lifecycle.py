@@ -43,7 +43,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
-from volgraph.graph.transparency import outermost
+from volgraph.graph.transparency import outermost, set_down_reason
 from volgraph.translators.common.data_loss import LossReporter, LossState
 from volgraph.translators.common.descriptors import SHORTAGE, Use, is_available
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
@@ -702,7 +702,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint, LossR
         if self._opened is not None and code in (Code.REPLACED, RESTORED):
             self._replaced_on = self._opened.device
         if not was_up:
-            self.down_reason = reason
+            set_down_reason(self, reason)
             self._worker.give_up(f"{self.name}: {reason}")
             self._watch.check_soon()
             return

@@ -26,6 +26,7 @@ from volgraph.graph import (
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.transparency import set_down_reason
 from volgraph.graph.walk import WalkCounter
 from volgraph.translators.common.data_loss import LossReporter, LossState
 
@@ -253,7 +254,7 @@ class Assembly(ReplicaSet, LossReporter):
 
     def _update_down_reason(self) -> None:
         if self.state is not State.UP:
-            self.down_reason = self._status.down_reason()
+            set_down_reason(self, self._status.down_reason())
         self.graph.node_changed()
 
     # --- state for the operator --------------------------------------------------------------------------------------
