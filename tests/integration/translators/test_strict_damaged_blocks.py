@@ -5,7 +5,7 @@ import os
 import random
 import shutil
 import zlib
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from itertools import product
 
@@ -15,18 +15,16 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly_except
-from tests.support.cluster.served_tree import empty_tree
+from tests.support.cluster.damaged_blocks import TEXT, BadSectors, mirror_of
 from tests.support.mirrors import recommended_lines
-from volgraph.graph import Call, Fd, Translator, fail
+from volgraph.graph import fail
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance import contracts
 from volgraph.translators import Afr, Cipher, Memory
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common.encryption import Key
-from volgraph.translators.storage.memory import MemoryStore
 
 KEY = Key(b"\x11" * 32)
-TEXT = random.Random(0).randbytes(3 * 4096 + 100)
 LARGE = random.Random(1).randbytes(600_000)
 PLACES = ("local", "client", "server")
 
@@ -54,91 +52,6 @@ class Checksum(BlockTransform):
         if stored != self.encode(header, index, stored[:-4]):
             raise fail(errno.EBADMSG)
         return stored[:-4]
-
-
-@attrs.define(eq=False)
-class BadSectors(Translator):
-    """Fails the reads of the offsets in `bad`, until they are written or cut off."""
-
-    bad = frozenset()
-    remaps = True
-
-    def check(self, offset, length):
-        if any(offset <= each < offset + length for each in self.bad):
-            raise fail(errno.EIO)
-
-    async def readv(self, call, fd, size, offset, flags=0):
-        self.check(offset, size)
-        return await self.child.readv(call, fd, size, offset, flags)
-
-    async def rchecksum(self, call, fd, offset, length):
-        self.check(offset, length)
-        return await self.child.rchecksum(call, fd, offset, length)
-
-    async def writev(self, call, fd, data, offset, flags=0):
-        self.bad = {each for each in self.bad if not (self.remaps and offset <= each < offset + len(data))}
-        return await self.child.writev(call, fd, data, offset, flags)
-
-    async def ftruncate(self, call, fd, size):
-        self.bad = {each for each in self.bad if each < size}
-        return await self.child.ftruncate(call, fd, size)
-
-
-@attrs.define
-class Mirror:
-    """A volume with the synced file `/f`."""
-
-    vol: volgraph.Volume
-    bricks: dict
-    layers: dict
-
-    async def flip(self, name, offset):
-        """Flip a stored bit durably. As with bit rot, the brick sees no edit."""
-        brick, call = self.bricks[name], Call(pid=-1)
-        fd = Fd((await Files(brick).iatt("/f")).gfid, os.O_RDWR)
-        (byte,) = (await brick.readv(call, fd, 1, offset)).data
-        await brick.writev(call, fd, bytes([byte ^ 1]), offset)
-        await brick.fsync(call, fd, 0)
-
-    async def write(self, data, offset=0, without=""):
-        for name in without:
-            self.bricks[name].crash()
-        async with self.vol.open("/f", "r+b") as file:
-            await file.pwrite(data, offset)
-        for name in without:
-            self.bricks[name].restart()
-        await anyio.sleep(10)
-
-    async def lose_power(self, names="abc", keep="torn", seed=0):
-        for name in names:
-            self.bricks[name].crash(keep, random.Random(f"{seed}{name}"))
-        for name in names:
-            self.bricks[name].restart()
-        await anyio.sleep(20)
-
-    async def verdict(self):
-        return (await self.vol.health()).verdict
-
-    async def assert_healed(self, data, **how):
-        report = await self.vol.heal(**how)
-        assert report.clean, report
-        assert [await Files(layer).read_bytes("/f") == data for layer in self.layers.values()] == [True] * 3
-        assert (await self.vol.listdir("/"), await self.verdict()) == (["f"], "healthy"), str(await self.vol.health())
-        return report
-
-
-@asynccontextmanager
-async def mirror_of(layer, place="local", data=TEXT):
-    bricks = {name: Memory(f"disk-{name}", store=MemoryStore(journal=True)) for name in "abc"}
-    async with empty_tree() as tree:
-        layers = {name: layer(name, [await tree.serve(b) if place == "client" else b]) for name, b in bricks.items()}
-        replicas = [await tree.serve(each) if place == "server" else each for each in layers.values()]
-        await tree.open(Afr.recommended("mirror", replicas, self_heal_daemon=False, read_subvolume=replicas[0].name))
-        await tree.vol.write_bytes("/f", data)
-        await tree.vol.fsync("/f")
-        await tree.vol.fsync("/")
-        await anyio.sleep(10)
-        yield Mirror(tree.vol, bricks, layers)
 
 
 def virtual(test):
@@ -247,10 +160,36 @@ async def test_write_into_damaged_block_succeeds_on_the_others(cipher):
 
 
 @virtual
-async def test_append_ignores_the_size_of_a_cut_copy(cipher):
+@pytest.mark.parametrize("size", [0, 5000, 50_000])
+async def test_stat_and_read_ignore_the_size_of_a_resized_copy(cipher, size):
+    """A mount reads only up to the size that `stat` reports."""
+    async with mirror_of(cipher) as m:
+        await Files(m.bricks["a"]).truncate("/f", size)
+        assert (await m.vol.stat("/f")).st_size == len(TEXT)
+        assert await m.vol.read_bytes("/f") == TEXT
+        await m.vol.chmod("/f", 0o600)
+        assert (await m.vol.stat("/f")).st_size == len(TEXT)
+
+
+@virtual
+async def test_resolve_names_the_way_past_damaged_copies(cipher):
+    async with mirror_of(cipher) as m:
+        for name in "ab":
+            await Files(m.bricks[name]).truncate("/f", 5000)
+        assert (await m.vol.heal(verify=True)).split_brain
+        assert "--discard" in (await m.vol.heal("/f", resolve="source=c")).failed[0].reason
+        await m.vol.heal("/f", resolve="source=c", discard=True)
+        await m.assert_healed(TEXT)
+
+
+@virtual
+@pytest.mark.parametrize("after_chmod", [False, True])
+async def test_append_ignores_the_size_of_a_cut_copy(cipher, after_chmod):
     async with mirror_of(cipher) as m:
         await Files(m.bricks["a"]).truncate("/f", 5000)
         async with m.vol.open("/f", "ab") as file:
+            if after_chmod:  # the hold forgets the size
+                await m.vol.chmod("/f", 0o600)
             await file.write(b"new")
         await m.assert_healed(TEXT + b"new")
 
@@ -324,7 +263,7 @@ async def test_copies_that_lost_power_do_not_supply_each_other(cipher):
             await m.flip(name, offset)
         await m.lose_power()
         before = [brick.image()["/f"].content for brick in m.bricks.values()]
-        assert (await m.vol.heal()).failed
+        assert "back up the file on each disk" in (await m.vol.heal()).failed[0].reason
         assert [brick.image()["/f"].content for brick in m.bricks.values()] == before
 
 

@@ -297,10 +297,10 @@ class ReplicaSet(AfrSettings):
             self.is_inner = self.is_inner or call.client in self.mirrors_above
 
     def read_child(self, good: Collection[int], gfid: Gfid, spread: bool = False) -> int:
-        """Choose the good copy that supplies a reply, preferably one with the current link count."""
+        """Choose the good copy that supplies a reply, preferably one with the current link count and size."""
         state = self.replicas.inodes.known(gfid)
-        if state is not None and state.stale_links:
-            good = set(good) - state.stale_links or good
+        if state is not None and (state.stale_links or state.resized):
+            good = set(good) - state.stale_links - state.resized or good
         return self.choice.of(good, gfid, spread)
 
 

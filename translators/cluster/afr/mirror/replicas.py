@@ -82,6 +82,8 @@ class InodeState:
     """The replicas that missed a new hard link made by this client."""
     stale_links: frozenset[int] = NO_REPLICAS
     """The replicas that report an outdated link count, although their copies may be good."""
+    resized: frozenset[int] = NO_REPLICAS
+    """With strict-writes: the current copies that were probably cut or extended out of band."""
     split: bool = False
     """For a directory: whether each replica has missed entries that another one has."""
     in_doubt: frozenset[int] = NO_REPLICAS

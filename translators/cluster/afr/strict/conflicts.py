@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail, host
+from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import Resolution
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
@@ -52,7 +53,11 @@ async def choose_source(
     is_outvoted = bool(others) and len(winners) > len(others[0]) + len(unknown)
     if resolution is not None and resolution.source in choices:
         if unknown and not resolution.discard:
-            raise unchecked_error(afr, unknown)
+            error = unchecked_error(afr, unknown)
+            if all(each.errno in DAMAGED for each in unknown.values()):  # no later attempt would succeed
+                advice = "back up the file on each disk, then resolve with --discard"
+                error = OSError(error.errno, f"{error.strerror}: a damaged copy cannot be saved; {advice}")
+            raise error
         winners, why = choices[resolution.source], "the operator has chosen it"
     elif is_outvoted:
         why, resolution = "most copies agree with it", None

@@ -154,7 +154,7 @@ class StrictFops(ProtocolFops):
         afr = self._afr
         afr.files.opened_for(fd, os.O_RDONLY)
         there, up = await self._object(call, fd), afr.replicas.up
-        prefer = afr.choice.of(up, fd.gfid, spread=True) if up and not call.attributes else None
+        prefer = afr.read_child(up, fd.gfid, spread=True) if up and not call.attributes else None
         if afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
             call = attrs.evolve(call, attributes=True)
 

@@ -475,7 +475,10 @@ def _failed(item: HealItem, error: OSError) -> HealItem:
     elif not isinstance(error, OnlyPartialCopies):
         item.reason, item.errors, item.conflicts = str(error.strerror), replica_errors(error), ()
         if isinstance(error, UnreadableFile):
-            item.reason += "; if all replicas are online, save what is readable, then overwrite or remove it"
+            item.reason += (
+                "; if all replicas are online, save what is readable and back up the file on each disk,"
+                " which may have further blocks, then overwrite or remove it"
+            )
     elif error.gfid != item.gfid:
         item.reason, item.code, item.conflicts = "another directory must be healed first", HealCode.BLOCKED, ()
     return item

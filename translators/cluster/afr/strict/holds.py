@@ -135,6 +135,13 @@ def copies_in(seen: Mapping[int, Seen]) -> Copies:
     return {replica: each.copy for replica, each in seen.items()}
 
 
+def resized_among(seen: Mapping[int, Seen], current: Collection[int]) -> frozenset[int]:
+    """Return the current copies of a file that lack the median size. Reads and appends must not take it from them."""
+    sizes = {each: seen[each].iatt.size for each in current if seen[each].iatt.is_file}
+    ordered = sorted(sizes.values())
+    return frozenset(each for each, size in sizes.items() if size != ordered[len(ordered) // 2])
+
+
 def _chain(node: Translator, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
     """Run fops in order until one fails: in one message if possible, and without a task while they are synchronous."""
     if features_of(node).compound is not None:
@@ -203,6 +210,7 @@ class Hold:
         self.final_attributes: Iatt | None = None
         """Those attributes, if the replica was a member until then."""
         self._full_disks = frozenset[int]()
+        self._resized = frozenset[int]()
         self._locked: set[int] = set()
 
     @property
@@ -336,7 +344,8 @@ class Hold:
         if self.size is None:
             if not self.settled:
                 raise self.lost()
-            self.size = (await self.ask(min(self.members), lambda node: node.fstat(self.call, Fd(self.gfid)))).iatt.size
+            replica = min(self.members - self._resized or self.members)
+            self.size = (await self.ask(replica, lambda node: node.fstat(self.call, Fd(self.gfid)))).iatt.size
         return self.size
 
     def adopt(self, replica: int, iatt: Iatt, xattrs: Mapping[str, bytes], state: CopyState) -> None:
@@ -370,8 +379,9 @@ class Hold:
         assert self.members <= self.seen.keys() <= self.live <= self._locked
         if self.members != self.live:  # another client may have left out a copy that this one still reads
             self.afr.replicas.invalidate(self.gfid)
-        if self.settled:  # the median, or an append would overwrite the others at the end of a copy that was cut
-            self.size = sorted(self.seen[each].iatt.size for each in self.members)[len(self.members) // 2]
+        if self.settled:
+            self._resized = resized_among(self.seen, self.members)
+            self.size = self.seen[min(self.members - self._resized)].iatt.size
         await self._flag_for_heal()
 
     async def _flag_for_heal(self) -> None:

@@ -56,7 +56,7 @@ from ..mirror.replicas import version_of
 from ..mirror.resolve import alike
 from . import rules
 from .copying import UnreadableFile
-from .holds import Hold, Seen, ask_each, copies_in, inspecting, seen_in
+from .holds import Hold, Seen, ask_each, copies_in, inspecting, resized_among, seen_in
 from .recovery import Recovery, despite_outages, is_named, needs_name
 from .survey import Need, survey
 from .sweep import Sweeper
@@ -223,10 +223,11 @@ class Reader:
             return frozenset()
         self._recovery.hints[gfid].term = seen[min(readable)].copy.record.term
         state = self._afr.replicas.inodes[gfid]
+        state.resized = resized_among(seen, readable)
         if named and state.changed_at <= since[1]:
             versions = [version_of(replica, seen[replica].iatt) for replica in readable]
             state.cache_all_good(*since, readable, versions[0])
-            state.versions, state.attributes = versions, seen[min(readable)].iatt
+            state.versions, state.attributes = versions, seen[min(readable - state.resized)].iatt
         return readable
 
     async def _read_while_lock_is_needed(
