@@ -129,7 +129,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
         return [self._secret]
 
     def placement(self) -> Placement:
-        return Placement(breaks={Assumption.PLAINTEXT}, reserves={RECORD_PATH})
+        return Placement(breaks={Assumption.PLAINTEXT}, reserves={RECORD_PATH, RECORD_XATTR})
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         if not self.key_file and not self.passphrase_file:

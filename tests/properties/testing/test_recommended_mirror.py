@@ -9,8 +9,9 @@ from tests.support.cases import nightly
 from volgraph import SpecError, Translator, testing
 from volgraph.testing import afr, brick, check_translator, node, served
 from volgraph.testing.conformance import contracts
+from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Afr, Cipher, Memory
 
 SWEEPS = ("check_faults", "check_heal_faults", "sweep", "sweep_heal")
 BRICKS = [*map(brick, "abc")]
@@ -77,6 +78,22 @@ def test_simulation_knows_recommended_node_as_afr():
     assert node(Afr.recommended, *BRICKS) == expected
 
 
+class ReversesWrites(Translator):
+    async def writev(self, call, fd, data, *args):
+        return await self.child.writev(call, fd, bytes(data)[::-1] if self.name.endswith("-b") else data, *args)
+
+
+@pytest.mark.parametrize("layer", [Plain, ReversesWrites])
+def test_simulation_compares_the_plaintext_of_encrypted_replicas(tmp_path, layer):
+    (key := tmp_path / "key").write_text("11" * 32)
+    a, b = (node(Cipher, brick(name), name=f"cipher-{name}", key_file=str(key)) for name in "ab")
+    tree = node(Afr.recommended, a, node(layer, b, name="layer-b"), brick("c"))
+
+    found = violations(testing.simulate(tree, WRITE, linearizable=True))
+
+    assert any("heal-converges: mirror: /x" in each for each in found) if layer is ReversesWrites else not found
+
+
 # --- the strict positions ---------------------------------------------------------------------------------------------
 
 
@@ -107,10 +124,6 @@ def test_exclusion_covers_its_strict_counterpart_but_not_the_reverse(stage):
 
 @pytest.mark.parametrize("stage", ["leg-strict", nightly("served-strict")])
 def test_majority_does_not_hide_a_faulty_replica(stage):
-    class ReversesWrites(Translator):
-        async def writev(self, call, fd, data, *args):
-            return await self.child.writev(call, fd, bytes(data)[::-1] if self.name.endswith("-b") else data, *args)
-
     for seed in range(3):  # the gfid decides which replica is read
         with pytest.raises(testing.CheckFailed, match="no-stale-reads"):
             check_translator(lambda child: ReversesWrites("plugin", [child]), replay=f"{stage}: write /f 9", seed=seed)

@@ -25,7 +25,9 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seam
 from volgraph.graph.admin import Healable, Membership, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.host import errorcode
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.linking.placement import placement_of
+from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.translators.base import BlockTransform
 
 from .. import _common, _options
 from .._common import CheckFailed, innermost_error, quiet, replay_call, validate_stack
@@ -33,7 +35,7 @@ from ..payloads import payload
 from ..replicators import with_left_out
 from ..runtime.loop import run
 from ..runtime.transcript import note
-from ..sweeps.invariants import with_arbiters_filled
+from ..sweeps.invariants import Image, with_arbiters_filled
 from .cluster import Cluster, to_brick
 from .failover import draw_failovers, replicas_of
 from .filesystem import ENTRY_CHANGES, FIELD_CHANGES
@@ -239,10 +241,10 @@ def simulate(
             await cluster.recover()
             await anyio.sleep(SETTLE_SECONDS)
             history.left = _with_arbiters_filled({name: host.left() for name, host in cluster.hosts.items()})
-            await _heal_and_read(cluster, history)
+            nodes = await _heal_and_read(cluster, history)
             await cluster.stop()
             healed = _with_arbiters_filled({name: host.left() for name, host in cluster.hosts.items()})
-            history.images = {name: left.image for name, left in healed.items()}
+            history.images = {name: _plain_image(tree, nodes, name, left.image) for name, left in healed.items()}
             history.marks = {name: left.marks for name, left in healed.items()}
             history.parked = {name: left.parked for name, left in healed.items()}
             history.power_losses, history.injected = cluster.power_losses, cluster.injected
@@ -307,12 +309,16 @@ async def _path_client(cluster: Cluster, history: History, name: str, steps: Seq
                 tasks.start_soon(work, worker)
 
 
-async def _heal_and_read(cluster: Cluster, history: History) -> None:
-    """Heal the mirrors bottom-up until a heal makes no more progress, then read everything through the top node."""
+async def _heal_and_read(cluster: Cluster, history: History) -> list[Translator]:
+    """Heal the mirrors bottom-up until a heal makes no more progress, then read everything through the top node.
+
+    Return the nodes of the healing client and of the inner servers.
+    """
     async with cluster.client(HEALER) as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
         graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
-        mirrors = mirrors_in(node for each in graphs for node in each.nodes)
+        nodes = [node for each in graphs for node in each.nodes]
+        mirrors = mirrors_in(nodes)
         await _accept_restored(mirrors, {fault.brick for fault in history.faults if fault.what is Go.ROLLBACK})
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
@@ -327,12 +333,42 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
             with anyio.move_on_after(GIVE_UP_SECONDS):
                 for _ in range(2):  # in a single pass, a failed move that takes effect late would explain both names
                     await PathWorker(HEALER, graph, history.fops).read_tree()
-            return
+            return nodes
         worker = Worker(HEALER, graph, history.events)
         for name in NAMES:
             await worker.make(Step(0.0, Do.LOOKUP, name))
             for block in range(BLOCKS):
                 await worker.make(Step(0.0, Do.READ, name, block))
+    return nodes
+
+
+def _plain_image(tree: Tree, nodes: Iterable[Translator], brick: str, image: Image) -> Image:
+    """Undo the transforms that have only this brick below them. Their own files and their salts differ by replica."""
+    transforms = {node.name: node for node in nodes if isinstance(node, BlockTransform)}
+    for each in tree.nodes():
+        if (node := transforms.get(each.name)) is not None and [*each.bricks()] == [brick]:
+            reserved = placement_of(node).reserves
+            image = {
+                path: item._replace(
+                    content=_decoded(node, item.content) if item.kind == "file" else item.content,
+                    xattrs={key: value for key, value in item.xattrs.items() if key not in reserved},
+                )
+                for path, item in image.items()
+                if path not in reserved
+            }
+    return image
+
+
+def _decoded(node: BlockTransform, stored: bytes) -> bytes:
+    """Return the plain contents of a file, or the stored ones if it is damaged."""
+    header, step = stored[: node.header_size], node.block_size + node.overhead
+    blocks = [stored[at : at + step] for at in range(node.header_size, len(stored), step)]
+    with ignoring(log, errno.EBADMSG):
+        return b"".join(
+            bytes(node.block_size) if block == bytes(step) else node.decode(header, index, block)
+            for index, block in enumerate(blocks)
+        )
+    return stored
 
 
 async def _accept_restored(mirrors: Iterable[Translator], bricks: Collection[str]) -> None:
