@@ -35,6 +35,7 @@ from tests.proofs.mutants.strict import STRICT
 from tests.proofs.mutants.suspects import SUSPECTS
 from tests.proofs.mutants.transactions import TRANSACTIONS
 from tests.proofs.mutants.trees import TREES
+from tests.proofs.mutants.unreadable_blocks import UNREADABLE_BLOCKS
 
 __all__ = ["MUTANTS", "Mutant", "Outcome", "majority", "mirror", "run_mutant"]
 
@@ -58,6 +59,7 @@ MUTANTS = tuple(
             *ARBITERS,
             *STRICT,
             *TREES,
+            *UNREADABLE_BLOCKS,
         ),
         key=lambda mutant: mutant.id,
     )
