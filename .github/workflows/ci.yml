@@ -89,7 +89,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-rest, interop]
+        target: [test, test-rest, test-layers, interop]
     steps:
       - name: Install GlusterFS and the programs that the tests run
         env:

@@ -40,6 +40,6 @@ ALL = [
 ]
 
 EXEMPT = {
-    "test_progress_is_shown_while_another_process_owns_the_bricks": "the child process cannot tell the names apart",
+    "test_quarantined_replica_event_has_accept_command": "a metric is labelled with the type of the mirror's child",
 }
 """The tests that cannot run with layers, each with the reason."""

@@ -19,10 +19,11 @@ from tests.support.empty_layer_cases import ALL, EXEMPT, SAMPLE
 from tests.support.paths import ROOT
 from tests.support.status import MEMBER_FIELDS
 from volgraph import translators
+from volgraph.admin import health
 from volgraph.graph import Graph, Translator
 from volgraph.graph.graph import _INHERITED, own_nodes
 from volgraph.graph.link import _Linker
-from volgraph.graph.status import Code, Impact
+from volgraph.graph.status import Code, Impact, tree
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.tree import NodeStatus
 from volgraph.graph.translator import is_server
@@ -106,10 +107,15 @@ def _add_node(add, linker, volume, node):
     add(linker, volume, node)
 
 
+def _encode_status(encode, status):
+    """Keep the names distinct in JSON, for other processes."""
+    return encode(status) | ({"name": f"{status.name}-inner"} if isinstance(status.name, InnerName) else {})
+
+
 def _init_status(init, status, *args, **kwargs):
-    """Restore the difference between the names, which JSON loses."""
+    """Restore the names of a status that is decoded from JSON."""
     init(status, *args, **kwargs)
-    if status.type == Layer.__name__:
+    if status.type == Layer.__name__ and status.children:
         object.__setattr__(status, "name", LayerName(status.name))
         object.__setattr__(status.children[0], "name", InnerName(status.name))
 
@@ -117,12 +123,22 @@ def _init_status(init, status, *args, **kwargs):
 def _without_layer(status):
     """Merge the status of a layer, which has what its cluster reports, with that of the node below."""
     get = partial(object.__getattribute__, status)
-    if get("type") != Layer.__name__:
+    if get("type") != Layer.__name__ or not get("children"):
         return status
     (inner,) = get("children")
     reported = [each for each in get("problems") if (each.code, each.impact) != (Code.UNKNOWN, Impact.OFFLINE)]
     merged = attrs.evolve(inner, **{name: get(name) for name in MEMBER_FIELDS if get(name)})
     return with_problems(merged, (*inner.problems, *reported))
+
+
+def _without_layers(status):
+    status = _without_layer(status)
+    children, behind = tuple(map(_without_layers, status.children)), status.behind and _without_layers(status.behind)
+    return attrs.evolve(status, name=str(status.name), children=children, behind=behind)
+
+
+def _statuses_equal(equal, status, other):
+    return isinstance(other, NodeStatus) and equal(_without_layer(status), _without_layer(other))
 
 
 def _status_attribute(status, name):
@@ -151,8 +167,11 @@ def pytest_configure(config):
     _wrap(_Linker, "_add_node", _add_node)
     _wrap(NodeStatus, "__init__", _init_status)
     _wrap(translators.Server, "admitted", _find_export)
+    _wrap(NodeStatus, "__eq__", _statuses_equal)
     NodeStatus.__getattribute__ = _status_attribute
     Graph.top = property(partial(_graph_top, Graph.top), Graph.top.__set__)
+    _wrap(health, "node_as_json", lambda encode, status: encode(_without_layers(status)))
+    _wrap(tree, "node_as_json", _encode_status)
     _INHERITED[Layer] = ()  # look up the child's fop for each call, because tests replace fops of running nodes
     fingerprint.own_nodes = lambda top: [node for node in own_nodes(top) if not isinstance(node, Layer)]
     if config.args_source is not pytest.Config.ArgsSource.ARGS:

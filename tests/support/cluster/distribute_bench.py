@@ -49,7 +49,7 @@ class Bench(PathFops):
         return (
             name
             for name in candidates
-            if child_for(layout, self.top.dht.hash_of(name.encode())) is self.children[child]
+            if child_for(layout, self.top.dht.hash_of(name.encode())) is self.top.children[child]
         )
 
 

@@ -123,7 +123,7 @@ async def test_lookup_heals_directory_attributes_that_child_missed() -> None:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
         mds = bench.top.dht.known[loc.gfid].mds
-        for child in bench.children:
+        for child in bench.top.children:
             child.go_down()
             if child is mds:
                 assert await error_of(bench.chmod("d", 0o700)) == errno.ENOTCONN
