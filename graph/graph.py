@@ -88,6 +88,9 @@ class BranchTasks(Tasks):
     def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
         self._whole.start_guard(guard)
 
+    def _current_canceller(self) -> Callable[[], object] | None:
+        return self._whole._current_canceller()
+
     def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
         if self._stopped:
             discard(work)

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from .. import host
+from .._attrs import define, field
 from ..errors import fail
 from ..features import overrides
 from ..fops import FOPS
@@ -36,8 +37,12 @@ from ..translator import (
     is_server,
 )
 from ..types import Call, EntryLockCommand, Flock, LockType
+from .class_checks import plugin_classes
 
 Fop = Callable[..., Awaitable[Any]]
+
+PATIENCE_SECONDS = 30.0
+"""How long a plugin gets to end its requests after an outage."""
 
 
 def add_drains(nodes: Iterable[Translator]) -> None:
@@ -61,6 +66,15 @@ class _Abandoned(BaseException):
     """Ends a request that retries after EBADFD. Like a cancellation, it passes `except Exception`."""
 
 
+@define(eq=False)
+class _Request:
+    fop: str
+    reply: ReplyFuture[Any] | None = None
+    """What the caller waits for, unless the request runs in the caller's task."""
+    refused: dict[str, list[tuple[object, ...]]] = field(factory=dict)
+    """The arguments of its calls that were refused, by fop."""
+
+
 class Drain:
     """The requests in one wrapper."""
 
@@ -71,14 +85,20 @@ class Drain:
         is_cluster = bool(self.keeper.below) and not self.keeper._simulates_link
         self._guarded = CHANGING_FOPS if is_cluster else frozenset(FOPS)
         """A cluster that is down still keeps some locks and their waiters, and reports its status."""
+        self._may_give_up = not is_cluster and bool(plugin_classes(type(wrapper)))
+        """Built-in wrappers end their requests, and a cluster may still be applying one."""
         self._is_replica = is_below_a_mirror(wrapper)
         self._is_active = self._is_replica
         """In a server, false until a client shows that it is a cluster, by requesting an internal lock."""
-        self._requests: dict[Awaitable[Any], set[str]] = {}
-        """What the wrapper has returned for each running request, with the fops that were refused to it."""
+        self._requests: dict[Awaitable[Any], _Request] = {}
+        """The running requests, by what the wrapper has returned for them."""
         self._changes = RunningChanges()
         self._locks_lost = False
         """Whether the keeper has gone down since the last request entered."""
+        self._lost_at, self._backlog = 0.0, 0
+        """When the keeper went down with requests in the wrapper, and their number."""
+        self._retries: dict[tuple[object, str], tuple[list[object], float]] = {}
+        """By background task and fop: the last arguments that were refused, and since when."""
         self._holds_child_up = False
 
     @property
@@ -88,8 +108,20 @@ class Drain:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def watch_keeper(self, event: Event) -> bool:
-        self._locks_lost |= isinstance(event, ChildDown)
+        if isinstance(event, ChildDown) and not self._locks_lost:
+            self._locks_lost, self._backlog = True, max(1, len(self._requests))
+            if self._requests:
+                self._lost_at = self._wrapper.seams.clock.monotonic()
+                if self._may_give_up:
+                    self._wrapper.tasks.start_daemon(self._give_up(list(self._requests.values())))
         return True
+
+    async def _give_up(self, requests: list[_Request]) -> None:
+        """Answer for a wrapper that is stuck, since its callers hold locks on other replicas. It stays down."""
+        await self._wrapper.seams.clock.sleep(PATIENCE_SECONDS)
+        for request in requests:
+            if request.reply is not None:
+                request.reply.reject(self._offline())
 
     def hold_child_up(self, event: Event) -> bool:
         if not isinstance(event, ChildUp | ChildDown):
@@ -103,20 +135,21 @@ class Drain:
         wrapper = self._wrapper
         if self._requests.pop(answer, None) is None or self._requests or not self._locks_lost:
             return
+        self._retries.clear()
+        if wrapper.child.state is State.UP and wrapper.state is State.DOWN:  # its preparations were refused
+            wrapper.notify(ChildUp(wrapper.child))
         if self._holds_child_up:
             wrapper.rise(ChildUp(wrapper))
-        elif wrapper.child.state is State.UP and wrapper.state is State.DOWN:  # its preparations were refused
-            wrapper.notify(ChildUp(wrapper.child))
 
     # --- fops that enter the wrapper ----------------------------------------------------------------------------------
 
     def wrap_wrapper(self, fops: FopTable) -> FopTable:
-        guarded = {name: partial(self._enter, name in CHANGING_FOPS, fops[name]) for name in self._guarded}
+        guarded = {name: partial(self._enter, name, fops[name]) for name in self._guarded}
         return guarded | {name: partial(self._lock, guarded.get(name, fops[name])) for name in INTERNAL_LOCKS}
 
     def _lock(self, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         self._is_active = True
-        if self._requests and any(map(_is_unlock, (*args, *kwargs.values()))) and self._current_refusals() is None:
+        if self._requests and any(map(_is_unlock, (*args, *kwargs.values()))) and self._current_request() is None:
             scope = self._scope(*args, *kwargs.values())
             return self._changes.wind(lambda *_: self._started(fop(*args, **kwargs)), *scope)
         return fop(*args, **kwargs)
@@ -128,20 +161,21 @@ class Drain:
     def _started(self, answer: Awaitable[Any]) -> Awaitable[Any]:
         return answer if type(answer) is ReadyReply else self._wrapper.tasks.coming(answer)
 
-    def _enter(self, is_change: bool, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+    def _enter(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if self._locks_lost:
             if self._is_active and (self._requests or State.DOWN in (self.keeper.state, self._wrapper.child.state)):
-                raise self._refusal() if self._current_refusals() is not None else self._offline()
+                raise self._refusal(name, (*args, *kwargs.values())) if self._current_request() else self._offline()
             self._locks_lost = False
         answer = fop(*args, **kwargs)
         if type(answer) is ReadyReply or not self._is_active:
             return answer
+        is_change = name in CHANGING_FOPS
         if not is_change and not isinstance(answer, ReplyFuture):
-            return self._run_inline(answer)
+            return self._run_inline(name, answer)
         # A change gets a task, because cancelling its caller would not remove it from a queue.
         running = answer if isinstance(answer, ReplyFuture) else self._wrapper.tasks.start(self._run(answer))
         reply = ReplyFuture[Any]()
-        self._requests[answer] = set()
+        self._requests[answer] = _Request(name, reply)
         if is_change:
             self._changes.track(reply, self._scope(*args, *kwargs.values()))
         running.when_settled(partial(self._settle, answer, running, reply))
@@ -154,8 +188,8 @@ class Drain:
             pass
         raise self._offline()
 
-    async def _run_inline(self, answer: Awaitable[Any]) -> Any:
-        self._requests[answer] = set()
+    async def _run_inline(self, name: str, answer: Awaitable[Any]) -> Any:
+        self._requests[answer] = _Request(name)
         try:
             reply = await self._run(answer)
         except OSError as error:
@@ -194,19 +228,34 @@ class Drain:
 
     def _leave(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if self._is_draining:
-            raise self._refusal(name)
+            raise self._refusal(name, (*args, *kwargs.values()))
         return fop(*args, **kwargs)
 
-    def _refusal(self, fop: str = "") -> BaseException:
-        if (refused := self._current_refusals()) is not None:
-            if fop in refused:
+    def _refusal(self, name: str, args: tuple[object, ...]) -> BaseException:
+        if request := self._current_request():
+            earlier = request.refused.setdefault(name, [])
+            if args in earlier or len(earlier) >= self._backlog:  # fewer may be a batch, for which the others wait
                 return _Abandoned()
-            refused.add(fop)
+            earlier.append(args)
+        else:
+            now = self._wrapper.seams.clock.monotonic()
+            self._cancel_endless_retry(name, [each for each in args if not isinstance(each, Call)], now)
+            if now < self._lost_at + PATIENCE_SECONDS and all(each.fop != name for each in self._requests.values()):
+                return self._offline()  # probably the wrapper's own I/O, which expects only this error in an outage
         return fail(host.EBADFD, f"{self._wrapper.name}: the locks of this request were lost")
 
-    def _current_refusals(self) -> set[str] | None:
-        """Return the entry in `_requests` of the coroutine that is calling, or None if it is not one of them."""
-        return next((fops for answer, fops in self._requests.items() if getattr(answer, "cr_running", False)), None)
+    def _cancel_endless_retry(self, name: str, args: list[object], now: float) -> None:
+        """Cancel a task that keeps repeating a call. A daemon is spared, because later requests would wait for it."""
+        if self._may_give_up and (cancel := self._wrapper.tasks._current_canceller()):
+            earlier, since = self._retries.get((cancel, name), (None, now))
+            if args != earlier:
+                self._retries[cancel, name] = args, now
+            elif now >= since + PATIENCE_SECONDS:
+                cancel()
+
+    def _current_request(self) -> _Request | None:
+        """Return the request whose coroutine is calling, if any."""
+        return next((each for answer, each in self._requests.items() if getattr(answer, "cr_running", False)), None)
 
 
 def _is_unlock(argument: object) -> bool:

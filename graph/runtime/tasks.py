@@ -53,7 +53,7 @@ class Tasks:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cancellations = 0
         """The number of cancellation requests that were pending when the graph was opened."""
-        self._cancel_work: set[Callable[[], object]] = set()
+        self._cancel_work: dict[Callable[[], object], Coroutine[Any, Any, Any]] = {}
         """One cancel function per piece of work in progress."""
         self._working = 0
         self._guards: set[Coroutine[Any, Any, Any]] = set()
@@ -155,7 +155,7 @@ class Tasks:
             self._start_on_trio(work, future)
             return future
         task = self._loop.create_task(self._run(work, future))  # costs a third of a task in anyio's group
-        self._cancel_work.add(task.cancel)
+        self._cancel_work[task.cancel] = work
         task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
         return future
 
@@ -170,7 +170,7 @@ class Tasks:
         import trio  # deferred: asyncio applications do not need trio
 
         scope = trio.CancelScope()
-        self._cancel_work.add(scope.cancel)
+        self._cancel_work[scope.cancel] = work
 
         async def run() -> None:
             try:
@@ -180,6 +180,10 @@ class Tasks:
                 self._ended(scope.cancel, work, future)
 
         trio.lowlevel.spawn_system_task(run, context=copy_context())  # inherit the context, as on asyncio
+
+    def _current_canceller(self) -> Callable[[], object] | None:
+        """Return the function that cancels the calling task, if `start` has created it."""
+        return next((cancel for cancel, work in self._cancel_work.items() if getattr(work, "cr_running", False)), None)
 
     def coming(self, answer: Awaitable[R]) -> ReplyFuture[R]:
         """Return a future for any awaitable. Unlike a coroutine, it can be awaited several times or never."""
@@ -264,7 +268,7 @@ class Tasks:
 
     def _ended(self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Clean up after a task, however it ended. One that is cancelled before its first step never runs `_run`."""
-        self._cancel_work.discard(cancel)
+        self._cancel_work.pop(cancel, None)
         discard(work)
         if not future.settled:
             future.reject(fail(errno.ENOTCONN, "the graph was closed" if self._finishing else "cancelled"))

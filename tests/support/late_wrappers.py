@@ -70,6 +70,11 @@ class RetryAnything(Retry):
         return fop == "writev"
 
 
+class RetryInTask(RetryAnything):
+    def writev(self, *args):
+        return self.tasks.start(self.relay(Translator.writev, *args))
+
+
 class RetryWhenUp(Retry):
     async def pause(self):
         await super().pause()

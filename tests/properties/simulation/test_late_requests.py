@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.late_wrappers import Delay, Queue, Retry, RetryAnything, RetryWhenUp, Timeout
+from tests.support.late_wrappers import Delay, Queue, Retry, RetryAnything, RetryInTask, RetryWhenUp, Timeout
 from volgraph import Translator, testing
 from volgraph.graph import FOPS, FopKind, State
 from volgraph.graph.plugins.draining import _is_unlock
@@ -128,7 +128,9 @@ def names(wrappers):
 
 @both_mirrors
 @pytest.mark.parametrize(
-    "wrappers", [[Retry], [RetryAnything], [RetryWhenUp], [Delay], [Queue], [Retry, Translator, Queue]], ids=names
+    "wrappers",
+    [[Retry], [RetryAnything], [RetryInTask], [RetryWhenUp], [Delay], [Queue], [Retry, Translator, Queue]],
+    ids=names,
 )
 def test_request_in_a_client_does_not_use_the_next_connection(mirror, wrappers):
     async def main():
