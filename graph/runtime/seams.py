@@ -26,7 +26,7 @@ from ..net.base import Network
 from ..types import Gfid
 from . import log_queue
 from .futures import ReplyFuture, running_loop
-from .markers import Markers, MemoryMarkers
+from .markers import MarkerFiles, Markers, MemoryMarkers
 from .syscalls import Disk
 
 # --- thread pool ------------------------------------------------------------------------------------------------------
@@ -269,8 +269,10 @@ class Seams:
 
     @property
     def _markers(self) -> Markers:
-        """The markers of this graph's host, which the network determines. An unknown network shares none."""
-        return getattr(self.network, "_markers", self._unshared)
+        """The markers of this graph's host, which the network determines. An unknown one is as real as the time."""
+        if (markers := getattr(self.network, "_markers", None)) is None:
+            markers = MarkerFiles() if _runs_in_real_time() else self._unshared
+        return markers
 
     def new_gfid(self) -> Gfid:
         """Return a new random gfid in the form of a version 4 UUID.

@@ -6,6 +6,8 @@ import subprocess
 import pytest
 
 from volgraph import Graph
+from volgraph.graph import Seams
+from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime import local_files
 from volgraph.graph.runtime.markers import MarkerFiles
 from volgraph.translators import Posix
@@ -45,3 +47,14 @@ async def test_cleaner_keeps_live_markers(tmp_path, monkeypatch, cleaner, is_che
     async with Graph(brick := Posix("a", directory=tmp_path / "a")):
         assert not brick.suspect
     release()
+
+
+@pytest.mark.anyio
+async def test_run_marker_is_a_file_with_a_custom_network(tmp_path, monkeypatch):
+    class Network:
+        connect, listen = Sockets().connect, Sockets().listen
+
+    (tmp_path / "a").mkdir()
+    monkeypatch.setattr(local_files, "runtime_path", lambda: str(tmp_path / "volgraph"))
+    async with Graph(Posix("a", directory=tmp_path / "a"), Seams(network=Network())):
+        assert len(list(tmp_path.glob("volgraph/runs/*"))) == 1
