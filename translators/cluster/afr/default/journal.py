@@ -337,7 +337,7 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
     with best_effort(log), afr.protocol.transactions.released((gfid,)):
-        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.stored_name, wait=True):
+        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.stored_name, wait=True) as require_lock:
             copies = copies_of(afr.replicas.keys, (await look(afr, call, Loc(gfid))).definite(UNAVAILABLE))
             for holder, name in found.items():
                 if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
@@ -350,6 +350,7 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
                 if lacking and there:
                     # Without the journal entry, all entries of the blamed replica would count as outdated.
                     update = afr.replicas.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
+                    require_lock()
                     await update.store(afr.children[holder], call, Loc(gfid))
                     afr.replicas.invalidate(gfid)
     afr.healer.wake()

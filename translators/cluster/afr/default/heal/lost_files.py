@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first, host
 from volgraph.graph._attrs import frozen
@@ -159,7 +159,7 @@ async def _recover(
     """Recover one file, and return whether anything has changed. This must not be cancelled."""
     call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
     with afr.protocol.transactions.released((directory,)):
-        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.stored_name, wait=True):
+        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.stored_name, wait=True) as require_lock:
             if not await reports_loss(afr, child, Loc(gfid)):  # another healer was faster
                 return False
             offline = members - afr.replicas.up
@@ -170,11 +170,12 @@ async def _recover(
             for entry in entries:
                 missed = await pre_images_at(afr, call, entry.loc.parent, entry.loc.name)
                 if missed.get(sink, LACKED).gfid == gfid:
+                    require_lock()
                     await _drop(afr, child, gfid, entry, "the volume has removed this name")
                 else:
                     current.append(entry)
             if holders and current:
-                await _recreate(afr, child, current, holders)
+                await _recreate(afr, child, current, holders, require_lock)
             return bool(holders) or len(current) < len(entries)
 
 
@@ -184,7 +185,11 @@ async def _drop(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: LostEn
 
 
 async def _recreate(
-    afr: DefaultMirror, child: Translator, entries: Sequence[LostEntry], holders: dict[int, Copy]
+    afr: DefaultMirror,
+    child: Translator,
+    entries: Sequence[LostEntry],
+    holders: dict[int, Copy],
+    require_lock: Callable[[], None],
 ) -> None:
     """Create an empty copy under the existing entries.
 
@@ -211,12 +216,15 @@ async def _recreate(
     making = creating_like(afr, call, iatt).with_xdata(xdata)
     if iatt.is_symlink:
         target = (await afr.children[source].readlink(call, Loc(iatt.gfid), SYMLINK_BYTES_MAX)).target
+        require_lock()
         await child.symlink(making, target, first.loc, 0)
     else:
+        require_lock()
         await child.mknod(making, first.loc, iatt.mode & ~SETID_BITS, iatt.rdev, 0)
     if iatt.is_file:
         await blame(Kind.DATA, {CONTENTS: ours(iatt.gfid)})
     for link in links:
+        require_lock()
         await child.link(call.with_xdata(lost), Loc(iatt.gfid), link.loc)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -140,9 +140,9 @@ async def assign_gfid(
     """
     own = Call(lk_owner=afr.replicas.new_lock_owner())
     with afr.protocol.transactions.released((loc.parent,)):
-        async with held(afr, have_parent, own, EntryLock.on(loc), afr.stored_name, wait=True):
+        async with held(afr, have_parent, own, EntryLock.on(loc), afr.stored_name, wait=True) as require_lock:
             outcomes = await look(afr, call, loc, asked)
-            assignment = await _assign_locked(afr, call, own, loc, outcomes, voters)
+            assignment = await _assign_locked(afr, call, own, loc, outcomes, voters, require_lock)
     if assignment is None or not assignment.found:
         return
     first = assignment.found[0]
@@ -166,7 +166,13 @@ class Assignment:
 
 
 async def _assign_locked(
-    afr: DefaultMirror, call: Call, own: Call, loc: Loc, outcomes: Lookups, voters: Collection[int]
+    afr: DefaultMirror,
+    call: Call,
+    own: Call,
+    loc: Loc,
+    outcomes: Lookups,
+    voters: Collection[int],
+    require_lock: Callable[[], None],
 ) -> Assignment | None:
     """Choose the gfid and offer it, while `own` holds the entry lock. Return None if that is left to a heal."""
     votes = outcomes.of(voters)
@@ -187,7 +193,9 @@ async def _assign_locked(
         # file. If it is resyncing, its disk may have come with old files.
         is_old = child in afr.replicas.resyncing and len(known) == 1
         if is_old or _is_blamed(witnesses, [child], Kind.DATA):
+            require_lock()
             await blame_contents(afr, own, Gfid(wanted), child, witnesses)
+    require_lock()
     offered = await _offer(afr, call, loc, Gfid(wanted), outcomes)
     refused_by = [child for child in current if offered[child].errno == errno.ENODATA]
     return Assignment([*_objects(offered).values()], refused_by)

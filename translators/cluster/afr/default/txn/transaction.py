@@ -725,6 +725,7 @@ class Transaction:
             self.drop(outcomes)  # a replica that fails here keeps its dirty flag
             children = {child for child, outcome in outcomes.items() if outcome.ok}
         if participants.to_flag_partial:
+            # The flag needs no lock: it only withholds a copy until the next heal.
             # If a replica cannot store even this flag, the others' blame has to suffice.
             refusing, participants.to_flag_partial = participants.to_flag_partial & self.afr.replicas.up, frozenset()
             yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.replicas.keys.incomplete))
@@ -737,7 +738,7 @@ class Transaction:
         if not to_blame or self._check_quorum(children):
             participants.confirm_blame(to_blame)
             if self.moved is not None:
-                yield from self._forget_move(self.moved, children)
+                yield from self._forget_move(self.moved, participants.live & {*children})
         else:
             self.set_outcome_unknown()  # the change succeeded, but fewer than a quorum stored the blame
             self.error = outcome_unknown(self.error or fail(errno.EIO))

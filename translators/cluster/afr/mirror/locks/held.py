@@ -6,12 +6,12 @@ Transactions take their locks in phases instead, and callers above an afr go thr
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Outcome, fail
+from volgraph.graph import ROOT_LOC, Answers, Call, Outcome, State, fail
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import REFUSALS
 
@@ -24,12 +24,21 @@ log = get_logger("afr")
 @asynccontextmanager
 async def held(
     afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str, wait: bool
-) -> AsyncIterator[None]:
+) -> AsyncIterator[Callable[[], None]]:
     """Hold a lock on all these replicas within the block. Raise the error of the first that refuses.
 
     The replicas are locked one at a time, in the order that all clients use. A cancellation leaves no lock behind, even
     during a blocking wait, because all unlocks are sent before anything is awaited.
+
+    Call the yielded function before each change. It raises ENOTCONN if a replica has returned without the lock.
     """
+    departures = afr.replicas.departures
+
+    def require_lock() -> None:
+        for child in children:
+            if afr.replicas.departures[child] != departures[child] and afr.children[child].state is State.UP:
+                raise fail(errno.ENOTCONN, f"{afr.children[child].name} was offline and has lost its lock")
+
     asked: list[int] = []
     answers: Answers[Any] = Answers()
     try:
@@ -54,7 +63,7 @@ async def held(
                 if child not in afr.fencing.fenced:
                     asked.remove(child)
                 raise outcome.error
-        yield
+        yield require_lock
     finally:
         unlocked = unlock(afr, asked, call, lock, domain)
         if not answers.complete:
