@@ -401,11 +401,16 @@ def _title(cluster: NodeStatus, child: NodeStatus) -> str:
     return f"replica {child.name}" if cluster.is_mirror else child.name
 
 
+def _missing_nodes(nodes: Sequence[NodeStatus]) -> list[NodeStatus]:
+    """Return the nodes that are expected back. A filter stands for those whose state it passes on."""
+    covered = {each.name for node in nodes for each in same_state(node)[1:]}
+    return [node for node in nodes if _is_missing(node) and node.name not in covered]
+
+
 def _outage(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
     """Yield a finding for each offline node of a volume that is down, unless it only repeats its child's reason."""
     mirror_of = {child.name: node for node in nodes if node.is_mirror and not node.is_up for child in node.children}
-    covered = {each.name for node in nodes for each in same_state(node)[1:]}
-    for node in (each for each in nodes if _is_missing(each) and each.name not in covered):
+    for node in _missing_nodes(nodes):
         *_, origin = chain = same_state(node)
         remedies = remedies_in(problem for each in reversed(chain) for problem in each.problems_of(Impact.OFFLINE))
         name = node.name if node.name in mirror_of else origin.name
