@@ -32,7 +32,6 @@ from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default.heal import entry as nameless
 from volgraph.translators.cluster.afr.default.heal import repairs
 from volgraph.translators.cluster.afr.default.heal.renames import ancestors_on
-from volgraph.translators.cluster.afr.mirror import listing
 from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
 
@@ -710,22 +709,21 @@ def test_heal_tolerates_concurrent_rename_of_new_brick_file(
     write_replicated(a, b, old=b"old")
     (a / "x.part").write_bytes(b"x")
     (a / "y").write_bytes(b"y")
-    module = listing if "walk" in after else nameless
     step = "attributes_of" if "looked" in after else "entries_of"
-    real = getattr(module, step)
+    real = getattr(nameless, step)
 
-    async def then_renamed(child, call, where, **how):
-        found = await real(child, call, where, **how)
+    async def then_renamed(child, call, where, *args, **how):
+        found = await real(child, call, where, *args, **how)
         if step == "entries_of" or where.name == b"x.part":
             with suppress(FileNotFoundError):
                 (a / "x.part").rename(a / "x")
         return found
 
     with open_disk_mirror(a, b) as vol:
-        monkeypatch.setattr(module, step, then_renamed)
-        if module is listing:
+        monkeypatch.setattr(nameless, step, then_renamed)
+        if "walk" in after:
             (afr,) = vol.graph.find(Afr)
-            assert len(vol._portal.call(listing.inside, afr.children[0], Call(), ROOT_GFID)) == 1
+            assert len(vol._portal.call(nameless.inside, afr.children[0], Call(), ROOT_GFID)) == 1
         assert heal(vol, full=True).clean
         assert (b / "y").read_bytes() == b"y"
     assert healed_files(a, b, full=True) == {"old": b"old", "x": b"x", "y": b"y"}
