@@ -152,14 +152,16 @@ def exported_volume(top: Translator) -> Translator:
     An export that is part of another export does not count, such as a brick that is served beside its mirror. A server
     with several independent exports is returned itself.
     """
-    while is_server(top):
-        parts = {node for child in top.children for node in children_first(child)[:-1]}
-        inner = {node for child in top.children for node in children_first(look_through(child))[:-1]}
-        whole = [child for child in top.children if child not in parts and look_through(child) not in inner]
-        if len(whole) != 1:
-            break
-        top = whole[0]
+    while is_server(top) and len(whole := whole_exports(top)) == 1:
+        (top,) = whole
     return top
+
+
+def whole_exports(server: Translator) -> tuple[Translator, ...]:
+    """Return the exports of a server that are not part of another."""
+    parts = {node for child in server.children for node in children_first(child)[:-1]}
+    inner = {node for child in server.children for node in children_first(look_through(child))[:-1]}
+    return tuple(child for child in server.children if child not in parts and look_through(child) not in inner)
 
 
 def copies_below(node: Translator) -> list[Translator]:

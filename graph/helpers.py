@@ -26,6 +26,7 @@ from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import checkpoint
 from .translator import ChangesWanted, ObjectsChanged, Translator, implementation_of
+from .transparency import is_transparent
 from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Iatt, Loc, NewAttributes
 from .xdata import CLOCKS_KEY, MISSED_KEY
 
@@ -304,8 +305,19 @@ def reporting_upwards(node: Translator, name: str, fop: Callable[..., Awaitable[
     return fop
 
 
+def change_reporter(node: Translator) -> Translator:
+    """Return the node that keeps a node's subscribers. An empty layer misses the calls of its child's other parents."""
+    reporter = node
+    while is_transparent(node):
+        (node,) = node.below
+        if len(node.parents) > 1:
+            reporter = node
+    return reporter
+
+
 def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """Subscribe `callback` to every change of the volume, except those made by `client`."""
+    node = change_reporter(node)
     if not node._change_subscribers:
         for name in REPORTED:
             _unbind_above(node, name)
@@ -315,6 +327,7 @@ def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], Non
 
 
 def unsubscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None]) -> None:
+    node = change_reporter(node)
     del node._change_subscribers[callback]
     if not node._change_subscribers:
         _stop_reporting(node)

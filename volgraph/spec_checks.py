@@ -19,6 +19,7 @@ import anyio
 
 from volgraph.graph import Assumption, Graph, Translator, children_first
 from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
+from volgraph.graph.graph import whole_exports
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.linking.registry import also_declared, is_overridden
@@ -180,8 +181,7 @@ def _routes(node: Translator, layers: tuple[Translator, ...] = ()) -> Iterator[_
         return
     below = node.below
     if is_server(node):  # a brick may be exported beside its mirror
-        parts = {part for export in below for part in children_first(export)[:-1]}
-        below = tuple(export for export in below if export not in parts)
+        below = whole_exports(node)
     elif _is_cluster(node) or is_transform(node):
         layers += (node,)
     for child in below:

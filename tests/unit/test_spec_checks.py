@@ -75,6 +75,7 @@ OTHER = {
     "bypass a plugin's cluster": (Stripe("stripe", [A, B]), A),
     "bypass a served mirror": (client("mirror"), client("a")),
     "export only a replica": (server(AB, A), server(A)),
+    "export only a replica, through a layer": (server(AB, Translator("x", [A])), server(Translator("x", [A]))),
     "swap exports": (server(AB, CD), server(mirror(C, D), mirror(A, B, name="other"))),
     "replace all disks": (AB, mirror(brick("a", "x"), brick("b", "y"))),
     "turn a mirror into a pool": (AB, Distribute("mirror", [A, B])),

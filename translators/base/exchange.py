@@ -56,7 +56,7 @@ from volgraph.graph.features import (
     resolve,
     unresolved,
 )
-from volgraph.graph.helpers import subscribe_changes
+from volgraph.graph.helpers import change_reporter, subscribe_changes
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.xdata import WITHDRAW_KEY
 
@@ -540,8 +540,9 @@ class Gate(Exchange):
 
     def switch_to(self, new: Translator, lost: Mapping[Fd, int]) -> None:
         """Also move the subscriptions to cache invalidations, and invalidate everything."""
-        subscribers = dict(self.child._change_subscribers)
-        self.child._change_subscribers.clear()
+        old = change_reporter(self.child)
+        subscribers = dict(old._change_subscribers)
+        old._change_subscribers.clear()
         super().switch_to(new, lost)
         self.name = new.name
         for callback, client in subscribers.items():

@@ -22,6 +22,7 @@ from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes
 from volgraph.testing import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators.base import Files
 
 
 class Empty(Translator):
@@ -188,6 +189,18 @@ async def test_subscriber_of_a_brick_hears_of_changes_that_pass_layers():
     async with volgraph.open(Empty("outer", [Empty("inner", [brick])])) as vol:
         subscribe_changes(brick, events.append)
         await vol.mkdir("/new")
+
+    assert (ROOT_GFID, b"new") in [each for event in events for each in event.objects]
+
+
+@pytest.mark.anyio
+async def test_subscriber_of_an_exported_layer_hears_of_changes_by_the_mirror():
+    export, events = Empty("export", [Memory("a")]), []
+    server = Server("server", [export, Afr("mirror", [export.child, Memory("b")])], listen_port=1)
+    async with Graph(server, Seams(network=SimNetwork(seed=1).at("server"))) as graph:
+        await graph.heard_from_all(10)
+        subscribe_changes(export, events.append)
+        await Files(graph.node("mirror")).mkdir("/new")
 
     assert (ROOT_GFID, b"new") in [each for event in events for each in event.objects]
 
