@@ -357,9 +357,8 @@ class Front:
                 return await getattr(graph.front, name)(*args, **kwargs)
             except OSError as error:
                 if attempt is not None and not _only_reads(name, args):
-                    stayed_down = recovery is not None and not recovery.settled
                     is_recorded = nodes is graph.nodes and current_attempt.get() is attempt
-                    if not (is_recorded and self._was_refused(name, attempt, stayed_down)):
+                    if not (is_recorded and self._was_refused(name, attempt, recovery)):
                         raise
                 if error.errno == errno.ENOTCONN and (deadline := await self._prepare_repeat(name, args, deadline)):
                     continue
@@ -370,13 +369,17 @@ class Front:
                 if attempt and current_attempt.get() is attempt:  # as in `volume_call`
                     current_attempt.set(outer)
 
-    def _was_refused(self, name: str, attempt: Attempt, stayed_down: bool) -> bool:
-        """Return whether a failed fop has had no effect. Being down is not enough: a pool still writes to open fds."""
+    def _was_refused(self, name: str, attempt: Attempt, recovery: ReplyFuture[None] | None) -> bool:
+        """Return whether a failed fop has had no effect. Being down is not enough: a pool still writes to open fds.
+
+        If the graph was down when the fop began, `recovery` is its next change of state.
+        """
         if attempt.changes or FOPS[name] in (FopKind.LOCK, FopKind.LIST):
             return False
         node = _sole_destination(self.graph.top, name)
         if isinstance(node, QuorumSource):
             return node.tracks_attempts
+        stayed_down = recovery is not None and not recovery.settled
         return stayed_down and node is not None and node.remote and not node.below and node.state is State.DOWN
 
     async def _hold(self, name: str, args: Sequence[Any], deadline: float) -> None:
