@@ -139,7 +139,7 @@ async def test_open_of_down_volume_names_each_cause(anyio_backend: str) -> None:
 
 
 async def test_open_times_out_naming_silent_nodes(anyio_backend: str) -> None:
-    with pytest.raises(OSError, match=r"quiet, top: no reply in 0\.01 s") as caught:
+    with pytest.raises(OSError, match=r"top is not up: quiet: no reply in 0\.01 s") as caught:
         async with volgraph.open(PassThrough("top", (ScriptedLeaf("quiet"),)), wait=0.01):
             pass
 
