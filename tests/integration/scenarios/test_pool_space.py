@@ -11,9 +11,10 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
-from tests.support.storage.disk_faults import seams_with
 from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
+from volgraph.graph import Seams
+from volgraph.testing.runtime.network import Inline
 from volgraph.translators.storage.posix.disk import recovery
 
 pytestmark = pytest.mark.virtual_time
@@ -103,8 +104,9 @@ class CountingDisk(InterceptingDisk):
 async def test_idle_pool_makes_system_calls_only_for_health_checks(checks: bool) -> None:
     if checks:  # a check runs in a thread, which the virtual clock does not wait for, so it must have no timeout
         Path("p.vol").write_text(Path("p.vol").read_text().replace("health-check-interval 0", "health-check-timeout 0"))
-    disk = CountingDisk()
-    async with volgraph.open("p.vol", seams=seams_with(disk)) as vol:
+    seams = Seams() if checks else Seams(blocking=Inline())  # a sync in a thread could outlast the first sleep
+    disk = seams.blocking.disk = CountingDisk()
+    async with volgraph.open("p.vol", seams=seams) as vol:
         await vol.write_bytes("/new", DATA)
         await anyio.sleep(60)  # the generation number is written after a change
         before = disk.calls
