@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
@@ -27,6 +28,7 @@ from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..changelog import NO_REPLICAS
 from ..lock_types import InodeLock
+from ..members import State
 from ..query import query
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity
@@ -119,7 +121,7 @@ async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
 # reconnected or has not learned of the heal. If the operator then stopped the next server, that client would lose the
 # volume. It could never learn of the heal either, since only the newer replica can prove it.
 #
-# For each unused replica, the client holds a shared lock on the root of every server it is using. These locks block
+# For each unused replica, the client holds a shared lock on the root of every admitted server. These locks block
 # nobody; `status` only counts them. They end with the client and leave nothing on disk.
 
 SHARED = InodeLock(ROOT_LOC, Flock(LockType.READ))
@@ -135,13 +137,14 @@ class DegradedLocks:
     _locked: dict[int, frozenset[int]] = field(init=False, factory=dict)
     """By server, the replicas for which a lock was taken there."""
     _servers: Collection[int] = field(init=False, default=())
-    """The servers that were online at the last update. Any other server may have lost its locks."""
+    """The servers that were online or on standby at the last update. Any other server may have lost its locks."""
     _call: Call | None = field(init=False, default=None)
 
     def update(self) -> None:
         """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
-        members, servers = afr.replicas.members, _servers(afr)
+        members = afr.replicas.members
+        servers = _servers(afr, members.in_state(State.STANDBY))  # those count this client as registered too
         unused = members.where(lambda member: member.absent or member.needs or member.needs_peer)
         unused |= members.quarantined | self.unrecovered()
         if any(self._locked.get(server, NO_REPLICAS) - unused for server in servers):
@@ -152,9 +155,21 @@ class DegradedLocks:
             for replica in sorted(locked - kept):
                 SHARED.unlock(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
             for replica in sorted(unused - kept):
-                SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica), wait=False)
+                self._lock(server, replica)
             self._locked[server] = unused
         self._servers = servers
+
+    def _lock(self, server: int, replica: int) -> None:
+        """Request a lock. In a served mirror an unlock may overtake it, so that is repeated after the reply."""
+        answers, request = Answers[Any](), ([self.afr.children[server]], self._own_call(), _domain(self.afr, replica))
+
+        def unlock_if_obsolete() -> None:
+            if server in self._servers and replica not in self._locked[server]:
+                SHARED.unlock(Answers(), *request)
+
+        SHARED.take(answers, *request, wait=False)
+        for _, reply in answers.missing():
+            reply.when_settled(unlock_if_obsolete)
 
     def _invalidate_cache(self) -> None:
         """Invalidate the cached good copies of all objects.
@@ -235,9 +250,10 @@ async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
     return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is this client's
 
 
-def _servers(afr: ReplicaSet) -> list[int]:
-    """Return the online children that other clients can reach."""
-    return [each for each in sorted(afr.replicas.up) if any(node.remote for node in children_first(afr.children[each]))]
+def _servers(afr: ReplicaSet, also: frozenset[int] = NO_REPLICAS) -> list[int]:
+    """Return the online children, and those in `also`, that other clients can reach."""
+    children = sorted(afr.replicas.up | also)
+    return [each for each in children if any(node.remote for node in children_first(afr.children[each]))]
 
 
 def _domain(afr: ReplicaSet, replica: int) -> str:
