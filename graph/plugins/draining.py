@@ -41,7 +41,7 @@ from .class_checks import plugin_classes
 
 Fop = Callable[..., Awaitable[Any]]
 
-PATIENCE_SECONDS = 30.0
+DRAIN_SECONDS = 30.0
 """How long a plugin gets to end its requests after an outage."""
 
 
@@ -54,7 +54,7 @@ def add_drains(nodes: Iterable[Translator]) -> None:
             node._fop_interceptors += (drain.wrap_wrapper,)
             node.child._fop_interceptors += (drain.wrap_child,)
             node._event_filters += (drain.hold_child_up,)
-            drain.keeper._event_filters += (drain.watch_keeper,)
+            drain.endpoint._event_filters += (drain.watch_endpoint,)
 
 
 def _is_wrapper(node: Translator) -> bool:
@@ -79,10 +79,10 @@ class Drain:
     """The requests in one wrapper."""
 
     def __init__(self, wrapper: Translator) -> None:
-        self._wrapper = self.keeper = wrapper
-        while _is_wrapper(self.keeper):  # find the brick, client or cluster that keeps the locks
-            self.keeper = self.keeper.child
-        is_cluster = bool(self.keeper.below) and not self.keeper._simulates_link
+        self._wrapper = self.endpoint = wrapper
+        while _is_wrapper(self.endpoint):  # find the brick, client or cluster that keeps the locks
+            self.endpoint = self.endpoint.child
+        is_cluster = bool(self.endpoint.below) and not self.endpoint._simulates_link
         self._guarded = CHANGING_FOPS if is_cluster else frozenset(FOPS)
         """A cluster that is down still keeps some locks and their waiters, and reports its status."""
         self._may_give_up = not is_cluster and bool(plugin_classes(type(wrapper)))
@@ -94,9 +94,9 @@ class Drain:
         """The running requests, by what the wrapper has returned for them."""
         self._changes = RunningChanges()
         self._locks_lost = False
-        """Whether the keeper has gone down since the last request entered."""
+        """Whether the endpoint has gone down since the last request entered."""
         self._lost_at, self._backlog = 0.0, 0
-        """When the keeper went down with requests in the wrapper, and their number."""
+        """When the endpoint went down with requests in the wrapper, and their number."""
         self._retries: dict[tuple[object, str], tuple[list[object], float]] = {}
         """By background task and fop: the last arguments that were refused, and since when."""
         self._holds_child_up = False
@@ -107,7 +107,7 @@ class Drain:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def watch_keeper(self, event: Event) -> bool:
+    def watch_endpoint(self, event: Event) -> bool:
         if isinstance(event, ChildDown) and not self._locks_lost:
             self._locks_lost, self._backlog = True, max(1, len(self._requests))
             if self._requests:
@@ -117,8 +117,8 @@ class Drain:
         return True
 
     async def _give_up(self, requests: list[_Request]) -> None:
-        """Answer for a wrapper that is stuck, since its callers hold locks on other replicas. It stays down."""
-        await self._wrapper.seams.clock.sleep(PATIENCE_SECONDS)
+        """Fail the requests of a stuck wrapper, since their callers hold locks on other replicas. It stays down."""
+        await self._wrapper.seams.clock.sleep(DRAIN_SECONDS)
         for request in requests:
             if request.reply is not None:
                 request.reply.reject(self._offline())
@@ -163,7 +163,7 @@ class Drain:
 
     def _enter(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if self._locks_lost:
-            if self._is_active and (self._requests or State.DOWN in (self.keeper.state, self._wrapper.child.state)):
+            if self._is_active and (self._requests or State.DOWN in (self.endpoint.state, self._wrapper.child.state)):
                 raise self._refusal(name, (*args, *kwargs.values())) if self._current_request() else self._offline()
             self._locks_lost = False
         answer = fop(*args, **kwargs)
@@ -215,7 +215,7 @@ class Drain:
         After an error, an earlier attempt may have been applied. After a success, the caller would send its next step.
         """
         if error is None:
-            return self._locks_lost and self.keeper.state is State.UP
+            return self._locks_lost and self.endpoint.state is State.UP
         return self._locks_lost and isinstance(error, OSError) and error.errno != errno.ENOTCONN
 
     def _offline(self) -> OSError:
@@ -240,7 +240,7 @@ class Drain:
         else:
             now = self._wrapper.seams.clock.monotonic()
             self._cancel_endless_retry(name, [each for each in args if not isinstance(each, Call)], now)
-            if now < self._lost_at + PATIENCE_SECONDS and all(each.fop != name for each in self._requests.values()):
+            if now < self._lost_at + DRAIN_SECONDS and all(each.fop != name for each in self._requests.values()):
                 return self._offline()  # probably the wrapper's own I/O, which expects only this error in an outage
         return fail(host.EBADFD, f"{self._wrapper.name}: the locks of this request were lost")
 
@@ -250,7 +250,7 @@ class Drain:
             earlier, since = self._retries.get((cancel, name), (None, now))
             if args != earlier:
                 self._retries[cancel, name] = args, now
-            elif now >= since + PATIENCE_SECONDS:
+            elif now >= since + DRAIN_SECONDS:
                 cancel()
 
     def _current_request(self) -> _Request | None:

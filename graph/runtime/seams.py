@@ -269,7 +269,7 @@ class Seams:
 
     @property
     def _markers(self) -> Markers:
-        """The markers of this graph's host, which the network determines. An unknown one is as real as the time."""
+        """The markers of this graph's host. A custom network gets files in real time, and memory in virtual time."""
         if (markers := getattr(self.network, "_markers", None)) is None:
             markers = MarkerFiles() if _runs_in_real_time() else self._unshared
         return markers
