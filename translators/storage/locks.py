@@ -16,6 +16,9 @@ client.
 **Contention notices.** The holder of an inodelk or entrylk is notified when another client's request has to wait for
 it, and when it is granted a lock that others are still waiting for. Each lock causes at most one notice per
 `notice_delay` seconds.
+
+**Queue notices.** The clients that still wait are notified when such a lock changes hands, so that they can tell a long
+queue from an abandoned lock without polling. Each request causes at most one notice per `Lock.move_interval`.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.xdata import WITHDRAW_KEY
+from volgraph.graph.xdata import QUEUE_NOTICE_KEY, WITHDRAW_KEY
 
 # --- lock status, for session leases ----------------------------------------------------------------------------------
 
@@ -83,6 +86,7 @@ class LockKeeper(ABC):
 
 END = 1 << 64
 """The end of a lock that extends to infinity, as one with length 0 does."""
+MOVE_SECONDS = 1.0
 
 
 @define(eq=False)
@@ -108,6 +112,10 @@ class Lock:
     """The time of the last contention notice to its holder."""
     refusal: tuple[float, Lock] | None = None
     """The last non-blocking request that failed because of this lock, with its time."""
+    move_interval: float | None = None
+    """The seconds between queue notices that the request has asked for. The default is `MOVE_SECONDS`."""
+    move_due: float = -math.inf
+    """The earliest time of the next queue notice."""
 
     @property
     def type(self) -> LockType:
@@ -335,6 +343,9 @@ OnContention = Callable[[Gfid, str, bytes | None, str], None]
 `name` is None for an inodelk, and b"" for an entrylk on the whole directory.
 """
 
+OnMove = Callable[[Gfid, str, str], None]
+"""Called with (gfid, domain, waiting client) when a lock has changed hands."""
+
 GET, SET, WAIT = LockCommand
 READ, WRITE, UNLOCK = LockType
 ENTRY_LOCK, ENTRY_UNLOCK, ENTRY_TRY = EntryLockCommand
@@ -347,6 +358,7 @@ class LockTable:
         self,
         on_contention: OnContention | None = None,
         *,
+        on_move: OnMove = lambda gfid, domain, client: None,
         now: Callable[[], float] = lambda: 0.0,
         notice_delay: float = 0.0,
         locks_max: int = LOCKS_MAX,
@@ -355,6 +367,7 @@ class LockTable:
     ) -> None:
         self.on_contention = on_contention
         self.notice_delay = notice_delay
+        self._on_move = on_move
         self._now = now
         self._locks_max = locks_max
         self._waiting_max = waiting_max
@@ -381,6 +394,8 @@ class LockTable:
         lock = Lock(domain, call.client, call.lk_owner, kind == WRITE, start, end, None, flock.pid)
         if kind == UNLOCK:
             return self._unlock(call, self._inodes, gfid, lock)
+        if command == WAIT and isinstance(milliseconds := call.asked(QUEUE_NOTICE_KEY), int):
+            lock.move_interval = milliseconds / 1000
         return self._lock(self._inodes, gfid, lock, command == WAIT)
 
     def entrylk(
@@ -595,6 +610,8 @@ class LockTable:
             self._notify_holders(queue, queue.blocking_holders(lock))
             raise fail(errno.EAGAIN, gfid)
         answer: ReplyFuture[Acknowledged] = ReplyFuture()
+        if lock.move_interval is None:  # it only warns about long waits, so short ones need no notice
+            lock.move_due = self._now() + MOVE_SECONDS
         self._wait(queue, lock, answer, Acknowledged())
         self._notify_holders(queue, queue.blocking_holders(lock))
         return answer
@@ -618,9 +635,8 @@ class LockTable:
 
     def _notify_new_holders(self, queue: Queue, locks: list[Lock]) -> None:
         """Notify the holders of newly granted `locks` that other requests are already waiting for."""
-        if queue.home is not self._files:
-            wanted = [lock for lock in locks if any(other.excludes(lock) for other in queue.waiting)]
-            self._notify_holders(queue, [lock for lock in wanted if lock in queue.held])
+        wanted = [lock for lock in locks if any(other.excludes(lock) for other in queue.waiting)]
+        self._notify_holders(queue, [lock for lock in wanted if lock in queue.held])
 
     def _notify_holders(self, queue: Queue, holders: list[Lock]) -> None:
         """Send a contention notice for each of these locks, at most once per `notice_delay`."""
@@ -634,6 +650,17 @@ class LockTable:
                 notices.add((lock.client, lock.domain, lock.name or b""))
         for client, domain, name in sorted(notices):
             self.on_contention(queue.gfid, domain, name if names else None, client)
+
+    def _notify_waiters(self, queue: Queue, granted: list[Lock]) -> None:
+        """Send the queue notices that are due. One covers all requests of a client in a domain."""
+        now = self._now()
+        due = [lock for lock in queue.waiting if lock.move_due <= now and any(map(lock.excludes, granted))]
+        if notices := {(lock.domain, lock.client) for lock in due}:
+            for lock in queue.waiting:
+                if (lock.domain, lock.client) in notices:
+                    lock.move_due = now + (lock.move_interval or MOVE_SECONDS)
+            for domain, client in sorted(notices):
+                self._on_move(queue.gfid, domain, client)
 
     # --- fcntl -------------------------------------------------------------------------------------------------------
 
@@ -716,8 +743,9 @@ class LockTable:
         for lock in granted:
             if lock.answer is not None:
                 lock.answer.resolve(lock.reply)
-        if granted and queue.waiting:
+        if granted and queue.waiting and queue.home is not self._files:
             self._notify_new_holders(queue, granted)
+            self._notify_waiters(queue, granted)
 
 
 def _all(queue: Queue) -> Iterator[Lock]:

@@ -197,7 +197,7 @@ def _digest(client: str, owner: bytes) -> bytes:
 
 # --- warnings about long lock waits -----------------------------------------------------------------------------------
 # A suspended client keeps its locks until its lease runs out, or indefinitely if it or its server is GlusterFS or an
-# earlier release. The protocol does not reveal who holds a lock.
+# earlier release. The protocol does not reveal who holds a lock, but a server reports when it changes hands.
 #
 # Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 
@@ -207,10 +207,19 @@ LONG_SECONDS = 3.0
 AGAIN_SECONDS = 60.0
 """Minimum interval between warnings."""
 REMEDIES = (
+    Remedy("if a large file or directory is being healed, wait for that"),
     Remedy("if a client on any machine is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"),
     Remedy("a client that blocks its event loop after a change needs the option eager-entry-lock off"),
 )
 IN_A_CLUSTER = Remedy("to see whether GlusterFS is migrating it", ("gluster", "volume", "status", "VOLUME", "tasks"))
+
+
+class Wait(NamedTuple):
+    since: float
+    """When the request was sent, or its queue last moved."""
+    gfid: Gfid
+    domain: str
+    subject: str
 
 
 @define(eq=False)
@@ -220,8 +229,8 @@ class LongWaits:
     client: Translator
     server: str
     in_cluster: bool = False
-    _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
-    """Requests that no warning has covered yet, oldest first, each with its start time and what it waits for."""
+    _waiting: dict[Pending, Wait] = field(init=False, factory=dict)
+    """Requests that no warning has covered yet, in the order of `Wait.since`."""
     _watching: bool = field(init=False, default=False)
     _warned_at: float = field(init=False, default=-math.inf)
 
@@ -229,11 +238,18 @@ class LongWaits:
         """Watch a request. Call this for every blocking lock request."""
         if fop == "lk":
             return
-        self._waiting[request] = self.client.seams.clock.monotonic(), _subject(fop, args)
+        self._waiting[request] = Wait(self.client.seams.clock.monotonic(), args[1].gfid, args[0], _subject(fop, args))
         request.when_settled(lambda: self._forget(request))
         if not self._watching:
             self._watching = True
             self.client.tasks.start_daemon(self._watch())
+
+    def queue_moved(self, gfid: Gfid, domain: str) -> None:
+        """Restart the waits for a lock that has changed hands."""
+        now = self.client.seams.clock.monotonic()
+        for request, wait in list(self._waiting.items()):
+            if (wait.gfid, wait.domain) == (gfid, domain):
+                self._waiting[request] = self._waiting.pop(request)._replace(since=now)
 
     def _forget(self, request: Pending) -> None:
         self._waiting.pop(request, None)
@@ -241,12 +257,14 @@ class LongWaits:
     async def _watch(self) -> None:
         clock = self.client.seams.clock
         while self._waiting:
-            request, (since, subject) = next(iter(self._waiting.items()))
-            await clock.sleep(max(0.0, max(since + LONG_SECONDS, self._warned_at + AGAIN_SECONDS) - clock.monotonic()))
-            if request in self._waiting:
+            request, wait = next(iter(self._waiting.items()))
+            due = max(wait.since + LONG_SECONDS, self._warned_at + AGAIN_SECONDS)
+            await clock.sleep(max(0.0, due - clock.monotonic()))
+            if self._waiting.get(request) is wait:
                 self._warned_at = clock.monotonic()
                 self._waiting.clear()
-                fact = f"waiting for another client, which has locked {subject} on {self.client.name} ({self.server})"
+                where = f"{self.client.name} ({self.server})"
+                fact = f"waiting for another client, which has locked {wait.subject} on {where}"
                 log.warning("%s", one_line(fact, (*REMEDIES, IN_A_CLUSTER) if self.in_cluster else REMEDIES))
         self._watching = False
 
