@@ -1,0 +1,88 @@
+"""The TLS layer delivers exactly the bytes that were sent, however the network splits them."""
+
+import errno
+import random
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.protocol.authority import Authority
+from volgraph.graph.net.base import RECEIVE_BYTES
+from volgraph.graph.net.tls import PIECE_BYTES, RECORD_BYTES, TlsConnection
+from volgraph.translators.protocol.auth import tls_context
+
+
+class Side:
+    """A TLS layer, with the ciphertext that it has sent and the chunks that it has delivered."""
+
+    def __init__(self, context, host):
+        self.sent, self.chunks = bytearray(), []
+        self.below = Mock(send=lambda buffers: self.sent.extend(b"".join(buffers)))
+        self.tls = TlsConnection(context, host)
+        self.tls.receiver = Mock(received=lambda data: self.chunks.append(bytes(data)))
+        self.tls.begin(self.below)
+
+    def transmit(self, peer, size=1 << 30):
+        sent, self.sent = self.sent, bytearray()
+        for offset in range(0, len(sent), size):
+            peer.tls.received(sent[offset : offset + size])
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    options = Authority(tmp_path_factory.mktemp("certificates")).issue("host", "IP:127.0.0.1")
+    return options["own-cert"], options["private-key"], options["ca-list"]
+
+
+@pytest.fixture
+def sides(files):
+    client, server = Side(tls_context(False, *files), "127.0.0.1"), Side(tls_context(True, *files), None)
+    while client.sent:
+        client.transmit(server)
+        server.transmit(client)
+    return client, server
+
+
+@pytest.mark.parametrize("split", [97, RECORD_BYTES, RECEIVE_BYTES, 1 << 30])
+@pytest.mark.parametrize("size", [0, RECORD_BYTES - 1, RECORD_BYTES, PIECE_BYTES, 2 * RECEIVE_BYTES])
+def test_every_byte_is_delivered_without_further_input(sides, size, split):
+    client, server = sides
+    data = random.Random(size).randbytes(size)
+
+    client.tls.send([b"!"])
+    client.tls.send([data[:5], b"", memoryview(data)[5:]])
+    client.transmit(server, split)
+
+    assert b"".join(server.chunks) == b"!" + data
+    assert all(0 < len(chunk) <= RECEIVE_BYTES for chunk in server.chunks)
+
+
+def test_records_that_arrive_together_are_delivered_together_even_before_a_close(sides):
+    client, server = sides
+    for data in (b"a", b"b", b"c"):
+        client.tls.send([data])
+    client.tls.finish()
+    client.transmit(server)
+
+    assert server.chunks == [b"abc"]
+
+
+def test_damaged_record_is_not_delivered_and_ends_the_connection(sides):
+    client, server = sides
+    client.tls.send([b"damaged"])
+    client.sent[-1] ^= 1
+    client.tls.send([b"intact"])
+    client.transmit(server)
+    server.tls.lost(None)
+
+    assert server.chunks == []
+    server.below.finish.assert_called_once()
+    assert server.tls.receiver.lost.call_args.args[0].errno == errno.EPROTO
+
+
+def test_send_now_reaches_the_socket(sides):
+    """Otherwise an eager lock would stay held while the client's event loop is blocked."""
+    client, _ = sides
+    client.tls.send_now()
+
+    client.below.send_now.assert_called_once()
