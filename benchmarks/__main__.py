@@ -21,6 +21,7 @@ from benchmarks import (
     bricks,
     cipher,
     copies,
+    counts,
     entry_ops,
     graph,
     heals,
@@ -43,6 +44,7 @@ from benchmarks import (
     unify,
     wire,
 )
+from benchmarks.deployed.turns import DEPLOYED, deployed
 from benchmarks.measure import FULL, QUICK, Scale
 from benchmarks.tables import Table, as_json, as_text
 
@@ -74,6 +76,7 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
 }
 WIRE = "wire"
 SIMULATED: dict[str, Callable[[Scale], Table]] = {
+    "counts": counts.counts,
     "jobs": jobs.jobs,
     "recommended": strict.recommended_mirror,
     "strict-writes": strict.strict_writes,
@@ -82,7 +85,7 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "mount messages": mount_messages.mount_messages,
 }
 """These run their own event loops, mostly simulated ones."""
-TABLES = [*LOCAL, *SIMULATED, WIRE]
+TABLES = [DEPLOYED, *LOCAL, *SIMULATED, WIRE]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -94,22 +97,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print("best and median turn, and the best by the other clock; ratio: best to best, and the median of the pairs\n")
     began = time.monotonic()
     tables = []
-    for table in _tables(scale, options.only or TABLES, options.loop):
+    for table in _tables(scale, options.only or TABLES, options.loop, options.baseline):
         tables.append(table)
         print(as_text(table), flush=True)
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
-    print(
-        f"{time.monotonic() - began:.0f} s; " + ("every bound is met" if not missed else "missed: " + "; ".join(missed))
-    )
+    for skipped in dict.fromkeys(f"{each.name}: {row.not_run}" for each in tables for row in each.rows if row.not_run):
+        print(f"NOT RUN in {skipped}")
+    print(f"{time.monotonic() - began:.0f} s; missed: {'; '.join(missed) or 'no bound'}")
     if options.json is not None:
         options.json.write_text(json.dumps(as_json(tables), indent=1) + "\n")
     return 0
 
 
-def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
+def _tables(scale: Scale, wanted: Sequence[str], loop: str, baseline: Path | None) -> Iterator[Table]:
     for name in wanted:
         if name == WIRE:
             yield from wire.wire(scale)
+        elif name == DEPLOYED:
+            yield from deployed(scale, baseline)
         elif name in SIMULATED:
             yield SIMULATED[name](scale)
         else:
@@ -124,7 +129,19 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     about = "the event loop; by default the one that the commands, fsspec and open_sync use"
     parser.add_argument("--loop", choices=loops, default=loops[0], help=about)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every turn of every row to FILE too")
-    return parser.parse_args(arguments)
+    about = f"also time the volgraph of this checkout, in the turns of the table '{DEPLOYED}'"
+    parser.add_argument("--baseline", type=_checkout, metavar="DIR", help=about)
+    options = parser.parse_args(arguments)
+    if options.baseline and DEPLOYED not in (options.only or TABLES):
+        parser.error(f"--baseline needs the table '{DEPLOYED}'")
+    return options
+
+
+def _checkout(path: str) -> Path:
+    """Refuse any other directory, with which Python would silently import the installed volgraph."""
+    if not Path(path, "volgraph/__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{path} is not a checkout of volgraph")
+    return Path(path).resolve()
 
 
 if __name__ == "__main__":

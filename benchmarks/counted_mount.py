@@ -31,6 +31,10 @@ NAMES |= {each.number: fop for fop, each in BY_FOP.items()}
 POLLING = ("getxattr", "opendir", "readdir")
 
 
+def procedure_name(number: int) -> str:
+    return NAMES.get(number, f"procedure {number}")
+
+
 class Meter:
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
@@ -41,7 +45,7 @@ class Meter:
         return time.monotonic() + self._skipped
 
     def count(self, procedure: int, call: Call) -> None:
-        name = NAMES.get(procedure, f"procedure {procedure}")
+        name = procedure_name(procedure)
         if not (call.internal and name in POLLING):
             self._counts[name] += 1
         elif name == "opendir":

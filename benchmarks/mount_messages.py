@@ -1,6 +1,6 @@
 """Messages per file that a mount sends to all its servers, including the unlocks and sweeps that follow a command.
 
-`python -m benchmarks.mount_messages default|strict [--nocto]` (as root) runs one turn, and lists the procedures.
+`python -m benchmarks.mount_messages MIRROR [--nocto]` (as root) runs one turn, and lists the procedures.
 
 To be independent of the machine, the mount has `--cache 3600`, and its caches are expired before each command,
 as after a pause with the default of a second. A command that runs "again" keeps them. Eager locks still end by a timer,
@@ -31,6 +31,7 @@ from benchmarks.measure import QUICK, Scale
 from benchmarks.mounts import STRICT_WRITES, served_mirror
 from benchmarks.tables import Row, Table
 from tests.support.gluster.mounts import Mounted, mounted, require_fuse
+from volgraph.translators.cluster.afr import recommended_options
 
 FILES = 200
 TURNS = 3
@@ -39,11 +40,16 @@ SETTLE_SECONDS = 2.3
 RELEASE_SECONDS = 0.2
 """The time after a read in which its file is released."""
 
-MIRRORS = {"default": ("ab", {}), "strict": ("abc", STRICT_WRITES)}
+MIRRORS = {
+    "default": ("ab", {}),
+    "strict": ("abc", STRICT_WRITES),
+    "recommended": ("abc", recommended_options(over_servers=True)),
+}
 BOUNDS = {
-    "cp -r": {"default": 10.5, "strict": 16},
-    "git clone": {"default": 20, "strict": 29},
-    "git status": {"default": 3, "strict": 5.8},
+    "cp -r": {"default": 10.5, "strict": 16, "recommended": 16},
+    "git clone": {"default": 20, "strict": 29, "recommended": 32},
+    "git status": {"default": 3, "strict": 5.8, "recommended": 4.5},
+    "rm -rf": {"recommended": 12},
     "git status again, nocto": {"default": 0.5, "strict": 0.7},
     "import again, nocto": {"default": 0.5, "strict": 0.7},
 }
@@ -59,7 +65,7 @@ _busy = threading.RLock()
 
 def mount_messages(scale: Scale) -> Table:
     files, turns, settle = (10, 1, RELEASE_SECONDS) if scale is QUICK else (FILES, TURNS, SETTLE_SECONDS)
-    table = Table("mount messages", f"per file of {files}, to two default or three strict servers", "wall", [])
+    table = Table("mount messages", f"per file of {files}, to two servers by default, otherwise three", "wall", [])
     try:
         require_fuse()
     except pytest.skip.Exception as reason:
@@ -78,25 +84,30 @@ def mount_messages(scale: Scale) -> Table:
 
 def _row(mirror: str, step: str, count: float) -> Row:
     row = Row(f"{mirror}: {step}", figure=f"{count:.2f}")
-    if step not in BOUNDS:
+    if mirror not in BOUNDS.get(step, {}):
         return row
     return attrs.evolve(row, bound=f"<= {BOUNDS[step][mirror]}", met=count <= BOUNDS[step][mirror])
 
 
 def count_turn(mirror: str, nocto: bool, files: int, settle: float) -> dict[str, Counter[str]]:
     """Return the messages of each step on a new volume, by procedure."""
-    modules = [f"pkg.p{number // 100}.q{number // 10 % 10}.m{number % 10}" for number in range(files)]
     with TemporaryDirectory(dir="/dev/shm") as name, ExitStack() as stack:
         with _busy:
-            _make_source(source := Path(name, "source"), modules)
+            modules = source_repository(source := Path(name, "source"), files)
             spec = stack.enter_context(served_mirror(Path(name), *MIRRORS[mirror]))
             options = "cache=3600,nocto" if nocto else "cache=3600"
             mount = stack.enter_context(mounted(Path(name), "-o", options, spec=spec, program=COUNTED))
         return dict(_count_steps(mount, source, modules, settle))
 
 
+def source_repository(source: Path, files: int) -> list[str]:
+    """Commit a Python package of modules of 1 to 16 KiB to git. Return their names."""
+    modules = [f"pkg.p{number // 100}.q{number // 10 % 10}.m{number % 10}" for number in range(files)]
+    _make_source(source, modules)
+    return modules
+
+
 def _make_source(source: Path, modules: Sequence[str]) -> None:
-    """Commit a Python package of modules of 1 to 16 KiB to git."""
     rng = random.Random(1)
     for module in modules:
         path = source / f"{module.replace('.', '/')}.py"
@@ -149,7 +160,7 @@ def _take_counts(mount: Mounted, *, expire: bool = False) -> Counter[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mirror", choices=MIRRORS, help="two default servers, or three with strict-writes")
+    parser.add_argument("mirror", choices=MIRRORS, help="the default has two servers, the others three")
     parser.add_argument("--nocto", action="store_true", help="mount with this option")
     options = parser.parse_args()
     for step, counts in count_turn(options.mirror, options.nocto, FILES, SETTLE_SECONDS).items():

@@ -2,7 +2,7 @@
 
 The replicas are in `/dev/shm`. GlusterFS has its defaults: glusterd creates the volume, and the mount uses its client
 volfile and the default kernel caching. With two replicas, volgraph runs with local bricks, and with one server per
-brick. With three, it runs on servers with only `strict-writes`, and as the recommended mirror.
+brick. With three, it runs on servers with only `strict-writes`. `benchmarks.deployed` has the recommended mirror.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.mounts import mounted, served
 from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import volume
-from volgraph.translators.cluster.afr import recommended_options
 
 TURNS = 2
 BLOCKS = 200
@@ -94,7 +93,6 @@ TWO_REPLICAS: dict[str, Mounter] = {
 THREE_REPLICAS: dict[str, Mounter] = {
     "GlusterFS": partial(gluster_mounted, replicas=3),
     "strict-writes": partial(served_mounted, "abc", STRICT_WRITES),
-    "recommended": partial(served_mounted, "abc", recommended_options(over_servers=True)),
 }
 
 

@@ -1,12 +1,17 @@
 """With a real GlusterFS installed, every benchmark row that compares with it has a ratio."""
 
+import os
 from pathlib import Path
 
 import pytest
 
 from benchmarks import mount_messages, mounts
+from benchmarks.deployed.network import delayed_network, measure_round_trip
+from benchmarks.deployed.turns import TARGETS, deployed
+from benchmarks.measure import QUICK
 from tests.support.benchmarks import quick_run
 from tests.support.gluster.real_gluster import require_fuse
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -68,4 +73,22 @@ def test_message_benchmark_has_every_bound(tmp_path):
     require_fuse()
     _, tables = quick_run(tmp_path, "mount messages")
 
-    assert sum(bool(row["bound"]) for row in tables["mount messages"].values()) == 10
+    assert sum(bool(row["bound"]) for row in tables["mount messages"].values()) == 14
+
+
+@pytest.mark.nightly
+def test_deployed_benchmark_compares_both_checkouts_with_the_same_turns_of_glusterfs():
+    namespace = os.readlink("/proc/thread-self/ns/net")
+    ours, *baseline = deployed(QUICK, baseline=ROOT)
+
+    if reasons := {row.not_run for row in ours.rows if row.not_run}:
+        pytest.skip(f"NOT RUN: {', '.join(reasons)}")
+    assert set(TARGETS) < {row.name for row in ours.rows if row.bound}
+    assert all(table.ratio(row) > 0 for table in (ours, *baseline) for row in table.rows)
+    assert baseline[0].rows[0].peer is ours.rows[0].peer
+    assert os.readlink("/proc/thread-self/ns/net") == namespace
+
+
+def test_benchmark_network_delays_packets_in_both_directions():
+    with delayed_network(0.002):
+        assert measure_round_trip() >= 0.002

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.__main__ import main
+from benchmarks.deployed.turns import deployed
 from benchmarks.inodes import as_row, by_name, synthetic_target
 from benchmarks.jobs import jobs
 from benchmarks.measure import FULL, QUICK
@@ -269,6 +271,18 @@ def test_write_behind_and_read_ahead_raise_slow_link_utilization(tmp_path):
 
     for name in ("write, a server", "read, a server", "write, a local brick and a server"):
         assert 0 < shares[f"{name}, off"] < shares[f"{name}, active"] < 100
+
+
+def test_deployed_table_names_the_missing_program(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (table,) = deployed(QUICK)
+
+    assert [(row.not_run.split()[0], row.met) for row in table.rows] == [("ip", None)]
+
+
+def test_baseline_must_be_a_checkout(tmp_path):
+    with pytest.raises(SystemExit, match="2"):
+        main(["--baseline", str(tmp_path)])
 
 
 def test_cipher_table_has_row_for_each_direction(tmp_path):

@@ -92,6 +92,9 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {  # name: result, arguments...
     "glfs_creat": (_PTR, _PTR, _TEXT, _INT, _MODE),
     "glfs_open": (_PTR, _PTR, _TEXT, _INT),
     "glfs_close": (_INT, _PTR),
+    "glfs_opendir": (_PTR, _PTR, _TEXT),
+    "glfs_readdir": (_PTR, _PTR),
+    "glfs_closedir": (_INT, _PTR),
     # In these four, the last pointers receive the pre-op and post-op attributes, and may be NULL.
     "glfs_pread": (ctypes.c_ssize_t, _PTR, _PTR, _SIZE, _OFFSET, _INT, _PTR),
     "glfs_pwrite": (ctypes.c_ssize_t, _PTR, _TEXT, _SIZE, _OFFSET, _INT, _PTR, _PTR),
@@ -165,8 +168,18 @@ class Gfapi:
 
     def pread(self, fd: int, size: int, offset: int) -> bytes:
         buffer = ctypes.create_string_buffer(size)
-        count = self._call("glfs_pread", fd, buffer, size, offset, 0, None)
+        count = self.pread_into(fd, buffer, offset)
         return buffer.raw[:count]
+
+    def pread_into(self, fd: int, buffer: ctypes.Array[ctypes.c_char], offset: int) -> int:
+        return int(self._call("glfs_pread", fd, buffer, len(buffer), offset, 0, None))
+
+    def count_entries(self, path: str) -> int:
+        fd, count = self._call("glfs_opendir", self._fs, os.fsencode(path)), 0
+        while self._library.glfs_readdir(fd):
+            count += 1
+        self._call("glfs_closedir", fd)
+        return count
 
     def pwrite(self, fd: int, data: bytes, offset: int) -> int:
         return int(self._call("glfs_pwrite", fd, data, len(data), offset, 0, None, None))

@@ -1,0 +1,1 @@
+"""The deployment that `init --deploy` writes, against a GlusterFS volume of three replicas."""
