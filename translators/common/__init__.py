@@ -5,5 +5,7 @@ descriptors      the process's reserve of file descriptors
 encryption       the format of encrypted contents, and its keys
 missed_changes   the journal of changes that a replica missed
 mountpoints      diagnosis of missing directories and unmounted disks
+parking          what a mirror with strict-writes needs from a brick
+terms            the term of a copy, and the conditions of a read without a lock
 cluster          helpers for afr, unify and distribute
 """

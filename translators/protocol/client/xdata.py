@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, Call, Entries, Loc, LookedUp, ReplyFuture, Xattrs
-from volgraph.graph.features import PathHint, verify_path_hint
+from volgraph.graph.features import PathHint, for_ancestors, verify_path_hint
 from volgraph.graph.net.base import Connection
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
@@ -107,11 +107,11 @@ class SharedLookups:
         if among is None or among is not getattr(connection, "held_back", None):
             self._unsent.clear()
         connection.hold()
-        coming = []
+        coming, plain = [], for_ancestors(call)
         for place in hint[:-1]:
-            key = place.parent, place.name, call.uid, call.gid, call.pid, *call.groups
+            key = place.parent, place.name, call.uid, call.gid, call.pid, *call.groups, *(plain.xdata or {}).values()
             if key not in self._unsent:
-                self._unsent[key] = self._lookup(call.with_xdata(None), Loc(NULL_GFID, place.parent, place.name))
+                self._unsent[key] = self._lookup(plain, Loc(NULL_GFID, place.parent, place.name))
             coming.append(self._unsent[key])
         coming.append(self._lookup(call, hint[-1]))
         self._among = getattr(connection, "held_back", None)

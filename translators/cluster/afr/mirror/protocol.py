@@ -35,6 +35,7 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.graph.admin import Finding, Remaining
+from volgraph.graph.features import Features
 from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from volgraph.graph.status import Problem
 
@@ -138,6 +139,10 @@ class ReplicationProtocol(ABC):
     def stop(self) -> None:
         """Fail the callers that still wait, because the graph has closed."""
         return
+
+    def features(self, common: Features) -> Features:
+        """Return the mirror's fast paths, given those that need nothing from its protocol."""
+        return common
 
     def members_changed(self, any_arrived: bool) -> None:
         """Handle a change of the replicas' states."""

@@ -3,14 +3,16 @@
 Modules, in reading order:
 
     fops           the fops
-    rules          the stored record and the decisions, as pure functions
+    rules          the decisions, as pure functions
     silence        fencing of silent replicas, for `laggard-timeout`
     holds          the lock, dirty flag and terms of one object
     transaction    changes under several holds; this client's table of holds
     recovery       making copies equal before they are used; unfinished moves
     changes        the outcome of a change that has lost its majority
     copying        comparing and overwriting one copy
-    reads          lookups, reads and listings
+    reads          reads of one object
+    lookups        lookups of names and paths
+    listings       pages of a directory, and the attributes of their entries
     names          changes to directory entries
     sweep          destroying parked objects
     survey         what an object needs from the healer

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Loc, ReadyReply, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
 from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID
@@ -80,7 +81,7 @@ class ListingFops:
         with self._directory(call, fd) as slot:
             if slot.gfid == UNVERIFIED_INDEX_GFID:
                 return self._unverified(size, offset)
-            return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES, self._entry))
+            return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES, self._entry))
 
     @retry_with_owner_access
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
@@ -98,7 +99,14 @@ class ListingFops:
                 return self._unverified(size, offset)
             may_search = not call.uid or access_checks.may_search(self.node.brick, call, slot.fd)
             build = full if may_search and slot.gfid not in INDEX_OF_GFID else self._entry
-            return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
+            return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
+
+    def _reply(self, call: Call, slot: OpenDirectory, page: Entries) -> ReadyReply[Entries]:
+        """Add the state of the directory for a strict read, unless it is destroyed."""
+        if call.xdata and STRICT_KEY in call.xdata and not call.internal and slot.index is None:
+            iatt = self.objects.iatt_of(slot)
+            page.xdata = self.xdata.about(call, iatt, slot.fd) if iatt.nlink else None
+        return ReadyReply(page)
 
     def _unverified(self, size: int, offset: int) -> Awaitable[Entries]:
         node, brick = self.node, self.node.brick
