@@ -146,6 +146,18 @@ FENCING = (
         by_assertion("bounded-time", silence.kept_lock_is_bypassed),
     ),
     Mutant(
+        "S70",
+        "a waiter ignores that its lock queue moves",
+        lambda: mock.patch.object(SilenceFencing, "queue_moved"),
+        by_assertion("heal-converges", silence.moving_queue_is_not_bypassed),
+    ),
+    Mutant(
+        "S71",
+        "a replica is bypassed before it has worked off its backlog",
+        lambda: mock.patch.object(SilenceFencing, "catch_up"),
+        by_assertion("heal-converges", silence.overloaded_server_is_not_bypassed),
+    ),
+    Mutant(
         "L15",
         "an unresponsive replica counts as holding a lock",
         unresponsive_replica_counts_as_holder,

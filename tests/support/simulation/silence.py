@@ -7,7 +7,9 @@ import anyio
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
 from volgraph import testing
+from volgraph.graph import ROOT_GFID
 from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
 
@@ -33,9 +35,17 @@ class Cluster:
         )
 
     async def client(self, host="x", **options):
-        volume = await self._stack.enter_async_context(self.opening(host, **options))
+        return (await self.clients([host], **options))[0]
+
+    async def clients(self, hosts, **options):
+        volumes = [await self._stack.enter_async_context(self.opening(host, **options)) for host in hosts]
         await anyio.sleep(6)
-        return volume
+        return volumes
+
+    async def holds(self, hosts):
+        """Connect a client on each host, and return a hold on the root for each, not yet acquired."""
+        await self.clients(hosts, self_heal_daemon=False)
+        return [Hold(self.mirrors[host], ROOT_GFID) for host in hosts]
 
     def disconnect(self, server):
         self.network.refuse(server)
@@ -110,6 +120,47 @@ async def kept_lock_is_bypassed(silent="a", names="abc"):
             await briefly(ours.write(b"5"))
         await cluster.converge()
         assert await y.read_bytes("/f") == b"12345"
+
+
+async def take_turns(holds, seconds, lag=0.0):
+    """Queue up in order. Each hold keeps its locks for `seconds`, and that on the first replica for `lag` longer."""
+
+    async def turn(hold):
+        await hold.acquire()
+        await anyio.sleep(seconds)
+        if lag:
+            await hold._unlock([1, 2])
+            await anyio.sleep(lag)
+        await hold.release()
+
+    async with anyio.create_task_group() as group:
+        for hold in holds:
+            group.start_soon(turn, hold)
+            await anyio.sleep(0.02)
+
+
+async def moving_queue_is_not_bypassed():
+    """The later replicas are free most of the time, as they are when a busy client takes over the lock."""
+    async with servers() as cluster:
+        holds = await cluster.holds("uvwxyz")
+        await take_turns(holds, 0, lag=0.4 * TIMEOUT)
+        assert not any(hold.bypassed for hold in holds), "a healthy replica was bypassed"
+
+
+async def overloaded_server_is_not_bypassed():
+    """After a long hold, the first server is late with the unlock, but not late enough to be fenced."""
+    async with servers() as cluster:
+        await cluster.holds("xy")
+        for phase in range(8):
+            first, second = (Hold(cluster.mirrors[host], ROOT_GFID) for host in "xy")
+            await first.acquire()
+            waiting = second.afr.tasks.start(second.acquire())
+            await anyio.sleep((2 + phase / 16) * TIMEOUT)
+            cluster.network.freeze("a", 0.45 * TIMEOUT)
+            await first.release()
+            await waiting
+            await second.release()
+            assert not second.errors, "a healthy replica was left out"
 
 
 async def late_write_runs_under_its_lock():

@@ -1,6 +1,8 @@
-"""Contention notices: the holder of a lock is notified that another client wants it."""
+"""Contention notices: the holder of a lock is notified that another client wants it, and waiters that it moves."""
 
 import errno
+
+import pytest
 
 from tests.support.storage.lock_calls import (
     ANN,
@@ -20,7 +22,8 @@ from tests.support.storage.lock_calls import (
     refused,
     waits,
 )
-from volgraph.graph import Flock, Gfid
+from volgraph.graph import Call, Flock, Gfid
+from volgraph.graph.xdata import QUEUE_NOTICE_KEY
 from volgraph.translators.storage.locks import LockTable
 
 
@@ -80,3 +83,29 @@ def test_holder_may_unlock_inside_contention_callback() -> None:
 
     assert not waits(reply)
     assert [lock.owner for lock in table.holders(FILE)] == [b"bob"]
+
+
+@pytest.mark.parametrize(("asked", "expected"), [(500, [0.25, 0.75, 1.25, 1.75]), (None, [1, 2]), (b"junk", [1, 2])])
+def test_queue_notices_are_rate_limited_per_waiter(asked: object, expected: list[float]) -> None:
+    times, notices = [0.0], []
+    table = LockTable(on_move=lambda _, __, client: notices.append((client, times[-1])), now=lambda: times[-1])
+    calls = [Call(client=str(number), lk_owner=b"owner", xdata={QUEUE_NOTICE_KEY: asked}) for number in range(10)]
+    for call in calls:
+        inodelk(table, call, command=WAIT)
+    for call in calls:
+        times.append(times[-1] + 0.25)
+        inodelk(table, call, UNLOCK)
+
+    assert [time for client, time in notices if client == "9"] == expected
+
+
+def test_withdrawals_and_other_names_cause_no_queue_notice() -> None:
+    times, notices = [0.0], []
+    table = LockTable(on_move=lambda *notice: notices.append(notice), now=lambda: times[-1])
+    for call, name in (ANN, b"stuck"), (BOB, b"stuck"), (CAT, b"stuck"), (ANN, b"other"), (BOB, b"other"):
+        entrylk(table, call, name, LOCK)
+    times.append(10)
+    entrylk(table, BOB, b"stuck", RELEASE)
+    entrylk(table, ANN, b"other", RELEASE)
+
+    assert not notices

@@ -28,6 +28,26 @@ def test_long_wait_for_internal_lock_is_logged_once(
     assert all("locked the name 'log' on two (server:24007)" in text and "Ctrl-Z" in text for text in caplog.messages)
 
 
+@pytest.mark.parametrize(("last_turn", "warnings"), [(1, 0), (4, 1)])
+def test_lock_queue_is_logged_only_once_it_stands_still(
+    backend: str, caplog: pytest.LogCaptureFixture, last_turn: int, warnings: int
+) -> None:
+    def entrylk(client: Client, owner: int, command: EntryLockCommand):
+        return client.entrylk(Call(lk_owner=b"%d" % owner), "d", ROOT_LOC, b"log", command, LockType.WRITE)
+
+    async def test(world: ServedBrick) -> None:
+        async with world.connected() as (_, client):
+            turns = [1] * 6 + [last_turn, 0]
+            requests = [entrylk(client, owner, EntryLockCommand.LOCK) for owner in range(len(turns))]
+            for owner, seconds in enumerate(turns):
+                await requests[owner]
+                await anyio.sleep(seconds)
+                await entrylk(client, owner, EntryLockCommand.UNLOCK)
+
+    run_with_server(test, backend)
+    assert len(caplog.messages) == warnings
+
+
 def test_wait_for_application_lock_is_not_logged(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):
