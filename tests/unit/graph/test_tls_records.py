@@ -67,6 +67,17 @@ def test_records_that_arrive_together_are_delivered_together_even_before_a_close
     assert server.chunks == [b"abc"]
 
 
+def test_long_message_is_sent_while_it_is_encrypted(sides):
+    client, _ = sides
+    pieces_sent = []
+    client.below.send_now = lambda: pieces_sent.append(len(client.sent) // PIECE_BYTES)
+
+    client.tls.send([b"short messages are still batched"])
+    client.tls.send([b"header", bytes(3 * PIECE_BYTES)])
+
+    assert pieces_sent == [1, 2, 3]
+
+
 def test_damaged_record_is_not_delivered_and_ends_the_connection(sides):
     client, server = sides
     client.tls.send([b"damaged"])
