@@ -20,6 +20,7 @@ from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
 from volgraph.translators.cluster.afr.strict.holds import Hold
+from volgraph.translators.cluster.afr.strict.reads import Reader
 from volgraph.translators.cluster.afr.strict.silence import SilenceFencing
 
 LATE_SECONDS = 30.0
@@ -156,6 +157,12 @@ FENCING = (
         "a replica is bypassed before it has worked off its backlog",
         lambda: mock.patch.object(SilenceFencing, "catch_up"),
         by_assertion("heal-converges", silence.overloaded_server_is_not_bypassed),
+    ),
+    Mutant(
+        "S72",
+        "a directory with one clean copy is read without a check of its name",
+        lambda: mock.patch.object(Reader, "_has_last_name", return_value=True),
+        by_assertion("no-resurrection", silence.removed_directory_is_not_read_beside_kept_lock),
     ),
     Mutant(
         "L15",

@@ -178,6 +178,24 @@ async def test_client_that_needs_kept_lock_does_not_block_its_owner():
         assert await x.read_bytes("/f") == b"122223"
 
 
+@pytest.mark.parametrize("directory", ["/", "/d/e/"])
+async def test_kept_lock_of_idle_hold_does_not_block_reader_that_needs_its_replica(directory):
+    async with servers() as cluster:
+        x, y = await cluster.clients("xy")
+        await x.makedirs(directory, exist_ok=True)
+        await x.write_bytes(directory + "f", b"text")
+        cluster.network.partition("x", "c")
+        cluster.network.partition("y", "a")
+        assert await briefly(y.read_bytes(directory + "f"), 2) == b"text"
+        assert await briefly(y.listdir(directory), 2) == ["f"]
+        assert not await briefly(y.exists(directory + "g"), 2)
+        await cluster.converge()
+
+
+async def test_clean_copy_of_removed_directory_is_not_read_beside_kept_lock():
+    await silence.removed_directory_is_not_read_beside_kept_lock()
+
+
 async def test_unlock_follows_requests_of_cancelled_caller():
     async with servers() as cluster:
         await cluster.client()

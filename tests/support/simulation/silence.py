@@ -1,13 +1,13 @@
 """A strict mirror with `laggard-timeout` on a simulated network, and the scenarios that also catch planted bugs."""
 
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import anyio
 
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
 from volgraph import testing
-from volgraph.graph import ROOT_GFID
+from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
@@ -120,6 +120,26 @@ async def kept_lock_is_bypassed(silent="a", names="abc"):
             await briefly(ours.write(b"5"))
         await cluster.converge()
         assert await y.read_bytes("/f") == b"12345"
+
+
+async def removed_directory_is_not_read_beside_kept_lock():
+    """The reader reaches a clean copy that has missed the removal, and a dirty one that is still locked."""
+    async with servers() as cluster:
+        x, y = await cluster.clients("xy", self_heal_daemon=False)
+        await y.makedirs("/d/e")
+        loc, found = Loc(cluster.bricks["a"].image()["/d/e"].gfid), None
+        await anyio.sleep(5)
+        for host, server in "xb", "ya":
+            cluster.network.cut(host, server)
+            cluster.network.partition(host, server)
+        await anyio.sleep(1)
+        await x.rmdir("/d/e")
+        hold = Hold(cluster.mirrors["x"], loc.gfid)
+        await hold.acquire()
+        with anyio.move_on_after(1), suppress(OSError):
+            found = await cluster.mirrors["y"].stat(Call(), loc)
+        await hold.release()
+        assert found is None, "a removed directory was read"
 
 
 async def take_turns(holds, seconds, lag=0.0):
