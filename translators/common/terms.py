@@ -69,6 +69,11 @@ class Record(NamedTuple):
     """The copy is being overwritten, or has never been filled."""
     intent: Intent | None = None
 
+    @property
+    def is_term_ending(self) -> bool:
+        """A later term is reserved. In that term, a recovery may take a subdirectory from this copy, if it is dirty."""
+        return self.ballot > self.term
+
     def pack(self) -> bytes:
         packed = _RECORD.pack(VERSION, self.partial, self.holders, self.ballot, self.term)
         if (intent := self.intent) is None:
@@ -138,6 +143,8 @@ def may_search(condition: Condition, directory: Stored, name: bytes) -> bool:
     intent = directory.record.intent
     if condition is None:
         return not directory.dirty and intent is None
+    if directory.dirty and directory.record.is_term_ending:
+        return False
     return condition == Term.of(directory.record) and (intent is None or name not in (intent.old_name, intent.new_name))
 
 
