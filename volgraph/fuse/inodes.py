@@ -43,11 +43,8 @@ class OpenFile:
     fd: Fd
     reader: Call | None = None
     """The call for reads, if the file was opened by a process that its mode does not allow to read it."""
-    appends_directly: bool = False
-    """True if writes bypass the page cache, which would split an append at a page boundary.
-
-    Another client's append could land between the pieces.
-    """
+    is_direct: bool = False
+    """True if reads and writes bypass the page cache."""
 
     @property
     def writable(self) -> bool:
@@ -72,6 +69,10 @@ class Node:
 
     written: bool = False
     """True if its data was modified since it was opened, so that a close must report write errors."""
+
+    changes: int = 0
+    changes_purged: int = 0
+    """The number of change notifications for it, and how many of them a finished purge of the kernel's cache covers."""
 
     guard: Fd | None = None
     """The fd through which this mount holds the `SharedMemory` lock."""
@@ -256,6 +257,7 @@ class Nodes:
     def changed(self, gfid: Gfid, name: bytes) -> None:
         """Record that another client has changed an object, its entry `name`, or anything if the gfid is null."""
         for node in self._by_number.values() if gfid == NULL_GFID else filter(None, [self.known(gfid)]):
+            node.changes += 1
             node.ask_again()
             named = self._seen.get((node.number, name)) if name and gfid != NULL_GFID else node
             if named is not None:
