@@ -76,7 +76,7 @@ def test_web_workers_continue_after_the_owner_exits(workers, tmp_path, how):
     assert request(one, "GET", "/1") == (200, b"before")
     assert request(one, "PUT", "/1", b"after")[0] == 200
     assert request(other, "GET", "/1") == (200, b"after")
-    assert {(tmp_path / brick / "1").read_bytes() for brick in ("left", "right")} == {b"after"}
+    assert {(tmp_path / brick / "1/1").read_bytes() for brick in ("left", "right")} == {b"after"}
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="NOT RUN: curl")
@@ -100,10 +100,10 @@ def test_service_stores_uploads_while_two_of_three_servers_run(reader, tmp_path,
 
     kill(a)
     assert (curl("-T hello.txt"), curl("")) == ("stored\n", "hello\n")
-    assert reader.contents("2", "b", "c") == {"hello\n"}
+    assert reader.contents("2/2", "b", "c") == {"hello\n"}
 
     reader.run("volgraph serve data.a.vol &")
-    wait_until(lambda: (tmp_path / "a/2").exists() and reader.contents("2", "a") == {"hello\n"}, "the heal")
+    wait_until(lambda: (tmp_path / "a/2/2").exists() and reader.contents("2/2", "a") == {"hello\n"}, "the heal")
 
     kill(b)
     kill(c)
@@ -121,12 +121,13 @@ def test_cancelled_upload_leaves_the_old_or_the_new_contents():
     async def main():
         bricks = [DelayGen(name, [Memory(f"{name}-disk")], delay_percentage=100) for name in "ab"]
         async with volgraph.open(Afr("mirror", bricks), seams=testing.simulated(0)) as vol:
-            await vol.write_bytes("/1", b"old")
+            await vol.mkdir("/1")
+            await vol.write_bytes("/1/1", b"old")
             for tenths in range(50):  # each fop takes a tenth of a virtual second
                 with suppress(TimeoutError):
                     async with asyncio.timeout(tenths / 10):
-                        await app["store"](vol, "/1", chunks())
-                seen.add(await vol.read_bytes("/1"))
+                        await app["store"](vol, "/1", 1, chunks())
+                seen.add(await vol.read_bytes("/1/1"))
 
     testing.run(main, seed=0)
 
@@ -198,6 +199,6 @@ def test_process_pool_stores_uploads_and_dropped_files_while_a_server_is_killed(
         argv = [sys.executable, "-c", POOL, str(servers[0].process.pid)]
         subprocess.run(argv, cwd=tmp_path, check=True, timeout=HANG_SECONDS)
         with volgraph.open_sync(tmp_path / "data.vol") as vol:
-            stored = [(vol.read_text(f"/{number}"), vol.read_text(f"/{number}.json")) for number in range(12)]
+            stored = [(vol.read_text(f"/{number}/{number}"), vol.read_text(f"/{number}.json")) for number in range(12)]
 
     assert stored == [(str(number), "200") for number in range(12)]
