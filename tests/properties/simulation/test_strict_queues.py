@@ -38,9 +38,31 @@ async def test_moving_queue_causes_no_polls_or_probes(calls):
     async with servers() as cluster:
         holds = await cluster.holds("pqrstuvwxyz")
         calls.clear()
+        cluster.bricks["a"].graph.change_listeners.append(lambda: calls.update(["state changes"]))
         await take_turns(holds, 0.3 * TIMEOUT)
         assert calls["rounds"] <= 2 * len(holds)
         assert calls["probes"] == 0
+        assert calls["state changes"] == 0, "each makes the server visit all its sessions"
+
+
+async def test_second_worker_does_not_slow_uploads_to_one_directory():
+    async def upload(volume, numbers):
+        for number in numbers:
+            async with volume.open(f"/{number}.tmp", "w") as file:
+                await file.write(b"text")
+                await file.fsync()
+            await volume.rename(f"/{number}.tmp", f"/{number}")
+            await volume.fsync("/")
+
+    async def seconds(hosts):
+        async with servers() as cluster:
+            volumes, start = await cluster.clients(hosts), anyio.current_time()
+            async with anyio.create_task_group() as group:
+                for first, volume in enumerate(volumes):
+                    group.start_soon(upload, volume, range(first, 16, len(hosts)))
+            return anyio.current_time() - start
+
+    assert await seconds("xy") <= 1.25 * await seconds("x")
 
 
 async def test_moving_queue_is_not_bypassed():

@@ -12,6 +12,7 @@ from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.memory import MemoryStore
 
 TIMEOUT = 0.5
 BRIEFLY = 2 * TIMEOUT
@@ -19,9 +20,9 @@ BRIEFLY = 2 * TIMEOUT
 
 
 class Cluster:
-    def __init__(self, stack, names, seed):
+    def __init__(self, stack, names, seed, journal=False):
         self._stack, self._seed, self.network = stack, seed, testing.SimNetwork(seed)
-        self.bricks, self.mirrors = {name: Memory(name) for name in names}, {}
+        self.bricks, self.mirrors = {name: Memory(name, store=MemoryStore(journal=journal)) for name in names}, {}
 
     def mirror(self, host, **options):
         links = [Client(name, remote_host=name, remote_port=24007, remote_subvolume=name) for name in self.bricks]
@@ -70,9 +71,9 @@ class Cluster:
 
 
 @asynccontextmanager
-async def servers(names="abc", seed=1):
+async def servers(names="abc", seed=1, journal=False):
     async with AsyncExitStack() as stack:
-        cluster = Cluster(stack, names, seed)
+        cluster = Cluster(stack, names, seed, journal)
         for name, brick in cluster.bricks.items():
             server = Server("server", [brick], listen_port=24007, auth={name: "*"})
             await stack.enter_async_context(volgraph.Graph(server, testing.simulated(seed, name, cluster.network)))
