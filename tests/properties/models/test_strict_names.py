@@ -4,7 +4,17 @@ import pytest
 
 from tests.support.cases import nightly, soak, soak_except
 from tests.support.cluster.strict_healing import strict_volume
-from tests.support.models.strict_names import CLAUSES, ONE_LOSS, PROFILES, PROGRESS_CLAUSES, SCENARIOS
+from tests.support.models.strict_names import (
+    CLAUSES,
+    ONE_LOSS,
+    PROFILES,
+    PROGRESS_CLAUSES,
+    READ_CLAUSES,
+    READ_LIMITS,
+    READ_PROFILES,
+    READ_SCENARIOS,
+    SCENARIOS,
+)
 from tests.support.models.strict_names.checker import NoProgress
 from tests.support.models.strict_names.client import Violation
 from tests.support.models.strict_names.replay import replay_random, replay_scenario
@@ -52,6 +62,29 @@ def test_every_schedule_is_linearizable(name):
 def test_random_histories_are_linearizable(profile, runs):
     for seed in range(runs):
         run_random(PROFILES[profile], seed)
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("clause", READ_CLAUSES | READ_LIMITS)
+def test_read_fails_only_without_its_clause(clause, replicas):
+    scenario = (READ_CLAUSES | READ_LIMITS)[clause]
+    with pytest.raises(Violation) as raised:
+        exhaust(scenario, clause, replicas, readers=True)
+
+    assert (raised.type is NoProgress) == (clause == "list-readable")
+    assert exhaust(scenario, replicas=replicas, readers=True)
+
+
+@pytest.mark.parametrize("name", soak_except(READ_SCENARIOS, ci=[], nightly=["mkdir", "rmdir", "late unlink"]))
+def test_reads_are_linearizable_in_every_schedule(name):
+    assert exhaust(READ_SCENARIOS[name], readers=True)
+
+
+@pytest.mark.parametrize("runs", [nightly(5), soak(40)])
+@pytest.mark.parametrize("profile", READ_PROFILES)
+def test_reads_are_linearizable_in_random_histories(profile, runs):
+    for seed in range(runs):
+        run_random(READ_PROFILES[profile], seed)
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)

@@ -6,12 +6,14 @@ import attrs
 import pytest
 
 from tests.support.cases import nightly, soak
-from tests.support.models.strict_object import UNAVAILABLE, Model
+from tests.support.models.strict_object import STALE_READ, UNAVAILABLE, Model
 from tests.support.models.strict_object_calls import OUTNUMBERED, SINGLE_FAULT_FAILURE, UNLISTED_FAILURE, CallModel
+from tests.support.models.strict_object_reads import REVOCABLE_READ, ReadModel
 from tests.support.models.strict_object_search import (
     CLAUSES,
     LISTED_CASES,
     PROGRESS_CLAUSES,
+    READ_CLAUSES,
     counterexample,
     exhaust,
     recorded_schedules,
@@ -39,6 +41,7 @@ def interleaved(replicas, power):
         soak(Model(quiet=True, reader=True), id="quiet-heal-beside-a-read"),
         soak(Model(attributes=True), id="attributes"),
         soak(Model(fence=True), id="fenced-replicas"),
+        soak(ReadModel(), id="reads-in-one-round-trip"),
     ],
 )
 def test_no_reachable_state_has_a_violation(model):
@@ -108,6 +111,26 @@ def test_removing_a_clause_gives_a_counterexample(name):
     assert result.violation
     assert (result.violation in (UNLISTED_FAILURE, SINGLE_FAULT_FAILURE)) == (name in PROGRESS_CLAUSES | LISTED_CASES)
     assert not replay(CLAUSES[name].model, result.schedule).violation
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("name", READ_CLAUSES)
+def test_removing_a_clause_of_the_reads_gives_a_wrong_result(name, replicas):
+    result = counterexample(name, replicas)
+
+    assert result.violation in (STALE_READ, REVOCABLE_READ)
+    assert not replay(attrs.evolve(READ_CLAUSES[name].model, replicas=replicas), result.schedule).violation
+
+
+@pytest.mark.parametrize("power", [False, True])
+@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize(("walks", "seed"), [nightly(8, 1), soak(500, None)])
+def test_random_reads_in_one_round_trip_have_no_violation(walks, seed, replicas, power):
+    seed = seed or random.randrange(10**6)
+    model = ReadModel(replicas, writers=3, power=power, replace=True, interleave=True, quiet=True, fence=True)
+    result = walk(model, walks, seed)
+
+    assert not result.violation, f"seed {seed}: {result}"
 
 
 @pytest.mark.parametrize("name", ["pre-op", "receipt"])

@@ -582,7 +582,7 @@ class Model:
         """Return whether a quiet heal holds every replica, and a reader of all finds no copy to read."""
         is_healing = any(each.quiet and all(link.locked for link in each.links) for each in state.writers)
         copies = {at: disk.copy for at, disk in enumerate(state.disks)}
-        return is_healing and not rules.readable(copies, self.replicas, is_dir=False)
+        return is_healing and not rules.readable(copies, self.replicas, is_dir=True)
 
     def serves(self, state, group):
         """Return whether a writer that reaches these replicas, and meets no fault, opens a hold."""

@@ -16,6 +16,7 @@ import attrs
 from tests.support.models import strict_object_calls as calls
 from tests.support.models.strict_object import WRITERS, Model
 from tests.support.models.strict_object_calls import CallModel
+from tests.support.models.strict_object_reads import READS, ReadModel
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Step, is_clean, next_term, plan_term, sources, syncs
 from volgraph.translators.common.parking import Request
@@ -333,19 +334,104 @@ LISTED_CASES = {
 LISTED_CASES[calls.ONLY_PARTIAL] = Clause("a call may fail in this case", CallModel(faults=4), schedule=SINK_IS_LOST)
 CLAUSES |= OUTCOME_CLAUSES | PROGRESS_CLAUSES | LISTED_CASES
 
+WRITE_REACHES = "born on [abc] of [abc]; X locks {abc}; X uses [abc]; X writes; X write "
+C_MISSES_A_WRITE = (
+    "born on [abc] of [abc]; X locks {ab}; X uses [ab]; X begins a term; X reserve {ab}; X stamp {ab}; X writes; "
+    "X write {ab}; "
+)
+MAJORITY_AGREES, COPIES_DIFFER = WRITE_REACHES + "{ab}; R asks {ab}", WRITE_REACHES + "{a}; R asks {abc}"
+
+
+def read_clause(text, read, schedule, **substitutes):
+    return Clause(text, ReadModel(reads=[read], replace=True, interleave=True), schedule=schedule, **substitutes)
+
+
+def bare_majority(conditions, replicas):
+    return replicas // 2 + 1
+
+
+def confirms_entry_as(change):
+    original = rules.confirms_entry
+    return lambda at, copy, listed, after, replicas: original(at, *change(copy, listed, after, replicas))
+
+
+READ_CLAUSES = {
+    "name-holders": read_clause("dirty copies need all holders", "name", MAJORITY_AGREES, replies_needed=bare_majority),
+    "name-majority": read_clause(
+        "clean copies need a majority",
+        "name",
+        C_MISSES_A_WRITE + "R asks {c}",
+        replies_needed=lambda _, count: count // 2,
+    ),
+    "current-majority": read_clause(
+        "one clean copy does not suffice",
+        "current",
+        C_MISSES_A_WRITE + "R asks {c}",
+        readable=readable_if(lambda *_: True, rules.current),
+    ),
+    "state-with-data": read_clause(
+        "a brick reads the state and the data in one step",
+        "current",
+        "born on [abc] of [abc]; R asks {a}; X locks {abc}; X uses [abc]; X writes; X write {a}; R asks {b}",
+    ),
+    "shared-holders": read_clause(
+        "a majority that agrees does not suffice",
+        "witnesses",
+        MAJORITY_AGREES,
+        lacks_holder=lambda record, count, replicas: not rules.is_majority(count, replicas),
+    ),
+    "shared-answer": read_clause("equal terms do not suffice", "witnesses", COPIES_DIFFER),
+    "entry-majority": read_clause(
+        "a majority confirms a clean entry",
+        "entry",
+        C_MISSES_A_WRITE + "R asks {c}",
+        confirms_entry=confirms_entry_as(lambda copy, listed, after, replicas: (copy, listed, after, len(after))),
+    ),
+    "entry-term": read_clause("it has the entry's term", "entry", C_MISSES_A_WRITE + "R asks {cb}"),
+    "entry-complete": read_clause(
+        "its copies are complete", "entry", C_MISSES_A_WRITE + "{b} is replaced; R asks {cb}"
+    ),
+    "entry-clean": read_clause(
+        "it does not confirm a dirty entry",
+        "entry",
+        COPIES_DIFFER,
+        confirms_entry=confirms_entry_as(lambda copy, *others: (copy._replace(dirty=False), *others)),
+    ),
+    "entry-holders": read_clause(
+        "all holders confirm a dirty entry", "entry", MAJORITY_AGREES, replies_needed=bare_majority
+    ),
+    "entry-agree": read_clause("they have its attributes", "entry", COPIES_DIFFER),
+}
+
+
+def with_replicas(schedule, replicas):
+    """Return the steps for three or five replicas. `[ab]` names replicas, and `{ab}` repeats a step for each."""
+    letters, steps = str.maketrans({3: {}, 5: {"a": "ab", "b": "c", "c": "de"}}[replicas]), []
+    for step in re.sub(r"\[(\w+)]", lambda match: match[1].translate(letters), schedule).split("; "):
+        match = re.search(r"{(\w+)}", step)
+        steps += [step.replace(match[0], each) for each in match[1].translate(letters)] if match else [step]
+    return steps
+
+
+ALL_CLAUSES = CLAUSES | READ_CLAUSES
+
 
 @contextmanager
 def without(name, model):
     """Yield the model without one clause."""
-    substitutes = CLAUSES[name].substitutes
+    substitutes = ALL_CLAUSES[name].substitutes
     with mock.patch.multiple(rules, **substitutes) if substitutes else nullcontext():
         yield attrs.evolve(model, without=name)
 
 
-def counterexample(name):
-    clause = CLAUSES[name]
-    with without(name, clause.model) as model:
-        return replay(model, clause.schedule.split("; ")) if clause.schedule else exhaust(model, clause.allows)
+def counterexample(name, replicas=3):
+    clause = ALL_CLAUSES[name]
+    with without(name, attrs.evolve(clause.model, replicas=replicas)) as model:
+        return (
+            replay(model, with_replicas(clause.schedule, replicas))
+            if clause.schedule
+            else exhaust(model, clause.allows)
+        )
 
 
 def recorded_schedules():
@@ -362,6 +448,7 @@ def main():
     parser.add_argument("--replicas", type=int, choices=range(3, 8), default=3)
     parser.add_argument("--writers", type=int, choices=range(1, 4), default=1, help="the number of overlapping holds")
     parser.add_argument("--reader", action="store_true", help="let a read without a lock overlap with them")
+    parser.add_argument("--reads", nargs="+", choices=READS, help="let reads in one round trip overlap with them")
     parser.add_argument("--power", action="store_true", help="let bricks lose power")
     parser.add_argument("--replace", action="store_true", help="replace disks")
     parser.add_argument("--quiet", action="store_true", help="let heals leave the current copies clean")
@@ -382,18 +469,18 @@ def main():
         if not args.walks:
             gc.disable()  # states have no cycles
         kind, options = (
-            CallModel if args.changes else Model,
-            vars(args) | {"interleave": bool(args.walks), "without": ""},
+            CallModel if args.changes else ReadModel if args.reads else Model,
+            vars(args) | {"interleave": bool(args.walks), "reader": bool(args.reader or args.reads), "without": ""},
         )
         model = kind(**{name: options[name] for name in attrs.fields_dict(kind)})
         print(result := walk(model, args.walks, args.seed) if args.walks else exhaust(model))
         return bool(result.violation)
-    if not CLAUSES.keys() >= set(args.without):
-        parser.error(f"the clauses are: {', '.join(CLAUSES)}")
+    if not ALL_CLAUSES.keys() >= set(args.without):
+        parser.error(f"the clauses are: {', '.join(ALL_CLAUSES)}")
     results = []
-    for name in args.without or CLAUSES:
+    for name in args.without or ALL_CLAUSES:
         results.append(counterexample(name))
-        print(f"without {name} ({CLAUSES[name].text})\n  {results[-1]}", flush=True)
+        print(f"without {name} ({ALL_CLAUSES[name].text})\n  {results[-1]}", flush=True)
     return not all(result.violation for result in results)
 
 

@@ -21,7 +21,7 @@ class Observer:
         """The replicas to which the latest change was sent."""
         self.survivors = set()
         """Those that replied to it, and kept their lock until the client unlocked."""
-        self.is_unlocked = False
+        self.is_unlocked = self.has_reserved = False
         self.excuse = ""
         """Why the outcome of that change may be unknown."""
 
@@ -42,6 +42,7 @@ class Observer:
 
     def saw(self, client, what, gfid):
         """Observe a request of any client."""
+        self.has_reserved |= what == "reserve" and client is self.client
         if gfid != self.changed or not self.recipients:
             return
         locked = {replica for replica in self.run.links[client] if self.run.locks.get((replica, gfid)) is client}

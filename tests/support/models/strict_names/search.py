@@ -3,7 +3,9 @@
 A scenario is a tree (see `World.start`) and steps, separated by `;`. A step has calls that may overlap, joined by `&`.
 A call has alternatives, joined by `|`. `@ab` fixes the replicas that it reaches; the default is every majority.
 `!crash` permits a fault in any of its rounds. A step has at most one fault, or a sequence such as `!cut+crash`.
-`+old` and `+back` are the `Call.traits`. The call `power` is a power loss.
+`+old` is one of the `Call.traits`, and `/change:a` a `Call.last_round`. The call `power` is a power loss.
+`replace` empties disks, which is valid only while all copies are current.
+With five replicas, `a` and `c` each stand for two, so that majorities and minorities remain so.
 """
 
 import random
@@ -14,6 +16,7 @@ from .disk import ROOT, Op, is_dir
 
 AUDIT = Op("audit")
 FIELDS = {"write": ("at", "value"), "make": ("at", "name", "value"), "link": ("at", "value", "to", "new_name")}
+LETTERS = {3: {"a": (0,), "b": (1,), "c": (2,)}, 5: {"a": (0, 1), "b": (2,), "c": (3, 4)}}
 
 
 class Script:
@@ -30,6 +33,9 @@ class Script:
             self.made.append(0)
         return options[self.made[-1]]
 
+    def order(self, requests):
+        return requests
+
     def fault(self, faults, possible, weight=1):
         """Return one of the faults that the call permits next and that are `possible` here, or None."""
         if not faults or len(self.injected) >= len(sequence := faults[0].split("+")):
@@ -40,28 +46,34 @@ class Script:
         return fault
 
 
-def parse_call(text):
+def parse_call(text, replicas=3):
     """Return all calls that a text permits."""
+
+    def named(letters):
+        return tuple(replica for letter in letters for replica in LETTERS[replicas][letter])
+
     calls = []
     for alternative in text.split("|"):
         kind, *words = alternative.split()
         op = Op(kind, **dict(zip(FIELDS.get(kind, Op._fields[1:]), filter(str.isalnum, words), strict=False)))
         faults = tuple(word[1:] for word in words if word[0] == "!")
         traits = tuple(word[1:] for word in words if word[0] == "+")
-        fixed = [tuple(map("abc".index, word[1:])) for word in words if word[0] == "@"]
-        calls += [Call(op, up, faults, traits) for up in fixed or ([()] if kind == "power" else majorities(3))]
+        fixed = [named(word[1:]) for word in words if word[0] == "@"]
+        last, reached = next((word[1:] for word in words if word[0] == "/"), ":").split(":")
+        ups = fixed or ([()] if kind == "power" else majorities(replicas))
+        calls += [Call(op, up, faults, traits, (last, named(reached))) for up in ups]
     return calls
 
 
 def successors(world, step, without):
     """Run a step once for every sequence of choices."""
-    calls, todo = [parse_call(text) for text in step.split("&")], [[]]
+    calls, todo = [parse_call(text, len(world.bricks)) for text in step.split("&")], [[]]
     while todo:
         script = Script(todo.pop(), todo)
         yield Run(world, script, without).step([script.pick(options) for options in calls])
 
 
-def exhaust(scenario, without=""):
+def exhaust(scenario, without="", replicas=3, readers=False):
     """Explore a scenario, and audit each state from every majority. Return the number of states between steps."""
     entries, *steps = scenario.split(";")
     seen, audited = set(), set()
@@ -71,13 +83,14 @@ def exhaust(scenario, without=""):
             if (key := (depth, after.key(is_symmetric="@" not in "".join(steps[depth + 1 :])))) in seen:
                 continue
             seen.add(key)
-            if (key := after.key(is_symmetric=True)) not in audited:
+            if (key := after.without_readers().key(is_symmetric=True)) not in audited:
                 audited.add(key)
-                list(successors(after, "audit", without))
+                list(successors(after.without_readers(), "audit", without))
             if depth + 1 < len(steps):
                 visit(after, depth + 1)
 
-    visit(World.start(entries, 3, "power" in scenario), 0)
+    world = World.start(entries, replicas, "power" in scenario)
+    visit(world.with_readers(without) if readers else world, 0)
     return len(audited)
 
 
@@ -86,6 +99,8 @@ def exhaust(scenario, without=""):
 TREES = ("RxA RyB Axf Bxg", "RxA RyB AxC BxE Cxf", "RxA Ryf", "RxS SxB BxT TxE", "RxA RyS Axf Sxf")
 TRAITS = ((), (), ("back",), ("back",), ("old",))
 STEPS = 12
+READ_STEPS = 5
+"""The number of steps that one read without a lock may span."""
 
 
 class Profile(NamedTuple):
@@ -93,15 +108,19 @@ class Profile(NamedTuple):
     clients: int
     faults: tuple[str, ...]
     reuses_gfids: bool = False
+    readers: bool = False
 
     @property
     def can_replay(self):
-        return (self.replicas, self.clients, self.reuses_gfids) == (3, 1, False)
+        return (self.replicas, self.clients, self.reuses_gfids, self.readers) == (3, 1, False, False)
 
 
 class RandomChoices(random.Random):
     pick = random.Random.choice
     rate = 0.0
+
+    def order(self, requests):
+        return self.sample(requests, len(requests))
 
     def fault(self, faults, possible, weight=1):
         faults = [each for each in faults if each in possible]
@@ -125,6 +144,7 @@ def random_op(choices, tree, serial, profile):
         Op("write", gfid, value=serial): 6 * gfid.islower(),
         Op("fsync", gfid): 2 * ("power" in profile.faults),
         Op("read", gfid): 2,
+        Op("list", gfid): 2 * profile.readers,
         Op("heal", gfid): 1,
         Op("sweep"): 4,
     }
@@ -146,12 +166,26 @@ def random_calls(choices, possible, step, profile):
     return [Call(Op("power"), ())] if "power" in profile.faults and choices.random() < 0.15 else calls
 
 
+def read_in_turn(world, choices, without):
+    """Once each majority has read a directory, none may begin another term to read it again."""
+    op = Op("list", choices.pick(sorted(filter(is_dir, world.possible[0].tree))))
+    for traits in (), ("passive",):
+        for up in majorities(len(world.bricks)):
+            world = Run(world, choices, without).step([Call(op, up, traits=traits)])
+
+
 def run_random(profile, seed, without=""):
     """Run random operations on random majorities, and audit the result. Return the history."""
     choices, ups = RandomChoices(seed), majorities(profile.replicas)
     world = World.start(choices.pick(TREES), profile.replicas, "power" in profile.faults)
+    world, epochs = world.with_readers(without) if profile.readers else world, [0] * READ_STEPS
     for step in range(STEPS):
         world = Run(world, choices, without).step(random_calls(choices, world.possible, step, profile))
+        if profile.readers:
+            epochs.append(world.epoch)
+            world = world.without_reads_before(epochs[-READ_STEPS])
+    if profile.readers and not world.readers.at_risk:
+        read_in_turn(world.without_readers(), choices, without)
     for up in (choices.pick(ups), ups[-1]):
         world = Run(world, choices, without).step([Call(AUDIT, up)])
     return world.history
