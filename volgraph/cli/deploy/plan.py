@@ -171,7 +171,8 @@ def _choose_rules(plan: Plan) -> Iterator[str]:
         yield "a mirror with a local member keeps its rules"
     elif count >= STRICT_REPLICAS_MIN:
         options.update(recommended_options(over_servers=True))
-        yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no read is stale"
+        yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no stale replica is read"
+        yield "a mount caches: a file that is already open may lag behind other clients, unless it is locked"
         yield f"laggard-timeout {options['laggard-timeout']}: calls continue without a server that stops replying"
     elif count > 1:
         options.update(PAIR_RULES)
