@@ -14,6 +14,7 @@ from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.waiting import wait_until
+from volgraph.translators.common.terms import DIRTY_KEY
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -84,3 +85,20 @@ def test_lock_excludes_other_mount_through_rolling_outages(clients):
         fcntl.lockf(held, fcntl.LOCK_UN)
         fcntl.lockf(other, fcntl.LOCK_EX)
         assert other.read() == b"abc"
+
+
+def test_reads_do_not_wait_for_the_locks_of_a_silent_writer(cluster):
+    options = *RULES["recommended"], "self-heal-daemon off"
+    writer = cluster.client(*options, "post-op-delay-secs 600")
+    root = Client(cluster, "reader", options).path
+    writer.mkdir("/d")
+    writer.write_bytes("/d/f", b"text")
+    writer.symlink("f", "/d/link")
+    for name in cluster.ports:
+        cluster.link(writer, name).silence()
+    assert (root / "d/link").read_bytes() == b"text"
+    assert {each.name: each.stat().st_size for each in (root / "d").iterdir()} == {"f": 4, "link": 4}
+    assert errno_of(os.getxattr, root / "d", "user.absent") == errno.ENODATA
+    assert not (root / "absent").exists()
+    for directory in ("a", "a/d"):  # a reader that had got the lock would have recovered them
+        assert any(os.getxattr(cluster.root / directory, DIRTY_KEY))

@@ -12,7 +12,7 @@ import pytest
 from tests.support.protocol.simulated import RawPeer, fails, run_with_server
 from tests.support.protocol.trees import client, new_site
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Flock, Graph, Loc, LockCommand, features_of
-from volgraph.graph.xdata import LAZY_CLOSE_KEY, PRESUME_ABSENT_KEY, fresh_gfid_xdata
+from volgraph.graph.xdata import FINAL_CTIME_KEY, LAZY_CLOSE_KEY, PRESUME_ABSENT_KEY, fresh_gfid_xdata
 from volgraph.testing import SimNetwork, simulated
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.mirror import absence
@@ -32,7 +32,7 @@ def simulation(test):
 
 
 def both_protocols(test):
-    return pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])(simulation(test))
+    return pytest.mark.parametrize("strict", [False, True], ids=["default", "recommended"])(simulation(test))
 
 
 def at(name):
@@ -91,7 +91,7 @@ async def two_mounts(strict, brick=Memory, **options):
 
         def graph(host, seed):
             clients = [client(name, reconnect_interval=0.01) for name in "abc"]
-            top = Afr("mirror", clients, strict_writes=strict, self_heal_daemon=False, **options)
+            top = (Afr.recommended if strict else Afr)("mirror", clients, self_heal_daemon=False, **options)
             return Graph(top, simulated(seed, host, site.network))
 
         async with graph("one", 2) as one:
@@ -281,13 +281,37 @@ async def test_large_directory_is_listed_only_once(strict, sent, monkeypatch):
         assert sent["readdir"] == 1
 
 
-@both_protocols
-async def test_strict_reads_presume_nothing(strict, sent):
-    async with two_mounts(strict, strict_reads=True) as (one, _, _):
+@simulation
+async def test_strict_reads_without_strict_writes_presume_nothing(sent):
+    async with two_mounts(False, strict_reads=True) as (one, _, _):
         await one.fill()
         sent.clear()
         assert not await one.exists(b"x")
         assert sent["lookup"]
+
+
+# --- the stat that ends an eager lock ---------------------------------------------------------------------------------
+
+FINAL = CALL.with_xdata({FINAL_CTIME_KEY: 1})
+
+
+@simulation
+async def test_final_stat_is_answered_by_the_unlock(sent):
+    async with two_mounts(True) as (one, _, _):
+        fd = await one.written(b"f")
+        sent.clear()
+        assert (await one.afr.stat(FINAL, Loc(fd.gfid))).iatt.size == 1
+        assert sent == {CHAIN: 1}
+
+
+@simulation
+async def test_final_stat_needs_the_lock_on_a_majority():
+    async with two_mounts(True, post_op_delay=3600, read_subvolume="a") as (one, _, network):
+        fd = await one.written(b"f")
+        network.partition_matrix({"one": "a"}, "abc")  # the others may have given the lock to another client
+        with fails(errno.ENOTCONN):
+            await one.afr.stat(FINAL, Loc(fd.gfid))
+        network.mend()
 
 
 # --- lazy close -------------------------------------------------------------------------------------------------------
