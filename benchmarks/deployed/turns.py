@@ -44,12 +44,12 @@ OFFLINE_READ_TARGET = 2.0
 
 
 class Size(NamedTuple):
-    turns: int = 4
+    turns: int = 3
     calls: int = 64
     entries: int = 200
     source_files: int = 100
     pause: float = 1.1
-    """The seconds after each step, in which caches expire."""
+    """The seconds between steps, in which caches expire."""
 
 
 class Step(NamedTuple):
@@ -59,7 +59,7 @@ class Step(NamedTuple):
     units: int
     run: Callable[[Contender], float]
     pauses: int = 1
-    """A change of directory entries is followed by two pauses, in which its eager locks end."""
+    """0 if the next step uses other files; 2 to let the eager lock of a directory end, and its sweep run."""
 
 
 def _calls(name: str, *requests: Request, pauses: int = 1) -> Step:
@@ -78,8 +78,8 @@ def _setup(size: Size) -> Iterator[Step]:
 
 def _reads(size: Size, prefix: str = "") -> Iterator[Step]:
     yield _calls(f"{prefix}read 1 MiB", Request("read stream", "/srv/app/large", size.calls), pauses=0)
-    yield _calls(f"{prefix}stat", Request("stat", f"{EXISTING}/", size.calls))
-    yield _calls(f"{prefix}read_bytes", Request("read", f"{EXISTING}/", size.calls))
+    yield _calls(f"{prefix}stat", Request("stat", f"{EXISTING}/", 2 * size.calls))
+    yield _calls(f"{prefix}read_bytes", Request("read", f"{EXISTING}/", 2 * size.calls))
     yield _calls(f"{prefix}listdir", Request("listdir", EXISTING, 5))
 
 

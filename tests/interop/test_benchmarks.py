@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,7 @@ from benchmarks.deployed.network import delayed_network, measure_round_trip
 from benchmarks.deployed.turns import TARGETS, deployed
 from benchmarks.measure import QUICK
 from tests.support.benchmarks import quick_run
-from tests.support.gluster.real_gluster import require_fuse
+from tests.support.gluster.real_gluster import Missing, require_fuse
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
@@ -87,6 +88,18 @@ def test_deployed_benchmark_compares_both_checkouts_with_the_same_turns_of_glust
     assert all(table.ratio(row) > 0 for table in (ours, *baseline) for row in table.rows)
     assert baseline[0].rows[0].peer is ours.rows[0].peer
     assert os.readlink("/proc/thread-self/ns/net") == namespace
+
+
+@pytest.mark.nightly
+def test_deployed_benchmark_names_a_missing_peer_and_mount(monkeypatch):
+    monkeypatch.setattr("benchmarks.deployed.contenders.require_gfapi", Mock(side_effect=Missing("libgfapi")))
+    monkeypatch.setattr("benchmarks.deployed.turns.require_fuse", Mock(side_effect=Missing("/dev/fuse")))
+    rows = {row.name: row for row in deployed(QUICK)[0].rows}
+
+    if "all" in rows:
+        pytest.skip(f"NOT RUN: {rows['all'].not_run}")
+    assert rows["stat"].ours.wall
+    assert [rows[name].not_run.split()[0] for name in ("stat", "mount")] == ["libgfapi", "/dev/fuse"]
 
 
 def test_benchmark_network_delays_packets_in_both_directions():
