@@ -116,7 +116,8 @@ async def test_traffic_per_create_is_the_same_for_20_and_300_clients():
     async def bytes_per_create(clients):
         async with servers() as cluster:
             volumes = await cluster.clients([f"client{number}" for number in range(clients)], laggard_timeout=2)
-            for name in "first", "second":  # the first change of a client costs more
+            for name in "first", "second":
+                await anyio.sleep(5)  # a client advances the generation number soon after its first change
                 before = sum(cluster.network.bytes_sent[host] for host in cluster.mirrors)
                 async with anyio.create_task_group() as group:
                     for number, volume in enumerate(volumes):
