@@ -4,17 +4,27 @@ import errno
 import random
 import re
 from itertools import product
+from typing import get_args
 
 import attrs
 import pytest
 
 from tests.support.cases import nightly, soak, soak_except
-from tests.support.simulation.schedules import draw_schedule, failures, recommended_mirror, run_schedule, strict_mirror
+from tests.support.lock_free_reads import DEGRADED_KINDS, KINDS, counting_lock_free_reads
+from tests.support.simulation.schedules import (
+    draw_schedule,
+    failures,
+    like_released_servers,
+    recommended_mirror,
+    run_schedule,
+    strict_mirror,
+    with_observer,
+)
 from volgraph import testing
 from volgraph.graph import Removed, Translator
 from volgraph.testing import Fault, afr, brick, draw_outages, draw_path_workload, node, served, simulate
 from volgraph.testing.simulation.history import failure_report
-from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Do, Go, Step
+from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Do, Go, Step, Via
 from volgraph.testing.simulation.simulate import broken
 from volgraph.translators import Shard
 
@@ -102,8 +112,34 @@ def test_rolling_outages_cause_no_refusal(replicas, seed):
 @pytest.mark.parametrize(("replicas", "seed"), cases(ci=[0, 1, 2], nightly=[3, 4, 5], soaked=500))
 def test_random_interruption_schedules_stay_linearizable(replicas, seed):
     schedule = draw_schedule(seed, replicas)
+    if seed % 3:  # the observer's recoveries leave the next change less to do
+        schedule = with_observer(schedule, seed, replicas)
 
     assert not failure_report(run_schedule(schedule, seed)), schedule
+
+
+@pytest.mark.parametrize(("replicas", "seed"), cases(ci=[], nightly=[0, 1], soaked=50))
+def test_random_schedules_stay_linearizable_on_released_servers(replicas, seed):
+    schedule = with_observer(draw_schedule(seed, replicas), seed, replicas)
+
+    with like_released_servers():
+        assert not failure_report(run_schedule(schedule, seed)), schedule
+
+
+@pytest.mark.parametrize(("reached", "kinds"), [("abc", KINDS), ("bc", DEGRADED_KINDS)], ids=["online", "degraded"])
+def test_every_lock_free_read_answers_in_the_simulation(reached, kinds):
+    reads = "read d/x, lookup.path d/x, lookup.resolve d/x, read.contents d/x, list d, list.readdir d"
+
+    with counting_lock_free_reads() as counts:
+        assert failures(f"{reached}: create y, create d/y; 1 {reached}: stat /, {reads}") == []
+
+    assert counts.keys() >= set(kinds)
+
+
+def test_random_workloads_use_every_fast_path():
+    drawn = {step.via for seed in range(4) for steps in draw_path_workload(seed) for step in steps}
+
+    assert drawn == set(get_args(Via))
 
 
 def draw_contention(seed, replicas):

@@ -7,6 +7,7 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
 
     1 ab: ...           the second client, instead of the first
     write d/x           a step; `@d/x` reuses the gfids that the client last saw at this path
+    lookup.resolve d/x  a step with that `Step.via`
     b<writev            the link to b breaks before that request; `writev#2` is the second one, `stamp/d` is on d
     b>writev            it breaks after the request, whose reply is lost
     b*clear             likewise, but the sync that ends the request is left out
@@ -25,7 +26,7 @@ heal, and the first of several possible sources is chosen. A history is checked 
 import errno
 import random
 import re
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from posixpath import dirname
 from unittest import mock
 
@@ -39,15 +40,15 @@ from volgraph.testing import afr, brick, simulate
 from volgraph.testing.runtime.loop import now
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
-from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
-from volgraph.testing.simulation.plan import Do, Fault, Go, Step
+from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation, draw_via
+from volgraph.testing.simulation.plan import NAMES, Do, Fault, Go, Step
 from volgraph.translators.cluster.afr import recommended_options
 from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, Request
-from volgraph.translators.storage.memory import Faults, MemoryStore
+from volgraph.translators.storage.memory import Faults, Memory, MemoryStore, entry_ops, node
 from volgraph.translators.storage.memory.store import Block, Names
 
 LINE_SECONDS = 4.0
@@ -72,6 +73,19 @@ def recommended_mirror(replicas="abc", **options):
 def strict_mirror(replicas="abc", laggard_timeout=0.0, **options):
     """Return the recommended mirror without its fencing, which would cut a delayed request short."""
     return recommended_mirror(replicas, laggard_timeout=laggard_timeout, **options)
+
+
+@contextmanager
+def like_released_servers():
+    """Let the bricks ignore the keys of `common.terms`, and offer neither those nor `plain_reads`."""
+    features = Memory.features
+    with (
+        mock.patch.object(node.MemoryNode, "checks_terms", False),
+        mock.patch.object(Memory, "features", lambda self, inherited: features(self, inherited).without("plain_reads")),
+        mock.patch.object(entry_ops, "check_condition"),
+        mock.patch.object(node, "summarize", return_value=None),
+    ):
+        yield
 
 
 @attrs.define
@@ -217,7 +231,8 @@ def run_schedule(schedule, seed=0):
         for position, item in enumerate(item for item in items if not TRAP.fullmatch(item)):
             do, path, target = [*item.replace("@", "").encode().split(), b"", b""][:3]
             pause = number * LINE_SECONDS + (2 + position) * STEP_SECONDS - sum(step.pause for step in workload[client])
-            workload[client].append(Step(pause, Do(do.decode()), path, target=target, cached="@" in item))
+            do, _, via = do.decode().partition(".")
+            workload[client].append(Step(pause, Do(do), path, target=target, cached="@" in item, via=via))
     cluster_type = type("ScheduledCluster", (ScheduledCluster,), {"lines": lines})
     tree = strict_mirror(replicas, self_heal_daemon=False, read_hash_mode=0)
     # The protocol must be safe with any source, so even seeds disable the heuristic that prefers some.
@@ -256,6 +271,31 @@ def draw_schedule(seed, replicas="abc"):
         if disaster and rng.random() < 0.2:
             lines.append(f"{disaster} {''.join(rng.sample(replicas, rng.randint(1, 3) if disaster == 'power' else 1))}")
             disaster = disaster.removeprefix("replace")  # a second lost disk may hold the last current copy
+    return "; ".join(lines)
+
+
+def with_observer(schedule, seed, replicas="abc"):
+    """After each interrupted line, let another client read what it has touched, before any recovery.
+
+    Some of these reads reach one replica only after the next lines.
+    """
+    rng, lines = random.Random(f"{seed}/observer"), [f"1 {replicas}: lookup d/x, lookup e"]
+    for line in schedule.split("; "):
+        lines.append(line)
+        if not re.search("[<>]", line):
+            continue
+        _, reached, items = parse(line)
+        reads = []
+        for path in [item for item in items if not TRAP.fullmatch(item)][-1].replace("@", "").split()[1:]:
+            own = Do.READ if path.encode().endswith(NAMES) else Do.STAT
+            reads += rng.sample([(Do.LOOKUP, path), (Do.LIST, dirname(path)), (own, path)], 2)
+        if reads:
+            reached = rng.choice((replicas, reached, "".join(sorted(rng.sample(replicas, len(replicas) // 2 + 1)))))
+            steps = [f"{do.value}.{draw_via(rng, do)} {rng.choice(('', '@'))}{path}" for do, path in reads]
+            if rng.random() < 0.4 and "resolve" not in steps[0]:  # a brick cannot wait within `resolve`
+                own = {Do.READ: "readv", Do.LIST: "readdirp"}.get(reads[0][0], "lookup")
+                steps[1:] = [rng.choice(reached) + rng.choice(("~", "~~")) + rng.choice((own, "lookup", "lookup#2"))]
+            lines.append(f"1 {reached}: {', '.join(steps)}")
     return "; ".join(lines)
 
 

@@ -58,11 +58,16 @@ class FopRecord:
     target: Key = NOWHERE
     """The new entry of a rename."""
     values: dict[bytes, bytes | None] = attrs.field(factory=dict)
-    """The fields that it writes or has read, with None for an initial value. For a listing, the entries."""
+    """The fields that it writes or has read, with None for an initial value.
+
+    For a listing, the entries, with None for a gfid that it does not report.
+    """
     returned: float = math.inf
     error: str = "no reply"
     unfinished: Sequence[Mapping[str, StoredCopy]] = ()
     """After an error, the copies by brick of each object whose recovery was unfinished."""
+    found_by: FopRecord | None = None
+    """For contents that came with a lookup, the record of that lookup. They must be no older than the name."""
 
     @property
     def is_definite(self) -> bool:
@@ -73,6 +78,7 @@ class FopRecord:
         if self.gfid != NULL_GFID:
             words.append(_short(self.gfid))
         words += [f"{name.decode()}={_short(value)}" for name, value in self.values.items() if value]
+        words += [name.decode() for name, value in self.values.items() if self.do is Do.LIST and not value]
         what = " ".join([self.client, self.do.value, *words])
         return f"{self.called:.6f}..{self.returned:.6f} {what}: {self.error or 'ok'}"
 
@@ -95,6 +101,25 @@ def anomalies(fops: Sequence[FopRecord], power_losses: Sequence[float] = (), tor
     for gfid in sorted({fop.gfid for fop in fops}):
         if wrong := _Search(_Fields(gfid, fops, torn), power_losses).run():
             yield f"contents of {_short(gfid)}: {wrong}"
+    for fop in fops:
+        if _predates_name(fop, fops, power_losses, torn):
+            yield f"contents are older than the name that led to them: {fop}"
+
+
+def _predates_name(read: FopRecord, fops: Sequence[FopRecord], power_losses: Sequence[float], torn: bool) -> bool:
+    """Return whether a read must precede the end of some concurrent write, although its lookup must follow that."""
+    if (lookup := read.found_by) is None:
+        return False
+
+    def narrowed(fop: FopRecord, called: float, returned: float) -> list[FopRecord]:
+        return [attrs.evolve(fop, called=called, returned=returned) if each is fop else each for each in fops]
+
+    return any(
+        _Search(_Fields(read.gfid, narrowed(read, write.returned, read.returned), torn), power_losses).run()
+        and _Search(_Names(narrowed(lookup, lookup.called, write.returned)), power_losses).run()
+        for write in fops
+        if write.do in FIELD_CHANGES and write.gfid == read.gfid and read.called < write.returned < read.returned
+    )
 
 
 # --- the sequential specifications ------------------------------------------------------------------------------------
@@ -140,7 +165,7 @@ class _Names:
             case Do.LOOKUP:
                 return {} if found == fop.gfid else None
             case Do.LIST:
-                return {} if _listing(state, fop.gfid) == fop.values else None
+                return {} if _is_listed(_listing(state, fop.gfid), fop) else None
             case Do.CREATE | Do.MKDIR | Do.LINK:
                 return {fop.entry: fop.gfid}
             case Do.UNLINK | Do.RMDIR:
@@ -197,6 +222,10 @@ def _uses_unreachable(fop: FopRecord, state: State) -> bool:
 
 def _listing(state: State, directory: bytes) -> dict[bytes, bytes]:
     return {name: gfid for (parent, name), gfid in state.items() if parent == directory and name != REMOVED}
+
+
+def _is_listed(entries: Mapping[bytes, bytes], fop: FopRecord) -> bool:
+    return entries.keys() == fop.values.keys() and all(fop.values[name] in (None, entries[name]) for name in entries)
 
 
 def _ancestry(state: State, gfid: Gfid) -> set[Gfid]:

@@ -13,16 +13,17 @@ from typing import Any, NamedTuple
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail, host
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, LookedUp, NewAttributes, fail, host
 from volgraph.graph.admin import mirrors_in
+from volgraph.graph.features import NO_OBJECT, PathHint, PathQuery, features_of, lookup_path, resolve
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import fresh_gfid_xdata
+from volgraph.graph.xdata import CONTENT_KEY, fresh_gfid_xdata
 
 from ..payloads import payload
 from ..runtime.transcript import note
 from .filesystem import FIELD_CHANGES, MISSING, MODE, FopRecord, Key, StoredCopy
-from .plan import BLOCK_BYTES, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step, Tree, Workload
+from .plan import BLOCK_BYTES, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step, Tree, Via, Workload
 
 log = get_logger()
 
@@ -43,7 +44,7 @@ MIXES = (CONTENTS, (*FILES, Do.WRITE, Do.READ), (*DIRECTORIES, Do.CREATE), CONTE
 
 def draw_path_workload(seed: int) -> Workload:
     """Return random steps for three clients. Most would succeed if all earlier ones did."""
-    rng = random.Random(f"{seed}/paths")
+    rng, via_rng = random.Random(f"{seed}/paths"), random.Random(f"{seed}/via")
     mix, synced = rng.choice(MIXES), rng.choice((0.2, 0.9))
     setup = {b"d": Do.MKDIR, b"e": Do.MKDIR, b"d/x": Do.CREATE}
     paths = {b"", *setup}
@@ -56,9 +57,17 @@ def draw_path_workload(seed: int) -> Workload:
             do, path, target = draw_operation(rng, Do.HEAL if rng.random() < 0.05 else rng.choice(mix), mix, paths)
             pause = abs(round(when - sum(step.pause for step in steps), 3))
             block, sync, cached = rng.randrange(BLOCKS), rng.random() < synced, rng.random() < 0.5
-            steps.append(Step(pause, do, path, block if do is Do.WRITE else 0, target, sync, cached))
+            via = draw_via(via_rng, do)
+            steps.append(Step(pause, do, path, block if do is Do.WRITE else 0, target, sync, cached, via=via))
             when += rng.choice((0.0, 0.003, 0.02, 0.15))
     return workload
+
+
+def draw_via(rng: random.Random, do: Do) -> Via:
+    if do in (Do.READ, Do.LIST) and rng.random() < 0.4:
+        return "contents" if do is Do.READ else "readdir"
+    lookups: Sequence[Via] = "", "resolve", "path"
+    return rng.choice(lookups)
 
 
 class PathOperation(NamedTuple):
@@ -152,7 +161,10 @@ UNDECLARED = (b"f", b"z")
 
 
 class PathWorker:
-    """Executes the steps of one client process, and records each fop."""
+    """Executes the steps of one client process, and records each fop.
+
+    A reply about several objects, such as a whole path or a listing with attributes, counts as concurrent fops.
+    """
 
     def __init__(
         self,
@@ -166,6 +178,8 @@ class PathWorker:
         self._call = Call(client=name, lk_owner=name.encode())
         self._gfids: dict[bytes, Gfid] = {}
         """What each path led to when this process last used it."""
+        self._hints: dict[bytes, Gfid] = {}
+        """Likewise, but kept after an error. The tree must verify the directories of a path hint."""
 
     async def make(self, step: Step) -> None:
         with best_effort(log):  # the record has the error
@@ -186,12 +200,17 @@ class PathWorker:
 
     async def _execute(self, step: Step) -> list[Gfid]:
         """Return the objects that have to be synced to make the step durable."""
-        if step.do in (Do.LOOKUP, Do.CREATE, Do.MKDIR, Do.UNLINK, Do.RMDIR, Do.RENAME):
-            return await self._execute_on_entry(step, await self._entry(step.name, step.cached))
-        gfid = await self._resolve(step.name, step.cached)
+        if step.do in (Do.CREATE, Do.MKDIR, Do.UNLINK, Do.RMDIR, Do.RENAME):
+            return await self._execute_on_entry(step, await self._entry(step.name, step))
+        if step.do is Do.LOOKUP:
+            await self._find(step.name, step)
+            return []
+        if step.do is Do.READ and step.via == "contents" and await self._read_with_lookup(step.name):
+            return []
+        gfid = await self._resolve(step.name, step)
         match step.do:
             case Do.LINK:
-                entry = await self._entry(step.target, step.cached)
+                entry = await self._entry(step.target, step)
                 with self._record(Do.LINK, gfid=gfid, entry=entry):
                     await self._top.link(self._call, Loc(gfid), _loc(entry))
                 return [entry[0]]
@@ -207,7 +226,7 @@ class PathWorker:
                 with self._record(Do.STAT, gfid=gfid) as fop:
                     fop.values = _mode((await self._top.stat(self._call, Loc(gfid))).iatt)
             case Do.LIST:
-                await self._list(gfid)
+                await self._list(gfid, step.via)
             case Do.HEAL:
                 for mirror in mirrors_in(self._graph.nodes).values():
                     with self._record(Do.HEAL):
@@ -216,11 +235,8 @@ class PathWorker:
 
     async def _execute_on_entry(self, step: Step, entry: Key) -> list[Gfid]:
         match step.do:
-            case Do.LOOKUP:
-                self._gfids[step.name] = await self._lookup(entry)
-                return []
             case Do.RENAME:
-                target = await self._entry(step.target, step.cached)
+                target = await self._entry(step.target, step)
                 with self._record(Do.RENAME, entry=entry, target=target):
                     await self._top.rename(self._call, _loc(entry), _loc(target))
                 return [entry[0], target[0]]
@@ -228,12 +244,12 @@ class PathWorker:
                 with self._record(step.do, entry=entry):
                     await (self._top.rmdir if step.do is Do.RMDIR else self._top.unlink)(self._call, _loc(entry))
             case _:
-                self._gfids[step.name] = await self._create(step.do, entry)
+                self._gfids[step.name] = self._hints[step.name] = await self._create(step.do, entry)
         return [entry[0]]
 
     @contextmanager
-    def _record(self, do: Do, **fields: Any) -> Iterator[FopRecord]:
-        fop = FopRecord(self._name, do, anyio.current_time(), **fields)
+    def _record(self, do: Do, called: float | None = None, **fields: Any) -> Iterator[FopRecord]:
+        fop = FopRecord(self._name, do, anyio.current_time() if called is None else called, **fields)
         self._fops.append(fop)
         try:
             yield fop
@@ -248,6 +264,11 @@ class PathWorker:
             fop.returned = anyio.current_time()
             note(str(fop))
 
+    def _record_result(self, do: Do, called: float, **fields: Any) -> FopRecord:
+        """Record a part of a reply that has just arrived."""
+        with self._record(do, called, **fields) as fop:
+            return fop
+
     @contextmanager
     def _fd(self, gfid: Gfid, is_dir: bool = False, flags: int = 0) -> Iterator[Fd]:
         fd = Fd(gfid, os.O_RDONLY if is_dir else os.O_RDWR | flags, is_dir=is_dir)
@@ -259,16 +280,65 @@ class PathWorker:
     def _is_dir(self, gfid: Gfid) -> bool:
         return gfid == ROOT_GFID or any(fop.do is Do.MKDIR and fop.gfid == gfid for fop in self._fops)
 
-    async def _entry(self, path: bytes, cached: bool) -> Key:
+    async def _entry(self, path: bytes, step: Step) -> Key:
         parent, name = split(path)
-        return await self._resolve(parent, cached), name
+        return await self._resolve(parent, step), name
 
-    async def _resolve(self, path: bytes, cached: bool) -> Gfid:
+    async def _resolve(self, path: bytes, step: Step) -> Gfid:
         if not path.strip(b"/"):
             return ROOT_GFID
-        if not cached or path not in self._gfids:
-            self._gfids[path] = await self._lookup(await self._entry(path, cached))
-        return self._gfids[path]
+        return self._gfids[path] if step.cached and path in self._gfids else await self._find(path, step)
+
+    async def _find(self, path: bytes, step: Step) -> Gfid:
+        found = await self._lookup_whole_path(path, step.via) if step.via in ("resolve", "path") else None
+        gfid = found[0].gfid if found else await self._lookup(await self._entry(path, step))
+        self._gfids[path] = self._hints[path] = gfid
+        return gfid
+
+    def _path_hint(self, path: bytes) -> PathHint:
+        """Return an empty hint unless this process has seen all directories of the path."""
+        *ancestors, last = path.split(b"/")
+        hint, parent, above = [], ROOT_GFID, b""
+        for name in ancestors:
+            if (above := join(above, name)) not in self._hints:
+                return ()
+            hint.append(Loc(self._hints[above], parent, name))
+            parent = self._hints[above]
+        return [*hint, _loc((parent, last))]
+
+    async def _lookup_whole_path(self, path: bytes, via: Via) -> tuple[FopRecord, LookedUp] | None:
+        """Return the record of the last component with the reply, or None if the tree declines."""
+        if not (hint := self._path_hint(path)):
+            return None
+        called, entry = anyio.current_time(), (hint[-1].parent, hint[-1].name)
+        try:
+            reply = await self._send_whole_path(path, hint, via)
+        except BaseException:
+            with self._record(Do.LOOKUP, called, entry=entry):
+                raise
+        if reply is None:
+            return None
+        for each in hint[:-1]:
+            self._record_result(Do.LOOKUP, called, gfid=each.gfid, entry=(each.parent, each.name))
+        with self._record(Do.LOOKUP, called, entry=entry) as fop:
+            if reply.iatt is NO_OBJECT:
+                raise fail(errno.ENOENT, path)
+            fop.gfid, fop.values = reply.iatt.gfid, _mode(reply.iatt)
+        return fop, reply
+
+    async def _send_whole_path(self, path: bytes, hint: PathHint, via: Via) -> LookedUp | None:
+        """Report an absent name and a refusal as `resolve` does."""
+        if via == "resolve":
+            query = PathQuery(hint[-1].parent, path)
+            (iatt,) = await resolve(self._top, self._call, [query], not features_of(self._top).batched_resolve)
+            return None if iatt is None else LookedUp(iatt)
+        call = self._call.with_xdata({CONTENT_KEY: READ_BYTES} if via == "contents" else None)
+        try:
+            return await lookup_path(self._top, call, hint)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+            return LookedUp(NO_OBJECT) if error.errno == errno.ENOENT else None
 
     async def _lookup(self, entry: Key) -> Gfid:
         with self._record(Do.LOOKUP, entry=entry) as fop:
@@ -300,15 +370,34 @@ class PathWorker:
     async def _read(self, gfid: Gfid) -> None:
         with self._record(Do.READ, gfid=gfid) as fop, self._fd(gfid) as fd:
             await self._top.open(self._call, Loc(gfid), fd.flags, fd)
-            data = bytes((await self._top.readv(self._call, fd, READ_BYTES, 0)).data)
-            appends = [each for each in self._fops if each.do is Do.APPEND and each.gfid == gfid]
-            fop.values = _records(data, appends) if appends else _blocks(data)
+            fop.values = self._fields(gfid, bytes((await self._top.readv(self._call, fd, READ_BYTES, 0)).data))
 
-    async def _list(self, gfid: Gfid) -> list[bytes]:
+    async def _read_with_lookup(self, path: bytes) -> bool:
+        """Return whether a lookup has brought the contents, under the conditions on which `Volume` accepts them."""
+        features = features_of(self._top)
+        is_offered = features.plain_reads and features.inline_contents
+        if not is_offered or not (found := await self._lookup_whole_path(path, "contents")):
+            return False
+        lookup, reply = found
+        data = (reply.xdata or {}).get(CONTENT_KEY)
+        if not isinstance(data, bytes) or len(data) != reply.iatt.size:
+            return False
+        values = self._fields(lookup.gfid, data)
+        self._record_result(Do.READ, lookup.called, gfid=lookup.gfid, values=values, found_by=lookup)
+        return True
+
+    def _fields(self, gfid: Gfid, data: bytes) -> dict[bytes, bytes | None]:
+        appends = [each for each in self._fops if each.do is Do.APPEND and each.gfid == gfid]
+        return _records(data, appends) if appends else _blocks(data)
+
+    async def _list(self, gfid: Gfid, via: Via = "") -> list[bytes]:
+        names_only = via == "readdir" and features_of(self._top).plain_reads
         with self._record(Do.LIST, gfid=gfid) as fop, self._fd(gfid, is_dir=True) as fd:
             await self._top.opendir(self._call, Loc(gfid), fd)
-            reply = await self._top.readdirp(self._call, fd, READ_BYTES, 0)
-            fop.values = {entry.name: entry.gfid for entry in reply.entries}
+            reply = await (self._top.readdir if names_only else self._top.readdirp)(self._call, fd, READ_BYTES, 0)
+            fop.values = {entry.name: None if names_only else entry.gfid or NULL_GFID for entry in reply.entries}
+        for iatt in (entry.iatt for entry in reply.entries if entry.iatt is not None):
+            self._record_result(Do.STAT, fop.called, gfid=iatt.gfid, values=_mode(iatt))
         return sorted(fop.values)
 
     async def _sync(self, gfid: Gfid) -> None:
