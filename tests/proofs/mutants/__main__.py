@@ -32,6 +32,7 @@ from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
 from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.strict import STRICT
+from tests.proofs.mutants.strict_reads import STRICT_READS
 from tests.proofs.mutants.suspects import SUSPECTS
 from tests.proofs.mutants.transactions import TRANSACTIONS
 from tests.proofs.mutants.trees import TREES
@@ -58,6 +59,7 @@ MUTANTS = tuple(
             *SEVERAL_CLIENTS,
             *ARBITERS,
             *STRICT,
+            *STRICT_READS,
             *TREES,
             *UNREADABLE_BLOCKS,
         ),

@@ -11,7 +11,7 @@ from functools import partial
 from unittest import mock
 
 from tests.proofs.mutants.detectors import Mutant
-from tests.support.simulation.schedules import failures
+from tests.support.simulation.schedules import failures, like_released_servers
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.strict import names, rules
 from volgraph.translators.cluster.afr.strict.changes import Change
@@ -178,7 +178,7 @@ STRICT = (
         "S08",
         "a read without a lock is not confirmed",
         returning(Reader, "_confirm", True),
-        by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x"),
+        like_released_servers()(by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x")),
     ),
     Mutant(
         "S09",
@@ -249,8 +249,8 @@ STRICT = (
         "a recovery takes a directory from a parent that it has not locked",
         take_without_parent_lock,
         by_schedule(
-            "abc: mkdir d/d, mkdir e/e, mkdir d/d/f; bc: rename d/d/f e/e/f; ab: list e/e, a~rmdir;"
-            "1 ac: mkdir d/d/f; 1 ac: list d/d"
+            "abc: mkdir d/d, mkdir e/e, mkdir d/d/f; bc: rename d/d/f e/e/f; ab: chmod /, chmod e;"
+            "ab: chmod e/e, a~rmdir; 1 ac: mkdir d/d/f; 1 ac: list d/d"
         ),
     ),
     Mutant(
