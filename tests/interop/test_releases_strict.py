@@ -1,7 +1,7 @@
 """Earlier releases as the peers of a mirror with strict-writes.
 
 One before 0.3.0 is refused, and can use the mirror again after a conversion back. 0.3.0 has the mode, but neither
-receipts nor fencing.
+receipts nor fencing. The servers of 0.4.0 do not check terms for reads.
 """
 
 import errno
@@ -16,6 +16,8 @@ import pytest
 import volgraph
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.gluster.volfiles import client_volume, volume
+from tests.support.lock_free_reads import counting_lock_free_reads
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import Cluster, active_replicas, mirror_spec
 from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
@@ -243,3 +245,42 @@ def test_silent_old_server_is_fenced_and_its_late_write_is_harmless(old, tmp_pat
         servers.reach(vol, "abc")
         old.command("heal", "--until-healthy", "60", spec_reaching(servers, "abc"))
         assert contents(servers, "file") == {b"newer"}
+
+
+# --- 0.4.0 ------------------------------------------------------------------------------------------------------------
+
+
+class MixedCluster(OldCluster):
+    def serve(self, name, release, released):
+        return super().serve(name, release) if name in released else Cluster.serve(self, name)
+
+
+@pytest.mark.parametrize("released", ["abc", "a"])
+def test_strict_reads_fall_back_while_a_released_server_is_online(releases, released, tmp_path):
+    """The reader prefers `a`, which misses the changes."""
+    options = *recommended_lines(), "self-heal-daemon off", "read-subvolume a"
+
+    def check_reads(name, data):
+        assert reader.listdir("/d") == [name]
+        assert [entry.stat().st_size for entry in reader.scandir("/d")] == [len(data)]
+        assert (reader.read_bytes(f"/d/{name}"), reader.stat(f"/d/{name}").st_size) == (data, len(data))
+        assert reader.exists("/d/old") == (name == "old")
+
+    with (
+        counting_lock_free_reads() as counts,
+        MixedCluster(tmp_path, release=releases("0.4.0"), released=released) as servers,
+    ):
+        writer, reader = servers.client(*options), servers.client(*options)
+        writer.mkdir("/d")
+        writer.write_bytes("/d/old", b"one")
+        check_reads("old", b"one")
+        servers.reach(writer, "bc")
+        append(writer, "/d/old", b", two")
+        check_reads("old", b"one, two")
+        writer.rename("/d/old", "/d/new")
+        for reached in ("abc", "ab", "bc"):
+            servers.reach(reader, reached)
+            counts.clear()
+            check_reads("new", b"one, two")
+            has_sent_conditions = any(kind.startswith(("name", "path", "resolve")) for kind in counts)
+            assert has_sent_conditions == set(reached).isdisjoint(released), counts

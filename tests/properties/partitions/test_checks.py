@@ -33,8 +33,11 @@ APPENDS = [ok("append", "one\n"), failed("append", "failed\n"), ok("append", "tw
 HELD = [ok("acquire", "/m")]
 DELIVERED = [ok("deliver", "m")]
 CLAIMED = [*DELIVERED, ok("claim", "m:1")]
+ABSENT_THEN_LISTED = [ok("probe", "m", False), ok("list", result=["m"])]
 
 ALLOWED = {
+    "failed delivery applies late": ([failed("deliver", "m"), *ABSENT_THEN_LISTED], {"/new/m": "m"}),
+    "size omits a failed append": ([*APPENDS[:2], ok("size", result=4)], {"/log": "one\nfailed\n"}),
     "failed write is absent": ([failed("write", "1")], {}),
     "failed write applies late": ([failed("write", "1"), ok("write", "2")], {"/register": "1"}),
     "failed increment applies": ([failed("increment", 1), ok("increment", 2)], counter(2)),
@@ -81,6 +84,12 @@ FORBIDDEN_WITH_STRICT_READS = [
     ("not-linearizable", [failed("write", "1"), ok("read", result="1"), ok("read", result=OLD)], {}),
     ("reported-missing", [failed("read", error="ENOENT")], {}),
     ("reported-missing", [*DELIVERED, ok("list", result=[])], {"/new/m": "m"}),
+    ("reported-missing", [failed("deliver", "m"), ok("probe", "m", True), ok("list", result=[])], {}),
+    ("reported-missing", [*DELIVERED, failed("claim", "m:1"), *ABSENT_THEN_LISTED], {"/new/m": "m"}),
+    ("stale-entry", [*CLAIMED, ok("probe", "m", True)], {"/cur/m:1": "m"}),
+    ("stale-size", [*APPENDS, ok("size", result=4)], {"/log": "one\ntwo\n"}),
+    ("stale-size", [*APPENDS[:2], ok("size", result=11)], {"/log": "one\n"}),
+    ("stale-size", [*APPENDS[:2], ok("size", result=11), ok("size", result=4)], {"/log": "one\nfailed\n"}),
     ("stale-message", [*CLAIMED, ok("fetch", "m:1", "")], {"/cur/m:1": "m"}),
     ("unreadable", [failed("read", error="EIO")], {}),
 ]

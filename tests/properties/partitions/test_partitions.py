@@ -12,7 +12,7 @@ from tests.support.mirrors import recommended_lines
 from tests.support.partitions.arguments import parse_arguments
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import OK
-from tests.support.partitions.runner import Plan, Violation, run_plan
+from tests.support.partitions.runner import LOCK_FREE, Plan, Violation, run_plan
 from tests.support.partitions.workloads import WORKLOADS
 
 STRICT = {"strict_writes": True, "progress": True, "wait_for_heal": False}
@@ -27,6 +27,9 @@ def run_and_check_coverage(plan, directory):
         assert counts[kind, OK] >= len(plan.faults), counts
     assert counts["append", "ENOTCONN"], "no append was interrupted"
     assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
+    if plan.strict_writes and plan.strict_reads:
+        for kind in ("path", "resolve", "data", "readdir", "listed attributes"):
+            assert counts[LOCK_FREE, kind] + counts[LOCK_FREE, f"{kind} (degraded)"], counts
     return availability
 
 
@@ -46,6 +49,12 @@ def test_overlapping_outages_with_strict_writes_meet_the_guarantees(mirror, tmp_
     faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
     plan, _ = parse_arguments([mirror, "--progress", "--seed", "3", "--seconds", "0", "--faults", *faults])
     run_and_check_coverage(plan, tmp_path)
+
+
+@pytest.mark.nightly
+def test_history_beside_a_released_client_meets_the_guarantees(tmp_path):
+    faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
+    run_and_check_coverage(Plan(4, faults=faults, released_client="0.4.0", **STRICT).recommended(), tmp_path)
 
 
 def test_recommended_flag_sets_options_that_the_command_line_can_override():

@@ -3,9 +3,9 @@
 It reads commands from stdin, records each in its history, and exits at EOF:
 
 - `run` waits until the mirror uses all replicas, and starts the workloads unless they are running.
-- `pause` lets each workload finish its step. Files stay open.
+- `pause` lets each workload finish its step. Files stay open. Its result is the number of lock-free reads by kind.
 
-Each period in which the mirror does not use a replica is recorded as `offline`.
+Each period in which the mirror does not use a replica is recorded as `offline`. This module also runs on 0.4.0.
 """
 
 import errno
@@ -34,8 +34,8 @@ USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
 
 
 class Client:
-    def __init__(self, vol, workloads):
-        self.vol, self.workloads, self.running = vol, workloads, False
+    def __init__(self, vol, workloads, lock_free_reads):
+        self.vol, self.workloads, self.lock_free_reads, self.running = vol, workloads, lock_free_reads, False
         self.busy = {}  # when each running step began
 
     async def back_off(self):
@@ -77,6 +77,13 @@ class Client:
     async def pause(self):
         self.running = False
         await until(lambda: not self.busy, "the workloads to finish their steps")
+        return dict(self.lock_free_reads)
+
+
+def counting_reads(plan):
+    if plan["released_client"] or not (plan["strict_writes"] and plan["strict_reads"]):
+        return nullcontext({})
+    return pkgutil.resolve_name("tests.support.lock_free_reads:counting_lock_free_reads")()
 
 
 async def next_command():
@@ -84,7 +91,7 @@ async def next_command():
     return os.read(0, 64).decode()  # the runner awaits each command before it sends the next
 
 
-async def main(spec, history, plan):
+async def main(spec, history, plan, lock_free_reads):
     record, rng = Recorder(history, history.stem), random.Random(f"{plan['seed']} {history.stem}")
 
     def workloads_on(vol):
@@ -97,14 +104,14 @@ async def main(spec, history, plan):
         workloads_on(vol) as workloads,
         anyio.create_task_group() as tasks,
     ):
-        client = Client(vol, workloads)
+        client = Client(vol, workloads, lock_free_reads)
         for name in REPLICAS:
             tasks.start_soon(client.watch, name)
         for name in plan["workloads"]:
             tasks.start_soon(client.repeat, getattr(client.workloads, name))
         while command := await next_command():
-            with record(command):
-                await getattr(client, command)()
+            with record(command) as op:
+                op.result = await getattr(client, command)()
         tasks.cancel_scope.cancel()
 
 
@@ -119,5 +126,7 @@ if __name__ == "__main__":
     spec, history, plan = Path(sys.argv[1]), Path(sys.argv[2]), json.loads(sys.argv[3])
     logging.basicConfig(level=logging.INFO)
     logging.root.handlers[0].setFormatter(MonotonicFormatter(logging.BASIC_FORMAT))
-    with pkgutil.resolve_name(plan["planted_bug"])() if plan["planted_bug"] else nullcontext():
-        anyio.run(main, spec, history, plan)
+    assert Path(volgraph.__file__).is_relative_to(Path.cwd()) or not plan["released_client"], volgraph.__file__
+    planted = pkgutil.resolve_name(plan["planted_bug"]) if plan["planted_bug"] else nullcontext
+    with planted(), counting_reads(plan) as counts:
+        anyio.run(main, spec, history, plan, counts)

@@ -102,6 +102,12 @@ def by_reading(path):
 
 
 class MountWorkloads(Workloads):
+    async def _read_log_size(self):
+        """Do nothing, since the kernel's attributes may lag. The catalog checks them under a lock."""
+
+    async def _probe(self, message):
+        """Likewise for its entries."""
+
     async def spool(self):
         """Create files in quick succession, under the eager lock of a directory in which others want the same names."""
         await run_sync(self._fill_spool)

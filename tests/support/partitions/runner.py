@@ -28,6 +28,8 @@ from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
 from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, MOUNT_WORKLOADS, WORKLOADS, is_served
+from tests.support.paths import ROOT
+from tests.support.releases.checkouts import Checkout, extract
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
@@ -36,6 +38,7 @@ from volgraph.translators.cluster.afr import recommended_options
 PING_TIMEOUT = 2
 LOCK_GRACE = 3
 POLL_SECONDS = 0.03
+LOCK_FREE = "lock-free reads"
 
 
 @attrs.frozen
@@ -54,6 +57,7 @@ class Plan:
     mount: tuple[str, ...] | None = None  # if set, the clients work through mounts with these flags
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
+    released_client: str | None = None  # the version that the last client runs
 
     def recommended(self):
         """Return this plan for the recommended mirror. Its own `options` take precedence."""
@@ -65,7 +69,7 @@ class Plan:
 
 class Summary(NamedTuple):
     faults: int
-    counts: Counter  # calls and faults, by (kind, outcome)
+    counts: Counter  # calls and faults, by (kind, outcome); reads also by (`LOCK_FREE`, kind)
     availability: Availability
     exemptions: Counter  # with `progress`, the failed calls by `Exemption`
 
@@ -85,6 +89,11 @@ class ClientProcess:
         self._spec = directory / f"{label}.vol"
         ports = {name: link.port for name, link in links.items()}
         self._spec.write_text(mirror_spec(ports, *options, ping=PING_TIMEOUT))
+        self._source, self._spawn = ROOT, start_python
+        if plan.released_client:
+            self._source, self._spawn = directory / "release", subprocess.Popen
+            extract(Checkout(plan.released_client, self._source))
+            (self._source / "tests").symlink_to(ROOT / "tests")
         self.start()
 
     def start(self):
@@ -93,8 +102,7 @@ class ClientProcess:
         plan = json.dumps(attrs.asdict(self._plan))
         command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, plan]
         with (self._directory / f"{self.name}.log").open("wb") as log:
-            project = Path(__file__).parents[3]
-            self.process = start_python(command, bufsize=0, cwd=project, stdin=subprocess.PIPE, stderr=log)
+            self.process = self._spawn(command, bufsize=0, cwd=self._source, stdin=subprocess.PIPE, stderr=log)
 
     def kill(self):
         if self.process is not None:
@@ -133,7 +141,8 @@ class Run(ExitStack):
         for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever replica is stale, a client prefers it
             links = {name: self.enter_context(Relay(port)) for name, port in ports.items()}
             options = reads, writes, f"read-subvolume {preferred}", *self.plan.options
-            self.clients.append(ClientProcess(self.plan, self.directory, label, links, options))
+            plan = self.plan if label == "z" else attrs.evolve(self.plan, released_client=None)
+            self.clients.append(ClientProcess(plan, self.directory, label, links, options))
             self.callback(self.clients[-1].kill)
         self.command("run")
         self.wait_for_progress(self.clients)
@@ -266,4 +275,7 @@ def run_plan(plan, directory):
         raise
     run.history.read()
     ops = run.history.ops
-    return Summary(run.faults, Counter((op.kind, op.outcome) for op in ops), measure(ops, run.periods), run.exemptions)
+    counts = Counter((op.kind, op.outcome) for op in ops)
+    for totals in {op.client: op.result for op in ops if op.kind == "pause" and op.ok}.values():
+        counts.update({(LOCK_FREE, kind): count for kind, count in totals.items()})
+    return Summary(run.faults, counts, measure(ops, run.periods), run.exemptions)

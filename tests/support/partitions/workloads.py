@@ -48,9 +48,9 @@ INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_val
 CALLS = {
     "register": ("read", "write"),
     "counter": ("locked-read", "increment"),
-    "log": ("tail", "append"),
+    "log": ("tail", "size", "append"),
     "mutex": ("acquire", "release"),
-    "maildir": ("list", "deliver", "claim", "fetch", "delete"),
+    "maildir": ("list", "probe", "deliver", "claim", "fetch", "delete"),
     "catalog": ("inspect", "publish"),
     "spool": ("create",),
 }
@@ -115,6 +115,24 @@ class Workloads:
                     op.result = (await file.pread(1 << 20, op.value)).decode()
             with self.record("append", f"record={self.record.unique()}{padding};\n") as op:
                 await file.write(op.value.encode())
+        if self.rng.random() < 0.5:
+            await self._read_log_size()
+
+    async def _read_log_size(self):
+        with self.record("size") as op:
+            if self.rng.random() < 0.5:
+                op.result = (await self.vol.stat("/log")).st_size
+            else:
+                entries = {entry.name: entry async for entry in self.vol.scandir("/")}
+                if not entries["log"].has_attributes:
+                    raise OSError(entries["log"].iatt.why, "the entry has only its type")
+                op.result = entries["log"].stat().st_size
+
+    async def _probe(self, message):
+        with self.record("probe", message) as op:
+            op.result = False
+            with suppress(FileNotFoundError):
+                op.result = bool(await self.vol.stat(f"/new/{message}"))
 
     async def mutex(self):
         """A mutex with an unknown holder cannot be broken safely, so all clients regularly switch to a new one."""
@@ -133,6 +151,7 @@ class Workloads:
             await self.vol.write_bytes(f"/tmp/{op.value}", op.value.encode())
             await self.vol.rename(f"/tmp/{op.value}", f"/new/{op.value}")
         for message in listing.result[:2]:  # the listing is old by now, so that clients compete for its messages
+            await self._probe(message)
             name = f"{message}:{self.record.unique()}"
             with self.record("claim", name):
                 await self.vol.rename(f"/new/{message}", f"/cur/{name}")

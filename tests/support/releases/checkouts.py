@@ -168,7 +168,7 @@ def releases(tmp_path_factory):
         with (shared / f"release-{version}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not release.directory.exists():
-                _extract(release)
+                extract(release)
         location, reported = release.python("import volgraph as v; print(v.__file__, v.__version__)").rsplit(None, 1)
         assert Path(location).is_relative_to(release.directory)
         assert reported == version
@@ -178,7 +178,7 @@ def releases(tmp_path_factory):
         yield checkout
 
 
-def _extract(release):
+def extract(release):
     """Create the directory of a release. Skip the test if the git history lacks it."""
     version = release.version
     paths = ["pyproject.toml", "volgraph", "graph", "translators", "volspec", "examples"]
