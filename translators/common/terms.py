@@ -108,12 +108,16 @@ class Stored(NamedTuple):
     @classmethod
     def read(cls, xattrs: Mapping[str, bytes]) -> Stored | None:
         """Decode the `STORED_KEYS`. Return None if the copy is partial, or its record is damaged."""
+        if not xattrs:
+            return _UNSTAMPED
         try:
             record = Record.unpack(xattrs.get(RECORD_KEY))
         except OSError:
             return None
         return None if record.partial else cls(record, any(xattrs.get(DIRTY_KEY, b"")))
 
+
+_UNSTAMPED = Stored()
 
 Inspect: TypeAlias = Callable[[Gfid], tuple[Iatt, Stored | None]]
 """Reads the attributes and the state of a brick's copy."""
