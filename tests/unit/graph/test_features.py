@@ -67,6 +67,7 @@ def test_cluster_inherits_no_features():
                 "checked_rename",
                 "compound",
                 "presumed_absence",
+                "plain_reads",
             },
         ),
         ("writev", {"inline_contents", "compound"}),
@@ -113,7 +114,7 @@ class OptedIn(Counting):
 
 
 def test_subclass_overriding_fop_does_not_inherit_opt_in():
-    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys()
+    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys() - {"plain_reads"}
     assert "resolve" not in offered(overriding(OptedIn, "lookup")("node", [Leaf("leaf")]))
 
 
@@ -134,7 +135,7 @@ async def test_opt_in_lets_stat_bypass_wrapper(cls, lookups, tmp_path):
 )
 def test_environment_disables_features_on_every_node(value, disabled, monkeypatch):
     monkeypatch.setenv(DISABLE_FEATURES, value)
-    for node in Graph(OptedIn("top", [Leaf("leaf")])).nodes:
+    for node in Graph(Translator("top", [Leaf("leaf")])).nodes:
         assert offered(node) == MASKED_BY.keys() - disabled
         assert features_of(node).max_write == 5
 

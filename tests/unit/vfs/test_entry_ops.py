@@ -336,13 +336,13 @@ async def test_invalid_entry_name_in_listing_raises_eio(
 ) -> None:
     await scratch.write_bytes("/f", b"")
     top = scratch.graph.top
-    real: Callable[..., Awaitable[volgraph.graph.Entries]] = top.readdirp
+    real: Callable[..., Awaitable[volgraph.graph.Entries]] = top.readdir
 
     async def corrupted(*args: object) -> volgraph.graph.Entries:
         reply = await real(*args)
         return volgraph.graph.Entries([attrs.evolve(entry, name=name) for entry in reply.entries], reply.end)
 
-    monkeypatch.setattr(top, "readdirp", corrupted)
+    monkeypatch.setattr(top, "readdir", corrupted)
     with pytest.raises(OSError) as caught:
         await scratch.listdir("/")
 
