@@ -280,7 +280,8 @@ def with_observer(schedule, seed, replicas="abc"):
     Some of these reads reach one replica only after the next lines.
     """
     rng, lines = random.Random(f"{seed}/observer"), [f"1 {replicas}: lookup d/x, lookup e"]
-    for line in schedule.split("; "):
+    given = schedule.split("; ")
+    for number, line in enumerate(given):
         lines.append(line)
         if not re.search("[<>]", line):
             continue
@@ -292,7 +293,9 @@ def with_observer(schedule, seed, replicas="abc"):
         if reads:
             reached = rng.choice((replicas, reached, "".join(sorted(rng.sample(replicas, len(replicas) // 2 + 1)))))
             steps = [f"{do.value}.{draw_via(rng, do)} {rng.choice(('', '@'))}{path}" for do, path in reads]
-            if rng.random() < 0.4 and "resolve" not in steps[0]:  # a brick cannot wait within `resolve`
+            # A brick cannot wait within `resolve`, and a restart would wait for the delayed request.
+            can_delay = "resolve" not in steps[0] and all(":" in each for each in given[number : number + 3])
+            if rng.random() < 0.4 and can_delay:
                 own = {Do.READ: "readv", Do.LIST: "readdirp"}.get(reads[0][0], "lookup")
                 steps[1:] = [rng.choice(reached) + rng.choice(("~", "~~")) + rng.choice((own, "lookup", "lookup#2"))]
             lines.append(f"1 {reached}: {', '.join(steps)}")
