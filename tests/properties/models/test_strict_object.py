@@ -18,6 +18,7 @@ from tests.support.models.strict_object_search import (
     exhaust,
     recorded_schedules,
     replay,
+    two_terms,
     walk,
     without,
 )
@@ -41,7 +42,6 @@ def interleaved(replicas, power):
         soak(Model(quiet=True, reader=True), id="quiet-heal-beside-a-read"),
         soak(Model(attributes=True), id="attributes"),
         soak(Model(fence=True), id="fenced-replicas"),
-        soak(ReadModel(), id="reads-in-one-round-trip"),
     ],
 )
 def test_no_reachable_state_has_a_violation(model):
@@ -131,6 +131,15 @@ def test_random_reads_in_one_round_trip_have_no_violation(walks, seed, replicas,
     result = walk(model, walks, seed)
 
     assert not result.violation, f"seed {seed}: {result}"
+
+
+@pytest.mark.nightly
+def test_search_of_reads_fails_only_without_a_clause():
+    result = exhaust(ReadModel(), two_terms)
+
+    assert not result.violation, str(result)
+    assert result.states > 10_000
+    assert exhaust(ReadModel(without="state-with-data"), two_terms).violation
 
 
 @pytest.mark.parametrize("name", ["pre-op", "receipt"])

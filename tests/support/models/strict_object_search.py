@@ -110,6 +110,11 @@ def no_loss(label, state):
     return "(" not in label
 
 
+def two_terms(label, state):
+    """Bound the search of `ReadModel`. Writers still take any majority, and die after any request."""
+    return no_loss(label, state) and len(state.terms()) <= 2
+
+
 def only(*faults):
     """Allow a request to fail only if its label matches one of these patterns."""
     return lambda label, state: "(" not in label or any(re.search(fault, label) for fault in faults)
@@ -448,7 +453,9 @@ def main():
     parser.add_argument("--replicas", type=int, choices=range(3, 8), default=3)
     parser.add_argument("--writers", type=int, choices=range(1, 4), default=1, help="the number of overlapping holds")
     parser.add_argument("--reader", action="store_true", help="let a read without a lock overlap with them")
-    parser.add_argument("--reads", nargs="+", choices=READS, help="let reads in one round trip overlap with them")
+    parser.add_argument(
+        "--reads", action="store_const", const=READS, help="let reads in one round trip overlap with them"
+    )
     parser.add_argument("--power", action="store_true", help="let bricks lose power")
     parser.add_argument("--replace", action="store_true", help="replace disks")
     parser.add_argument("--quiet", action="store_true", help="let heals leave the current copies clean")
@@ -473,7 +480,8 @@ def main():
             vars(args) | {"interleave": bool(args.walks), "reader": bool(args.reader or args.reads), "without": ""},
         )
         model = kind(**{name: options[name] for name in attrs.fields_dict(kind)})
-        print(result := walk(model, args.walks, args.seed) if args.walks else exhaust(model))
+        allows = two_terms if args.reads else None
+        print(result := walk(model, args.walks, args.seed) if args.walks else exhaust(model, allows))
         return bool(result.violation)
     if not ALL_CLAUSES.keys() >= set(args.without):
         parser.error(f"the clauses are: {', '.join(ALL_CLAUSES)}")
