@@ -335,7 +335,7 @@ PLANTED = {
         partial(test_attributes_after_a_power_loss_need_no_file_data, True, ""),
     ),
     "a strict stat disregards an offline holder": (
-        wrapping(rules, "attribute_witnesses", lambda real, copies, replicas, _: real(copies, replicas, False)),
+        wrapping(rules, "attribute_witnesses", lambda real, copies, replicas, *_: real(copies, replicas, False)),
         test_strict_stat_is_not_contradicted_by_a_holder_that_has_kept_its_power,
     ),
     "witnesses need not agree": (returning(reads.Reader, "_digest"), test_stat_recovers_copies_that_disagree),
