@@ -193,7 +193,7 @@ def test_cancelled_copy_removes_its_file_at_5_mbit_per_replica(large, after, mir
 
 @pytest.mark.parametrize(
     ("mirror_kind", "round_trips"),
-    [*product([DEFAULT], range(4, 14)), *product([RECOMMENDED], range(9, 24, 3))],
+    [*product([DEFAULT], range(4, 14)), *product([RECOMMENDED], range(7, 16, 2))],
     ids=str,
 )
 def test_cancelled_copy_finishes_its_directories(tmp_path, round_trips, mirror_kind):
