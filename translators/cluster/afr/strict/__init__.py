@@ -16,6 +16,7 @@ Modules, in reading order:
     names          changes to directory entries
     sweep          destroying parked objects
     survey         what an object needs from the healer
+    heal_run       the order and the results of one heal
     healer         heals and scrubs of the volume
     conflicts      choosing a source where terms do not decide
     reconfigure    accepting a disk

@@ -12,7 +12,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..replica_set import ReplicaSet
-from ..superblock import History, Root, Superblock
+from ..superblock import UNDECIDED_MAX, History, Root, Superblock
 
 log = get_logger("afr")
 
@@ -54,6 +54,17 @@ async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Col
     kept = [gfid for gfid in before.undecided if gfid not in resolved]
     if (undecided := (*sorted(set(found).difference(kept)), *kept)) != before.undecided:
         await _store(afr, attrs.evolve(before, undecided=undecided))
+
+
+async def record_tie(afr: ReplicaSet, gfid: Gfid) -> None:
+    """Record that the current copies of an object differ, before a heal gives one of the versions a further copy."""
+    await note_undecided(afr, [gfid])
+
+
+async def may_count_votes(afr: ReplicaSet, gfid: Gfid) -> bool:
+    """Return whether no tie is recorded for an object, or can have been dropped from a full record."""
+    undecided = (await history_of(afr)).undecided
+    return gfid not in undecided and len(undecided) < UNDECIDED_MAX
 
 
 async def _store(afr: ReplicaSet, history: History) -> None:

@@ -1,0 +1,238 @@
+"""One heal or scrub: the order in which it recovers objects, and its results."""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+
+from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.healing import HealCode, HealItem, Resolution
+from volgraph.graph.runtime.concurrency import run_concurrently
+
+from ..mirror.heal.history import ScrubCursor
+from ..mirror.heal.service import HealService, OnHealed, ignore
+from ..mirror.heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..mirror.query import DEFINITE
+from ..mirror.replica_set import ReplicaSet
+from ..mirror.report import replica_errors
+from ..mirror.scan import GfidLocator, drop_from_indices
+from . import rules
+from .conflicts import choose_source
+from .copying import UnreadableFile
+from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
+from .survey import Need, names, survey
+
+GROUP_MAX = 64
+"""The number of objects between two pauses of the throttle."""
+
+
+@define(eq=False)
+class HealRun:
+    """The settings and results of one heal."""
+
+    healer: HealService
+    recovery: Recovery
+    verify: bool = False
+    resolution: Resolution | None = None
+    on_healed: OnHealed = ignore
+    pace: Throttle = field(factory=Throttle)
+    is_requested: bool = True
+    """Otherwise, an object that a live client is changing on all replicas is left to that client."""
+    listed: float = math.inf
+    """Further healed objects are only counted, in `unlisted`."""
+    size_max: float = math.inf
+    """Larger files are left to a later heal."""
+    suspects: Collection[Gfid] = ()
+    """Objects to compare even without `verify`."""
+    healed: dict[Gfid, HealItem] = field(init=False, factory=dict)
+    left: dict[Gfid, HealItem] = field(init=False, factory=dict)
+    unlisted: int = field(init=False, default=0)
+    repairs: int = field(init=False, default=0)
+    compared: set[Gfid] = field(init=False, factory=set)
+    undecided: set[Gfid] = field(init=False, factory=set)
+    """The objects for which a comparison has left a `Need.DECISION`."""
+    recorded: Collection[Gfid] = field(init=False, default=())
+    """Those that earlier heals have left."""
+    unknown: dict[int, OSError] = field(init=False, factory=dict)
+    """The errors of the replicas whose indices or history could not be read."""
+    progress: HealProgress = field(init=False)
+    _queued: set[Gfid] = field(init=False, factory=set)
+    _removed: set[Gfid] = field(init=False, factory=set)
+    _afr: ReplicaSet = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._afr = self.healer.afr
+        self.progress = HealProgress(self._afr.seams.clock, self.pace, waiting=self._queued)
+
+    @property
+    def has_checked_all(self) -> bool:
+        """Whether no error may have hidden a difference between copies."""
+        codes = {code for item in self.left.values() for _, code in item.errors}
+        return not self.unknown and codes.issubset(DEFINITE) and codes.isdisjoint(UNUSABLE)
+
+    def has_completed(self, replica: int) -> bool:
+        name = self._afr.replicas.name_of(replica)
+        return not any(name in item.blamed for item in self.left.values())
+
+    async def heal_all(self, gfids: Collection[Gfid], are_indexed: bool = False) -> None:
+        """Heal objects and the placeholders that this creates. Directories go first, as only they add copies."""
+        files = set[Gfid]()
+        while gfids:
+            directories = dict[Gfid, frozenset[Gfid]]()
+            await run_concurrently(partial(self._enqueue, directories, files, are_indexed), sorted(gfids))
+            gfids = [created for level in levels(directories) for created in await self._recover_all(level)]
+        await self._recover_all(files)
+        self._removed.clear()
+
+    async def scrub(self, gfids: set[Gfid]) -> None:
+        """Compare objects, starting where an interrupted scrub has stopped."""
+        cursor = ScrubCursor(self._afr, self._afr.replicas.own_call())
+        order = await cursor.in_turn(gfids - self.compared)
+        self._queued.update(order)
+        for start in range(0, len(order), GROUP_MAX):
+            await self.heal_all(group := order[start : start + GROUP_MAX])
+            await cursor.reached(group[-1])
+        await cursor.ended()
+
+    async def heal_paths_to(self, gfids: Collection[Gfid]) -> None:
+        """Compare the ancestors of the objects that a replica lacks. They may be out of scope, or in no index."""
+        afr, locator, ancestors = self._afr, GfidLocator(), dict[Gfid, None]()
+        for gfid in gfids:
+            found, path = await survey(afr, gfid), [gfid]
+            if found.need is Need.RECOVERY and found.copies and afr.replicas.up - found.copies.keys():
+                source = afr.children[min(rules.newest(found.copies))]
+                with suppress(FileNotFoundError):
+                    while path[0] != ROOT_GFID and path[0] not in ancestors and path[0] not in path[1:]:
+                        path.insert(0, (await locator.find(source, afr.replicas.own_call(), path[0])).parent)
+                ancestors |= dict.fromkeys(path[:-1])
+        for directory in ancestors:
+            await self._recover(directory, verify=True)
+
+    def _must_compare(self, gfid: Gfid) -> bool:
+        return (self.verify or gfid in self.suspects) and gfid not in self.compared
+
+    async def _enqueue(
+        self, directories: dict[Gfid, frozenset[Gfid]], files: set[Gfid], is_indexed: bool, gfid: Gfid
+    ) -> None:
+        found = await survey(self._afr, gfid)
+        is_due = found.need in (Need.RECOVERY, Need.SOURCE) or (found.need is Need.IN_USE and self.is_requested)
+        is_due |= self._must_compare(gfid) and found.need is not Need.REMOVED
+        if is_due and found.size <= self.size_max:
+            if found.is_dir:
+                directories[gfid] = found.parents
+            else:
+                files.add(gfid)
+            self._queued.add(gfid)
+            return
+        self._queued.discard(gfid)
+        self.left.pop(gfid, None)
+        if is_due:
+            self.healer.wake_later()
+        if is_due or found.stale:
+            self.left[gfid] = found.as_item(self._afr)
+        elif is_indexed and (found.need is Need.NOTHING or not found.copies):
+            await drop_from_indices(self._afr, gfid, exists=bool(found.copies))
+
+    async def _recover_all(self, gfids: Collection[Gfid]) -> list[Gfid]:
+        """Recover objects concurrently, and return the new placeholders. No lock is held while the throttle pauses."""
+        order, created = sorted(gfids), list[Gfid]()
+        step = GROUP_MAX if self.pace.rate == math.inf else 1
+
+        async def recover(gfid: Gfid) -> None:
+            created.extend(await self._recover(gfid, self._must_compare(gfid), self.resolution))
+            self._queued.discard(gfid)
+            self.progress.is_done(gfid, succeeded=gfid not in self.left)
+
+        for start in range(0, len(order), step):
+            await self.pace.rest(self._afr)
+            await run_concurrently(recover, order[start : start + step])
+        return created
+
+    async def _recover(self, gfid: Gfid, verify: bool, resolution: Resolution | None = None) -> Sequence[Gfid]:
+        """Recover one object and record the result. Return the new placeholders."""
+        afr, before = self._afr, await survey(self._afr, gfid)
+        self.left.pop(gfid, None)
+        try:
+            with self.healer.faults.as_errors(gfid):
+                healed = await self._heal(gfid, verify, resolution)
+        except CopiesDiffer:
+            self.undecided.add(gfid)
+            self.left[gfid] = before.undecided().as_item(afr)
+            return ()
+        except OSError as error:
+            if isinstance(error, UnreadableFile) and before.need is not Need.RECOVERY:  # no index lists it
+                self.undecided.add(gfid)
+            if error.errno == errno.ESTALE:
+                self._removed.add(gfid)
+            else:
+                self.left[gfid] = _failed((await survey(afr, gfid)).as_item(afr), error)
+            return ()
+        self.pace.account_bytes(max(before.size, OBJECT_BYTES))
+        if verify and not healed.stale & afr.replicas.up:
+            self.compared.add(gfid)
+        if healed.stale & (afr.replicas.up | before.stale) or (healed.stale and healed.source is not None):
+            self.left[gfid] = _incomplete(afr, gfid, healed)
+        if healed.source is not None and not healed.stale & afr.replicas.up:
+            self._note_healed(gfid, healed.source, healed.sinks | before.stale - healed.stale - {healed.source})
+        return healed.created
+
+    async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
+        recovery = self.recovery
+        try:
+            return await recovery.heal(gfid, verify, removed=self._removed)
+        except (OnlyPartialCopies, CopiesDiffer) as error:
+            found = await survey(self._afr, gfid)
+            if isinstance(error, OnlyPartialCopies) and (error.gfid != gfid or found.need is not Need.SOURCE):
+                raise
+            if isinstance(error, CopiesDiffer):
+                chosen = await choose_source(self._afr, found, error.groups, error.unknown, resolution)
+            else:
+                each_alone = [frozenset([each]) for each in found.copies]
+                chosen = await choose_source(self._afr, found, each_alone, found.unknown, resolution)
+            if chosen is None:
+                raise
+        return await recovery.heal(gfid, verify, chosen)
+
+    def _note_healed(self, gfid: Gfid, source: int, sinks: Collection[int]) -> None:
+        item = HealItem(gfid, names(self._afr, sinks), names(self._afr, [source]))
+        self.repairs += 1
+        if len(self.healed) >= self.listed:
+            self.unlisted += 1
+        elif self.healed.setdefault(gfid, item) is item:
+            self.on_healed(item)
+
+
+def _failed(item: HealItem, error: OSError) -> HealItem:
+    if error.errno == errno.ENOTCONN:
+        item.reason, item.conflicts = "too few complete replicas are online", ()
+    elif not isinstance(error, OnlyPartialCopies):
+        item.reason, item.errors, item.conflicts = str(error.strerror), replica_errors(error), ()
+        if isinstance(error, UnreadableFile):
+            item.reason += (
+                "; if all replicas are online, save what is readable and back up the file on each disk,"
+                " which may have further blocks, then overwrite or remove it"
+            )
+    elif error.gfid != item.gfid:
+        item.reason, item.code, item.conflicts = "another directory must be healed first", HealCode.BLOCKED, ()
+    return item
+
+
+def _incomplete(afr: ReplicaSet, gfid: Gfid, healed: Healed) -> HealItem:
+    """Describe why a recovery has not reached all replicas."""
+    item = HealItem(gfid, names(afr, healed.stale), names(afr, afr.replicas.up - healed.stale))
+    errors = {afr.replicas.name_of(replica): error for replica, error in sorted(healed.errors.items())}
+    item.errors = tuple((name, error.errno or errno.EIO) for name, error in errors.items())
+    item.damaged = tuple(name for name, code in item.errors if code in DAMAGED)
+    if errors:
+        item.reason = "; ".join(f"{name}: {error.strerror}" for name, error in errors.items())
+        item.code = HealCode.DAMAGED if item.damaged else HealCode.NONE
+    elif healed.stale & afr.replicas.up:
+        item.reason, item.code = "its directory must be healed first", HealCode.BLOCKED
+    else:
+        item.reason = f"waiting for {' and '.join(item.blamed)}"
+    return item

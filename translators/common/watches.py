@@ -1,0 +1,79 @@
+"""Watches: a brick records in memory which ranges of a file anyone changes, so that a heal can release its lock.
+
+An internal `fstat` with `WATCH_KEY` ends one watch and begins the next, in one step. Each has a token that the caller
+chooses and uses once. The reply has the ranges that have changed under the old token, or more. If the brick cannot
+tell, as after a restart, it reports everything. A reply without the key means that nothing is watched.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+
+from volgraph.graph import Xdata
+from volgraph.graph.xdata import WATCH_KEY
+
+END = 1 << 63
+"""An offset beyond every file."""
+NO_TOKEN = bytes(16)
+"""As the old token: no watch ends. As the new one: none begins."""
+_RANGE = struct.Struct(">QQ")
+
+
+class Ranges:
+    """A set of offsets. It iterates over disjoint `(start, end)` pairs in ascending order, and `len` counts those."""
+
+    def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
+        self._bounds: list[int] = []
+        for start, end in ranges:
+            self.add(start, end)
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return zip(self._bounds[::2], self._bounds[1::2], strict=True)
+
+    def __len__(self) -> int:
+        return len(self._bounds) // 2
+
+    def __contains__(self, offset: int) -> bool:
+        return bisect_right(self._bounds, offset) % 2 == 1
+
+    @property
+    def total(self) -> int:
+        return sum(self._bounds[1::2]) - sum(self._bounds[::2])
+
+    @property
+    def is_everything(self) -> bool:
+        return self._bounds == [0, END]
+
+    def add(self, start: int, end: int) -> None:
+        self._assign(start, end, True)
+
+    def remove(self, start: int, end: int) -> None:
+        self._assign(start, end, False)
+
+    def between(self, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """Iterate over a snapshot of the ranges, cut to these limits."""
+        return ((max(low, start), min(high, end)) for low, high in self if max(low, start) < min(high, end))
+
+    def _assign(self, start: int, end: int, is_member: bool) -> None:
+        if start < end:
+            first, last = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
+            self._bounds[first:last] = [at for at, index in ((start, first), (end, last)) if index % 2 != is_member]
+
+
+def watch_request(old: bytes, new: bytes) -> Xdata:
+    return {WATCH_KEY: old + new}
+
+
+def pack_changes(changes: Ranges) -> bytes:
+    return b"".join([_RANGE.pack(start, end) for start, end in changes])
+
+
+def changes_in(xdata: Xdata | None) -> Ranges | None:
+    """Decode a reply. Return None if it has no answer, or a malformed one."""
+    value = (xdata or {}).get(WATCH_KEY)
+    if not isinstance(value, bytes) or len(value) % _RANGE.size:
+        return None
+    ranges = sorted(_RANGE.iter_unpack(value))
+    return Ranges(ranges) if all(start < end <= END for start, end in ranges) else None
