@@ -178,6 +178,10 @@ class ReplicationProtocol(ABC):
         """Return the problems that only this protocol has, without I/O."""
         return ()
 
+    async def investigate(self) -> Sequence[Problem]:
+        """Return those that it has to read from the replicas."""
+        return ()
+
     # --- accepting and removing replicas -----------------------------------------------------------------------------
 
     @abstractmethod

@@ -7,7 +7,7 @@ abandon the replica that has the files: the harmless one comes first, and a dest
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
 from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
@@ -362,11 +362,12 @@ class AfrStatus(Diagnosable):
 
     async def investigate(self) -> Sequence[Problem]:
         afr, problems = self.afr, list[Problem]()
-        checks = {
+        checks: dict[str, Callable[[], Awaitable[Sequence[Problem]]]] = {
             f"compare the replicas of {afr.name}": self._differences,
             f"look for other mirrors on the bricks of {afr.name}": self._other_histories,
             f"check the offline replicas of {afr.name}": self._absences,
             f"ask the servers of {afr.name} about other clients": self._other_clients,
+            f"read the records of {afr.name}": self.protocol.investigate,
         }
         for what, check in checks.items():
             found = await checked(afr, what, check, problems)

@@ -363,7 +363,7 @@ class History:
     healed_at: int = 0
     compared_at: int = 0
     undecided: tuple[Gfid, ...] = ()
-    """Objects without counters whose attributes or symlink targets differed. They may be equal by now."""
+    """Objects whose copies differed, although no counter shows it. They may be equal by now."""
 
     @classmethod
     def decode(cls, value: bytes) -> History:

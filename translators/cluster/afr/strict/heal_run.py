@@ -12,6 +12,7 @@ from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import HealCode, HealItem, Resolution
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 
 from ..mirror.heal.history import ScrubCursor
@@ -22,10 +23,13 @@ from ..mirror.replica_set import ReplicaSet
 from ..mirror.report import replica_errors
 from ..mirror.scan import GfidLocator, drop_from_indices
 from . import rules
+from .conflict_record import change_record
 from .conflicts import choose_source
 from .copying import UnreadableFile
 from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
 from .survey import Need, names, survey
+
+log = get_logger("afr")
 
 GROUP_MAX = 64
 """The number of objects between two pauses of the throttle."""
@@ -57,7 +61,7 @@ class HealRun:
     undecided: set[Gfid] = field(init=False, factory=set)
     """The objects for which a comparison has left a `Need.DECISION`."""
     recorded: Collection[Gfid] = field(init=False, default=())
-    """Those that earlier heals have left."""
+    """The entries of the conflict record at the start."""
     unknown: dict[int, OSError] = field(init=False, factory=dict)
     """The errors of the replicas whose indices or history could not be read."""
     progress: HealProgress = field(init=False)
@@ -133,6 +137,8 @@ class HealRun:
         self.left.pop(gfid, None)
         if is_due:
             self.healer.wake_later()
+        if found.need is Need.REMOVED and self._afr.replicas.all_online:
+            await self._drop_conflict(gfid)
         if is_due or found.stale:
             self.left[gfid] = found.as_item(self._afr)
         elif is_indexed and (found.need is Need.NOTHING or not found.copies):
@@ -175,6 +181,8 @@ class HealRun:
         self.pace.account_bytes(max(before.size, OBJECT_BYTES))
         if verify and not healed.stale & afr.replicas.up:
             self.compared.add(gfid)
+            if not healed.stale or healed.source is not None:  # otherwise an offline copy may be current, and differ
+                await self._drop_conflict(gfid)
         if healed.stale & (afr.replicas.up | before.stale) or (healed.stale and healed.source is not None):
             self.left[gfid] = _incomplete(afr, gfid, healed)
         if healed.source is not None and not healed.stale & afr.replicas.up:
@@ -197,6 +205,12 @@ class HealRun:
             if chosen is None:
                 raise
         return await recovery.heal(gfid, verify, chosen)
+
+    async def _drop_conflict(self, gfid: Gfid) -> None:
+        """Drop an entry immediately. By the end of a long scrub, it could stand for a new tie."""
+        if gfid in self.recorded:
+            with best_effort(log):  # it is then still reported
+                await change_record(self._afr, drop=[gfid])
 
     def _note_healed(self, gfid: Gfid, source: int, sinks: Collection[int]) -> None:
         item = HealItem(gfid, names(self._afr, sinks), names(self._afr, [source]))

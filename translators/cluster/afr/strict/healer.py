@@ -23,7 +23,6 @@ from volgraph.translators.common.parking import Request
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import Kind, packed
 from ..mirror.heal.conflict_copies import prune_conflict_copies
-from ..mirror.heal.history import heal_ended, history_of, note_undecided
 from ..mirror.heal.service import HealService, OnHealed, ignore
 from ..mirror.heal.throttle import HealProgress, Throttle
 from ..mirror.membership.resync import trust_rebuilt
@@ -32,6 +31,7 @@ from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import QUICK_BYTES_MAX
 from ..mirror.scan import unverified, walk
 from . import rules
+from .conflict_record import change_record, copy_record_to, is_marker, read_record, record_heal
 from .heal_run import HealRun
 from .recovery import Recovery
 from .survey import Need, Survey, report_unknown, survey
@@ -116,19 +116,6 @@ class StrictHealer(HealService):
                 raise
             return found
 
-    async def _undecided(self, unknown: dict[int, OSError]) -> Collection[Gfid]:
-        """Return the conflicts that scrubs have recorded. A replica whose root cannot be read is added to `unknown`."""
-        try:
-            return (await history_of(self.afr)).undecided
-        except OSError:
-            found = set[Gfid]()
-            for replica in sorted(self.afr.replicas.up):
-                try:
-                    found.update((await self.afr.replicas.root(replica).load("history")).history.undecided)
-                except OSError as error:
-                    unknown[replica] = error
-            return found
-
     async def outstanding(self) -> set[Gfid]:
         return {*await super().outstanding(), *await self.sweeper.parked()}
 
@@ -150,9 +137,9 @@ class StrictHealer(HealService):
         return sorted(found, key=lambda each: each.gfid)
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
-        unknown = dict[int, OSError]()
-        found = await self.unhealed(await self.candidates(False, on), await self._undecided(unknown))
-        return _report(self.afr, {each.gfid: each.as_item(self.afr) for each in found}, unknown)
+        recorded = await read_record(self.afr)
+        found = await self.unhealed(await self.candidates(False, on), recorded.objects)
+        return _report(self.afr, {each.gfid: each.as_item(self.afr) for each in found}, recorded.unknown)
 
     # --- healing -----------------------------------------------------------------------------------------------------
 
@@ -191,11 +178,10 @@ class StrictHealer(HealService):
                     if not self.may_heal:
                         raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
                     if run.is_requested:
-                        run.recorded = await self._undecided(run.unknown)
-                        run.suspects = {*run.suspects, *run.recorded}
+                        await self._load_conflicts(run)
                     await (self._heal_volume(run) if scope is None else self._heal_scope(run, scope))
                     if run.is_requested:
-                        await self._record_conflicts(run)
+                        await self._record_conflicts(run, scope)
             except OSError as error:
                 if scope is None and error.errno != errno.ENOTCONN:  # `status` shows an outage anyway
                     self._set_trouble(f"failed: {error.strerror}")
@@ -210,11 +196,30 @@ class StrictHealer(HealService):
         self.publish(None if scope is None else next(iter(scope), ROOT_GFID), run.verify, report)
         return report
 
-    async def _record_conflicts(self, run: HealRun) -> None:
-        """Update the recorded conflicts. The heal fails if a new one is not recorded, as `status` would miss it."""
+    async def _load_conflicts(self, run: HealRun) -> None:
+        """Have a heal compare the recorded conflicts. The operator may also be resolving an unlisted one."""
+        recorded = await read_record(self.afr)
+        run.recorded, run.suspects = recorded.entries, {*run.suspects, *recorded.objects}
+        run.unknown.update(recorded.unknown)
+        run.verify |= bool(recorded.markers and run.resolution)
+
+    async def _record_conflicts(self, run: HealRun, scope: Collection[Gfid] | None) -> None:
+        """Record the conflicts of a heal, and add those of other healers to its results.
+
+        The heal fails if a new one is not recorded, as `status` would miss it.
+        """
         found = run.undecided - run.compared
         with nullcontext() if found.difference(run.recorded) else best_effort(log):
-            await note_undecided(self.afr, found, resolved=run.compared)
+            await change_record(self.afr, add=found)
+        others = (await read_record(self.afr)).objects - run.left.keys()
+        for each in await self.unhealed((), others if scope is None else others.intersection(scope)):
+            run.left[each.gfid] = each.as_item(self.afr)
+
+    async def _record_end(self, run: HealRun, is_scrubbed: bool) -> None:
+        """A scrub that has judged every object has found the conflicts that were unlisted at its start."""
+        if is_scrubbed and run.undecided >= run.left.keys() and (markers := [*filter(is_marker, run.recorded)]):
+            await change_record(self.afr, add=run.undecided - run.compared, drop=markers)
+        await record_heal(self.afr, is_scrubbed)
 
     async def _heal_scope(self, run: HealRun, scope: Collection[Gfid]) -> None:
         await run.heal_paths_to(scope)
@@ -243,11 +248,12 @@ class StrictHealer(HealService):
             await run.heal_all(await self.candidates(True) - run.compared)  # no index has to list an absent copy
             for replica, marker in markers.items():
                 if run.has_completed(replica) and has_stayed(replica) and marker == members[replica].resync:
+                    await copy_record_to(afr, replica)
                     await afr.resync_markers.end([replica])
         self._set_trouble("")
         if run.healed or run.verify:
             is_scrubbed = run.verify and run.has_checked_all and all(map(has_stayed, range(len(members))))
-            await heal_ended(afr, is_scrubbed, run.undecided - run.compared)
+            await self._record_end(run, is_scrubbed)
             await prune_conflict_copies(afr)
 
     async def _drain_indices(self, run: HealRun) -> None:

@@ -1,4 +1,7 @@
-"""The heal history and the scrub cursor. Both are in the superblock, so that any process can read them."""
+"""The heal history and the scrub cursor. Both are in the superblock, so that any process can read them.
+
+With `strict-writes`, the conflicts in the history protect data, and only `strict.conflict_record` may write it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..replica_set import ReplicaSet
-from ..superblock import UNDECIDED_MAX, History, Root, Superblock
+from ..superblock import History, Root, Superblock
 
 log = get_logger("afr")
 
@@ -48,23 +51,11 @@ async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid
         await _store(afr, attrs.evolve(await history_of(afr), healed_at=now))
 
 
-async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Collection[Gfid] = ()) -> None:
-    """Add the conflicts left by a heal that did not compare everything, and drop the `resolved` ones."""
+async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
+    """Add the conflicts left by a heal that did not compare everything."""
     before = await history_of(afr)
-    kept = [gfid for gfid in before.undecided if gfid not in resolved]
-    if (undecided := (*sorted(set(found).difference(kept)), *kept)) != before.undecided:
-        await _store(afr, attrs.evolve(before, undecided=undecided))
-
-
-async def record_tie(afr: ReplicaSet, gfid: Gfid) -> None:
-    """Record that the current copies of an object differ, before a heal gives one of the versions a further copy."""
-    await note_undecided(afr, [gfid])
-
-
-async def may_count_votes(afr: ReplicaSet, gfid: Gfid) -> bool:
-    """Return whether no tie is recorded for an object, or can have been dropped from a full record."""
-    undecided = (await history_of(afr)).undecided
-    return gfid not in undecided and len(undecided) < UNDECIDED_MAX
+    if new := set(found).difference(before.undecided):
+        await _store(afr, attrs.evolve(before, undecided=(*sorted(new), *before.undecided)))
 
 
 async def _store(afr: ReplicaSet, history: History) -> None:
