@@ -21,6 +21,7 @@ from volgraph.graph import (
     SEEK_DATA,
     SEEK_HOLE,
     Acknowledged,
+    Attributes,
     Buffer,
     Call,
     Capability,
@@ -58,6 +59,7 @@ from volgraph.graph.xdata import APPEND_KEY, BASELINE_KEY, CONTENT_KEY, ENCODED_
 from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, MissedChange, pack, unpack
 from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
+from volgraph.translators.common.watches import END, Ranges, changes_in, with_changes
 
 from .files import Files
 
@@ -146,9 +148,18 @@ class BlockTransform(Translator):
         xdata = getattr(reply, "xdata", None)
         if xdata and PRE_IMAGE_KEY in xdata:
             changes["xdata"] = {**xdata, PRE_IMAGE_KEY: pack(map(self._plain_pre_image, unpack(xdata[PRE_IMAGE_KEY])))}
+        if isinstance(reply, Attributes) and (changed := changes_in(xdata)) is not None:
+            changes["xdata"] = with_changes(reply, Ranges(self._plain_range(*each) for each in changed)).xdata
         if isinstance(reply, Entries):
             changes["entries"] = [self._plain_reply(entry) for entry in reply.entries]
         return attrs.evolve(reply, **changes) if changes else reply  # type: ignore[misc]
+
+    def _plain_range(self, start: int, end: int) -> tuple[int, int]:
+        """Return the plain blocks that depend on a stored range. All of them depend on the header."""
+        if start < self.header_size or end == END:
+            return 0, END
+        first, last = ((at - self.header_size) // (self.block_size + self.overhead) for at in (start, end - 1))
+        return first * self.block_size, min((last + 1) * self.block_size, END)
 
     def _plain_pre_image(self, entry: MissedChange) -> MissedChange:
         """Map the size that a brick reports for a removed file. A heal would otherwise see an edit, and restore it.
@@ -183,7 +194,7 @@ class BlockTransform(Translator):
         return names
 
     def features(self, inherited: Features) -> Features:
-        kept = inherited.only("batched_resolve", "noop_flush")
+        kept = inherited.only("batched_resolve", "noop_flush", "watches")
         return kept._replace(resolve=inherited.resolve and partial(self._resolve, inherited.resolve))
 
     def _resolve(self, below: Resolver, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:

@@ -7,5 +7,6 @@ missed_changes   the journal of changes that a replica missed
 mountpoints      diagnosis of missing directories and unmounted disks
 parking          what a mirror with strict-writes needs from a brick
 terms            the term of a copy, and the conditions of a read without a lock
+watches          polls for the changed ranges of a file
 cluster          helpers for afr, unify and distribute
 """

@@ -3,21 +3,26 @@
 An internal `fstat` with `WATCH_KEY` ends one watch and begins the next, in one step. Each has a token that the caller
 chooses and uses once. The reply has the ranges that have changed under the old token, or more. If the brick cannot
 tell, as after a restart, it reports everything. A reply without the key means that nothing is watched.
+
+The brick's side is `storage.watches`.
 """
 
 from __future__ import annotations
 
+import errno
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 
-from volgraph.graph import Xdata
+from volgraph.graph import Attributes, Xdata, fail
 from volgraph.graph.xdata import WATCH_KEY
 
 END = 1 << 63
 """An offset beyond every file."""
 NO_TOKEN = bytes(16)
 """As the old token: no watch ends. As the new one: none begins."""
+_VERSION = b"\x01"
+"""The first byte of a reply. It also gives a reply a length that no request has."""
 _RANGE = struct.Struct(">QQ")
 
 
@@ -28,6 +33,10 @@ class Ranges:
         self._bounds: list[int] = []
         for start, end in ranges:
             self.add(start, end)
+
+    @classmethod
+    def everything(cls) -> Ranges:
+        return cls([(0, END)])
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return zip(self._bounds[::2], self._bounds[1::2], strict=True)
@@ -54,7 +63,15 @@ class Ranges:
 
     def between(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Iterate over a snapshot of the ranges, cut to these limits."""
-        return ((max(low, start), min(high, end)) for low, high in self if max(low, start) < min(high, end))
+        first, last = bisect_right(self._bounds, start), bisect_left(self._bounds, end)
+        bounds = [start] * (first % 2) + self._bounds[first:last] + [end] * (last % 2) if start < end else []
+        return zip(bounds[::2], bounds[1::2], strict=True)
+
+    def coarsen(self, count: int) -> None:
+        """Fill the narrowest gaps, until at most `count` ranges are left."""
+        bounds = self._bounds
+        widest = sorted(range(1, len(bounds) - 1, 2), key=lambda at: bounds[at] - bounds[at + 1])[: count - 1]
+        bounds[1:-1] = [bound for at in sorted(widest) for bound in bounds[at : at + 2]]
 
     def _assign(self, start: int, end: int, is_member: bool) -> None:
         if start < end:
@@ -66,14 +83,23 @@ def watch_request(old: bytes, new: bytes) -> Xdata:
     return {WATCH_KEY: old + new}
 
 
-def pack_changes(changes: Ranges) -> bytes:
-    return b"".join([_RANGE.pack(start, end) for start, end in changes])
+def tokens_in(xdata: Xdata) -> tuple[bytes, bytes]:
+    """Decode a request into the old and the new token. Raise EINVAL if it is malformed."""
+    value, size = xdata[WATCH_KEY], len(NO_TOKEN)
+    if not isinstance(value, bytes) or len(value) != 2 * size:
+        raise fail(errno.EINVAL, WATCH_KEY)
+    return value[:size], value[size:]
+
+
+def with_changes(reply: Attributes, changes: Ranges) -> Attributes:
+    packed = _VERSION + b"".join([_RANGE.pack(start, end) for start, end in changes])
+    return Attributes(reply.iatt, {**(reply.xdata or {}), WATCH_KEY: packed})
 
 
 def changes_in(xdata: Xdata | None) -> Ranges | None:
     """Decode a reply. Return None if it has no answer, or a malformed one."""
     value = (xdata or {}).get(WATCH_KEY)
-    if not isinstance(value, bytes) or len(value) % _RANGE.size:
+    if not isinstance(value, bytes) or value[:1] != _VERSION or len(value) % _RANGE.size != 1:
         return None
-    ranges = sorted(_RANGE.iter_unpack(value))
+    ranges = sorted(_RANGE.iter_unpack(value[1:]))
     return Ranges(ranges) if all(start < end <= END for start, end in ranges) else None

@@ -7,7 +7,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import Translator, option
+from volgraph.graph import Features, Translator, option
 from volgraph.graph.options import Converted, integer, path, percent
 
 from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates
@@ -50,6 +50,9 @@ class DelayGen(Translator):
 
     def __attrs_post_init__(self) -> None:
         self._rates = rates(self.enable, self.delay_percentage)
+
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

@@ -7,7 +7,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import Translator, fail, host, option
+from volgraph.graph import Features, Translator, fail, host, option
 from volgraph.graph.options import Converted, OptionType, boolean, nearest, path, percent
 
 from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates, unknown
@@ -88,6 +88,9 @@ class ErrorGen(Translator):
         if self._errno is None and others:
             return [("error-no", f"{SHORT_WRITE} applies only to writev, not to {others[0]}", "enable only writev")]
         return ()
+
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

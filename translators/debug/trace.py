@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import FOPS, ReadyReply, ReplyFuture, Translator, host, option
+from volgraph.graph import FOPS, Features, ReadyReply, ReplyFuture, Translator, host, option
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import integer, one_of
 from volgraph.graph.types import Call, Fd, Gfid, Loc
@@ -72,6 +72,9 @@ class Trace(Translator):
         self.lines = deque(maxlen=self.history)
         self._level = LEVELS[self.log_level]
         self._written = frozenset(self.include_ops or FOPS) - frozenset(self.exclude_ops)
+
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

@@ -10,6 +10,7 @@ because they share these modules:
     missed_changes  the journal of changes that other replicas missed, by name
     strict_mode     the marker of a mirror with `strict-writes`
     drift           stamps that reveal out-of-band edits
+    watches         the ranges that change while a heal has released its lock
 
 `fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr. `direct_copy` is
 an optional interface of bricks that speeds up heals.

@@ -70,7 +70,7 @@ def test_cluster_inherits_no_features():
                 "plain_reads",
             },
         ),
-        ("writev", {"inline_contents", "compound"}),
+        ("writev", {"inline_contents", "compound", "watches"}),
         ("finodelk", {"local_locks", "compound"}),
         ("statfs", {"compound"}),
         ("relay", MASKED_BY.keys()),
@@ -91,7 +91,7 @@ def test_mixin_after_class_that_declares_features_masks_them():
     class Both(OptsIn, overriding(Translator, "writev")):
         pass
 
-    assert offered(Both("wrapper", [Leaf("leaf")])) == MASKED_BY.keys() - {"inline_contents", "compound"}
+    assert offered(Both("wrapper", [Leaf("leaf")])) == MASKED_BY.keys() - {"inline_contents", "compound", "watches"}
 
 
 def test_masking_does_not_change_the_class():

@@ -56,7 +56,7 @@ def stat(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[Attributes]:
 
 def fstat(self: MemoryNode, call: Call, fd: Fd) -> ReadyReply[Attributes]:
     inode = self._inode_of(fd)
-    return ReadyReply(Attributes(inode.iatt, self._answers(call, inode)))
+    return ReadyReply(self.store.watches.poll(call, Attributes(inode.iatt, self._answers(call, inode))))
 
 
 def access(self: MemoryNode, call: Call, loc: Loc, mask: int) -> ReadyReply[Acknowledged]:
@@ -123,7 +123,7 @@ def _set_attributes(
         changes["st_mtime_ns"] = now if new.mtime_ns == NOW_NS else new.mtime_ns
     before = inode.st
     if inode.is_file and new.mtime_ns is not None:
-        with node._stamps.setting_mtime(call, inode.gfid, inode):
+        with node._stamps.setting_mtime(call, inode.gfid, inode), node.store.watches.changing(inode.gfid, inode, 0, 0):
             inode.restat(st_mtime_ns=changes["st_mtime_ns"])
     inode.restat(**changes)
     if call.asked(BASELINE_KEY) is not None and permissions.exempt(call):

@@ -21,6 +21,7 @@ import stat as mode_bits
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import attrs
@@ -34,6 +35,7 @@ from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, UNVERI
 from ..changelog import AFR_PREFIX, DIRTY, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
 from ..failed_syncs import FailedSyncs
 from ..missed_changes import ChangeJournal, Parts
+from ..watches import WatchTable
 from .inode import PAGE, Inode, SparseBytes
 
 # --- fault injection --------------------------------------------------------------------------------------------------
@@ -395,6 +397,7 @@ class MemoryStore:
         self.lying = False
         self.writeback_error = 0
         self.failed_syncs = FailedSyncs()
+        self.watches: WatchTable[Inode] = WatchTable(attrgetter("st"))
         self.power_losses = 0
         self.suspect = False
         """True after a power loss, until the healer reports that the lost changes have been healed."""
@@ -440,6 +443,7 @@ class MemoryStore:
         inode.pin()
         inode.serial = self._next_serial()
         self.verify(inode)
+        self.watches.forget(inode.gfid)
         self.inodes[inode.gfid] = inode
         parent.put(name, inode)
         self.renamed((), [(parent, name, inode)])
@@ -474,6 +478,7 @@ class MemoryStore:
                 index.pop(inode.gfid, None)
             self.missed.removed(inode.gfid, inode.iatt)
             self.last_equal.removed(inode.gfid)
+            self.watches.forget(inode.gfid)
             self.free(inode)
 
     def free(self, inode: Inode) -> None:
@@ -567,6 +572,7 @@ class MemoryStore:
         if self.writeback_error and inode.contents.fail_writeback(inode.durable.contents):
             if self.journal is not None:
                 self.journal.drop_writes(inode)
+            self.watches.forget(inode.gfid)
             self.failed_syncs.add(inode.gfid)
             self.update_index(inode)
             raise fail(self.writeback_error, inode.gfid)
@@ -618,6 +624,7 @@ class MemoryStore:
             inode.open_fds = 0
         self.unlinked.clear()
         self.verified.clear()
+        self.watches.clear()
         self._recount()
 
     def lose(self, keep: Keep, rng: random.Random) -> None:
@@ -628,6 +635,7 @@ class MemoryStore:
             self.journal.lose(keep, rng)
         elif keep != "synced":
             raise ValueError(f"a store without a journal cannot keep {keep!r}")
+        self.watches.clear()
         self.last_equal.lose()
         self._revert_to_durable()
         if keep in ("synced", "subset"):  # in the other cases the stamp reached the disk, possibly ahead of its file

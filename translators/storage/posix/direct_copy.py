@@ -119,6 +119,7 @@ class PosixCopySession(CopySession):
         except OSError:
             if not is_at(brick.disk, parent_fd, place.name, st):
                 raise
+        brick.watches.forget(gfid)
         brick.learn(gfid, st)
         del self._staged[gfid]
 

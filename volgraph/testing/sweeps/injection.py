@@ -26,6 +26,7 @@ from volgraph.graph import (
     EntryLockCommand,
     Event,
     Fd,
+    Features,
     Flock,
     FopKind,
     LockType,
@@ -236,6 +237,9 @@ class FaultInjector(Translator):
             super().notify(event)
         else:
             self.rise(ChildDown(self, self.down_reason))
+
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

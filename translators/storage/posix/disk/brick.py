@@ -27,6 +27,7 @@ from volgraph.translators.common.descriptors import SHORTAGE
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
+from volgraph.translators.storage.watches import WatchTable
 
 from .failed_syncs import DiskFailedSyncs
 from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_directory_handle
@@ -34,7 +35,7 @@ from .index import DiskIndex, XattrWriter
 from .lockfile import BrickOwner
 from .metadata import InodeMetadata
 from .parking import Parking
-from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_at, itself, link_to, where
+from .paths import NOWHERE, READ_DIRECTORY, Found, Place, Where, attempt_if_empty, is_at, itself, link_to, where
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
 from .rescue import Rescue
 from .set_aside import SetAside
@@ -206,6 +207,7 @@ class Brick:
     last_equal: DiskBaselineTable = field(init=False)
     reserve: Reserve = field(init=False)
     stamps: StampTable = field(init=False)
+    watches: WatchTable[Where] = field(init=False)
     failed_syncs: DiskFailedSyncs = field(init=False)
     handles: Handles = field(init=False)
     directories: Directories = field(init=False)
@@ -236,7 +238,8 @@ class Brick:
         self.marks = XattrWriter(self.metadata, self.index, self.opens, self.ballast)
         self.missed = DiskChangeJournal(self.disk, self.fd, self.ballast)
         self.last_equal = DiskBaselineTable(self.disk, self.fd, self.has)
-        self.failed_syncs = DiskFailedSyncs(self.disk, self.fd, self.owner, self.links)
+        self.watches = WatchTable(self._stat)
+        self.failed_syncs = DiskFailedSyncs(self.disk, self.fd, self.owner, self.links, self.watches)
         self.owner.sync = self.failed_syncs.settle
         self.handles = Handles(self.disk, self.fd)
         self.directories = Directories(self.disk, self.root_fd)
@@ -539,6 +542,7 @@ class Brick:
                 raise
             found.gfid = gfid
             return
+        self.watches.forget(gfid)  # it may have led to another inode
         found.gfid, found.hidden = gfid, 1
         found.st = self.disk.stat(found.name, dir_fd=found.dir_fd, follow_symlinks=False)
 
@@ -657,6 +661,7 @@ class Brick:
         """
         if found.gfid == NULL_GFID:
             return
+        self.watches.forget(found.gfid)
         self.parking.forget(found.gfid)
         if self._uncleaned:
             self._clean_up_left()
@@ -692,6 +697,7 @@ class Brick:
     def remove_leftovers(self, gfid: Gfid) -> None:
         """Remove what a crash left of an object that no longer exists."""
         self._uncleaned.pop(gfid, None)
+        self.watches.forget(gfid)
         self.parking.forget(gfid)
         self.index.drop(INDEXES, gfid)
         self.missed.removed(gfid)
@@ -717,6 +723,9 @@ class Brick:
                 self.disk.unlink(unlinked_name(gfid), dir_fd=self.fd)
 
     # --- attributes --------------------------------------------------------------------------------------------------
+
+    def _stat(self, at: Where) -> os.stat_result:
+        return self.disk.fstat(at) if isinstance(at, int) else self.disk.stat(at, follow_symlinks=False)
 
     def chmod(self, dir_fd: int, name: bytes, mode: int) -> None:
         """Change an object's mode without following a symlink, by opening it with O_NOFOLLOW first."""

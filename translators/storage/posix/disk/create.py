@@ -72,7 +72,9 @@ class Creation:
         be removed to free space.
         """
         is_placeholder = self.call.internal and self.file is None and self.call.asked(RECORD_KEY) is not None
-        return self.brick.ballast.lend(self._create, is_new=True) if is_placeholder else self._create()
+        iatt = self.brick.ballast.lend(self._create, is_new=True) if is_placeholder else self._create()
+        self.brick.watches.forget(iatt.gfid)
+        return iatt
 
     def _create(self) -> Iatt:
         brick, loc = self.brick, self.loc

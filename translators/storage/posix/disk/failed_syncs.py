@@ -17,10 +17,11 @@ from volgraph.graph import Gfid
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.failed_syncs import FailedSyncs
+from volgraph.translators.storage.watches import WatchTable
 
 from .handles import handle_name, sync_directory
 from .lockfile import BrickOwner
-from .paths import READ_DIRECTORY
+from .paths import READ_DIRECTORY, Where
 
 log = get_logger("posix")
 
@@ -35,9 +36,10 @@ NOT_ATTEMPTED = (errno.EBADF, errno.EINVAL)
 class DiskFailedSyncs(FailedSyncs):
     """`fd` is the brick's `.glusterfs` directory. `has_handles` is false on a file system without hard links."""
 
-    def __init__(self, disk: Disk, fd: int, owner: BrickOwner, has_handles: bool) -> None:
+    def __init__(self, disk: Disk, fd: int, owner: BrickOwner, has_handles: bool, watches: WatchTable[Where]) -> None:
         super().__init__()
         self._disk, self._fd, self._owner, self._has_handles = disk, fd, owner, has_handles
+        self._watches = watches
         self._error_is_pending = False
         """Whether the next syncfs will report the error of an fsync again."""
         with suppress(FileNotFoundError):
@@ -65,6 +67,7 @@ class DiskFailedSyncs(FailedSyncs):
         except OSError as error:
             if error.errno not in NOT_ATTEMPTED and self._may_have_data(descriptor):
                 self._error_is_pending = True
+                self._watches.forget(gfid)
                 self._record([gfid], error)
             raise
 
@@ -80,6 +83,7 @@ class DiskFailedSyncs(FailedSyncs):
             yield
         except OSError as error:
             if error.errno not in NOT_ATTEMPTED:
+                self._watches.clear()
                 self._record_since(min(self._owner.synced_ns, began) - COARSE_NS, error)
             raise
         self._owner.synced_ns = began

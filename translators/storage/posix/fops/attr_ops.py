@@ -48,6 +48,8 @@ log = get_logger("posix")
 # --- size and allocation ----------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
+Span = tuple[int, int]
+"""The start and the end of the range that a fop changes."""
 
 
 @define(eq=False)
@@ -75,7 +77,8 @@ class SpaceFops:
                 return self.objects.rescue_then(found, self.ftruncate, call, fd, size)
             self.objects.rescue(found)
         with self._writable(call, fd) as slot, node.brick.stamps.writing(call, slot.gfid, slot.fd, empties=not size):
-            changed = _changed(slot.fd, node.brick, slot, call.attributes, node.disk.ftruncate, size)
+            with node.brick.watches.changing(slot.gfid, slot.fd, size):
+                changed = _changed(slot.fd, node.brick, slot, call.attributes, node.disk.ftruncate, size)
             if not size and node.brick.failed_syncs.files:
                 node.brick.failed_syncs.discard(slot.gfid)
             return ReadyReply(changed)
@@ -118,11 +121,12 @@ class SpaceFops:
         if max(offset_in, offset_out) + length > OFFSET_MAX:
             raise fail(errno.EFBIG, offset_out)
         self.node.brick.reserve.check(call)
+        span = offset_out, offset_out + length
         with self._readable(call, fd_in) as source, self._writable(call, fd_out) as target:
             args = (self.node.brick, target, call.attributes, offset_in, offset_out, length)
             if length <= INLINE_MAX and not target.flags & O_SYNC:
-                return self._inline(call, target, _copied, source.fd, *args)
-            return self._on_thread(call, target, _copied, *args, others=(source,))
+                return self._inline(call, target, span, _copied, source.fd, *args)
+            return self._on_thread(call, target, span, _copied, *args, others=(source,))
 
     def _in_range(
         self, call: Call, fd: Fd, offset: int, length: int, change: Callable[..., object], *args: object
@@ -132,29 +136,39 @@ class SpaceFops:
             raise fail(errno.EINVAL, f"{length} bytes at {offset}")
         if offset + length > OFFSET_MAX:
             raise fail(errno.EFBIG, offset)
+        span = offset, offset + length
         with self._writable(call, fd) as slot:
             if slot.flags & O_SYNC:
                 change, args = _change_and_sync, (self.node.brick, slot.gfid, change, *args)
             elif length <= INLINE_MAX:
-                return self._inline(call, slot, _changed, self.node.brick, slot, call.attributes, change, *args)
-            return self._on_thread(call, slot, _changed, self.node.brick, slot, call.attributes, change, *args)
+                return self._inline(call, slot, span, _changed, self.node.brick, slot, call.attributes, change, *args)
+            return self._on_thread(call, slot, span, _changed, self.node.brick, slot, call.attributes, change, *args)
 
-    def _inline(self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object) -> ReadyReply[R]:
+    def _inline(self, call: Call, slot: OpenFile, span: Span, change: Callable[..., R], *args: object) -> ReadyReply[R]:
         """Run `change(descriptor, ...)` and stamp the file."""
-        with self.node.brick.stamps.writing(call, slot.gfid, slot.fd):
+        brick = self.node.brick
+        with brick.stamps.writing(call, slot.gfid, slot.fd), brick.watches.changing(slot.gfid, slot.fd, *span):
             return ReadyReply(change(slot.fd, *args))
 
     def _on_thread(
-        self, call: Call, slot: OpenFile, change: Callable[..., R], *args: object, others: Sequence[OpenFile] = ()
+        self,
+        call: Call,
+        slot: OpenFile,
+        span: Span,
+        change: Callable[..., R],
+        *args: object,
+        others: Sequence[OpenFile] = (),
     ) -> Awaitable[R]:
         """Run `change(descriptor, ...)` on a thread, and stamp the file before the caller gets the reply."""
         node, disk = self.node, self.node.disk
         if node.uses_worker:
-            return self._inline(call, slot, change, *(other.fd for other in others), *args)
+            return self._inline(call, slot, span, change, *(other.fd for other in others), *args)
         descriptor = disk.dup(slot.fd)  # the slot may be closed before the change ends
         stamp = node.brick.stamps.writing_in_background(call, slot.gfid, descriptor)
+        record = node.brick.watches.begin_change(slot.gfid, descriptor, *span)
 
         def finish() -> None:
+            record()
             stamp()
             with best_effort(log):
                 disk.close(descriptor)
@@ -269,9 +283,11 @@ class AttributeFops:
         slot = fd.slots.get(node)
         if slot is None:
             found = self.objects.unopened(fd)
-            return ReadyReply(Attributes(found.iatt, self.xdata.about(call, found.iatt, found.where)))
-        iatt = Iatt(slot.gfid, node.disk.fstat(slot.fd), slot.hidden)
-        return ReadyReply(Attributes(iatt, self.xdata.about(call, iatt, slot.fd) if call.xdata else None))
+            reply = Attributes(found.iatt, self.xdata.about(call, found.iatt, found.where))
+        else:
+            iatt = Iatt(slot.gfid, node.disk.fstat(slot.fd), slot.hidden)
+            reply = Attributes(iatt, self.xdata.about(call, iatt, slot.fd) if call.xdata else None)
+        return ReadyReply(node.brick.watches.poll(call, reply) if call.xdata else reply)
 
     def access(self, call: Call, loc: Loc, mask: int) -> ReadyReply[Acknowledged]:
         """Check the caller's credentials against the mode and the ACL. Raises EACCES or EROFS."""
@@ -353,7 +369,13 @@ class AttributeFops:
         """
         if not iatt.is_file or (new.mtime_ns is None and new.atime_ns is None):
             return nullcontext()
-        return self.node.brick.stamps.setting_mtime(call, iatt.gfid, at)
+        return self._setting_mtime(call, iatt.gfid, at)
+
+    @contextmanager
+    def _setting_mtime(self, call: Call, gfid: Gfid, at: Where) -> Iterator[None]:
+        brick = self.node.brick
+        with brick.stamps.setting_mtime(call, gfid, at), brick.watches.changing(gfid, at, 0, 0):
+            yield
 
     def _allowed(self, call: Call, object: access_checks.Subject, new: NewAttributes, opened: bool) -> NewAttributes:
         return access_checks.check_attributes(
