@@ -196,8 +196,8 @@ def _digest(client: str, owner: bytes) -> bytes:
 
 
 # --- warnings about long lock waits -----------------------------------------------------------------------------------
-# A suspended client keeps its locks until its lease runs out, or indefinitely if it or its server is GlusterFS or an
-# earlier release. The protocol does not reveal who holds a lock, but a server reports when it changes hands.
+# The protocol does not reveal who holds a lock, so a warning blames no one: it may be a healer, even in this process.
+# A server reports when a lock changes hands, unless it is GlusterFS or an earlier release.
 #
 # Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 
@@ -207,9 +207,8 @@ LONG_SECONDS = 3.0
 AGAIN_SECONDS = 60.0
 """Minimum interval between warnings."""
 REMEDIES = (
-    Remedy("if a large file or directory is being healed, wait for that"),
-    Remedy("if a client on any machine is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"),
-    Remedy("a client that blocks its event loop after a change needs the option eager-entry-lock off"),
+    Remedy("a heal or a queue of other calls ends by itself"),
+    Remedy('if the wait does not end, see "Calls hang" in the troubleshooting guide'),
 )
 IN_A_CLUSTER = Remedy("to see whether GlusterFS is migrating it", ("gluster", "volume", "status", "VOLUME", "tasks"))
 
@@ -264,7 +263,7 @@ class LongWaits:
                 self._warned_at = clock.monotonic()
                 self._waiting.clear()
                 where = f"{self.client.name} ({self.server})"
-                fact = f"waiting for another client, which has locked {wait.subject} on {where}"
+                fact = f"waiting for a lock: another call has locked {wait.subject} on {where}"
                 log.warning("%s", one_line(fact, (*REMEDIES, IN_A_CLUSTER) if self.in_cluster else REMEDIES))
         self._watching = False
 

@@ -25,7 +25,8 @@ def test_long_wait_for_internal_lock_is_logged_once(
 
     run_with_server(test, backend)
     assert len(caplog.messages) == warnings
-    assert all("locked the name 'log' on two (server:24007)" in text and "Ctrl-Z" in text for text in caplog.messages)
+    assert all("locked the name 'log' on two (server:24007)" in text for text in caplog.messages)
+    assert "suspended" not in caplog.text
 
 
 @pytest.mark.parametrize(("last_turn", "warnings"), [(1, 0), (4, 1)])

@@ -43,10 +43,7 @@ BUSY_RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """Retry delays of a requested heal while another process is healing all that remains."""
 LOGGED_PAUSE_SECONDS = 8.0
 """The delay before which the reason for waiting is logged."""
-WAITS_FOR_ANOTHER_HEALER = (
-    "%s: waiting up to a minute for another process that is healing the remaining objects\n"
-    "hint: if a process that uses the volume is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"
-)
+WAITS_FOR_ANOTHER_HEALER = "%s: waiting up to a minute for another process that is healing the remaining objects"
 
 
 class SweepHost(Protocol):
