@@ -179,6 +179,7 @@ def test_lack_of_time_is_reported_and_suggests_nothing():
 
     assert (row.runs, row.planned, row.findings["conflicts"].remedy) == (1, 2, None)
     assert sum("--seconds" in note for note in result.not_simulated) == 2
+    assert any("recoveries" in note for note in result.not_simulated)
 
 
 # --- isolation --------------------------------------------------------------------------------------------------------

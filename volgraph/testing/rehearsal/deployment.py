@@ -256,3 +256,5 @@ def _limits(graph: Graph, local: Collection[str]) -> Iterator[str]:
         yield f"the standby servers of {', '.join(names)}"
     if local:
         yield "a local disk that hangs, and a second client: one process owns the local disks"
+    if mirrors_in(graph.nodes):
+        yield "the time of long heals and recoveries: test files are small, and a large one can stall for longer"
