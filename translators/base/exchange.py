@@ -288,7 +288,7 @@ class Exchange(Translator):
         return reply
 
     def features(self, inherited: Features) -> Features:
-        kept = inherited.only("checked_lookup") if self._no_calls is None else inherited.only()
+        kept = inherited.only("checked_lookup", "watches") if self._no_calls is None else inherited.only()
         return kept._replace(resolve=self._resolve)
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
