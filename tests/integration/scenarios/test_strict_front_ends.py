@@ -54,12 +54,12 @@ def test_cp_reads_tree_from_another_majority(spec, tmp_path):
 
 
 def test_cp_from_one_replica_reports_partial_copy(spec, monkeypatch):
-    async def interrupted(*args):
+    async def interrupted(*args, **kwargs):
         raise OSError(errno.ENOTCONN, "interrupted")
 
     with offline("a"), volgraph.open_sync(spec) as vol:
         vol.write_bytes("/g", DATA)
-    monkeypatch.setattr(Copier, "_copy_block", interrupted)
+    monkeypatch.setattr(Copier, "write_block", interrupted)
     assert command("heal", spec).returncode
     warned = [name for name in "fg" if command("cp", "--copy", "a", f"{spec}:/{name}", name).stderr]
     assert warned == ["g"]

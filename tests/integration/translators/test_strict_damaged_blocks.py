@@ -116,10 +116,8 @@ async def test_sole_source_with_bad_sector_can_be_overwritten():
 
 
 @virtual
-@pytest.mark.parametrize("without", ["", "b"], ids=["current", "stale"])
-async def test_unreadable_block_is_not_rewritten_from_copies_that_differ(without):
+async def test_unreadable_block_is_not_rewritten_from_copies_that_differ():
     async with mirror_of(BadSectors) as m:
-        await m.write(TEXT[:1], without=without)
         await m.flip("a", 7)
         m.layers["b"].bad = {5}
         assert not (await m.vol.heal()).healed

@@ -10,6 +10,7 @@ Modules, in reading order:
     recovery       making copies equal before they are used; unfinished moves
     changes        the outcome of a change that has lost its majority
     copying        comparing and overwriting one copy
+    slices         healing and scrubbing the data of a file beside its writers
     reads          reads of one object
     lookups        lookups of names and paths
     listings       pages of a directory, and the attributes of their entries

@@ -1,7 +1,7 @@
 """The choice of a source where terms do not decide, and the saving of the copies that lose.
 
-That takes a fault outside the protocol. Either the last complete copy was lost with its disk, or a scrub finds that
-clean copies differ, after bit rot or an out-of-band edit.
+That takes a fault outside the protocol. Either the last complete copy was lost with its disk, or a comparison finds
+that clean copies differ, after bit rot or an out-of-band edit.
 """
 
 from __future__ import annotations
@@ -11,29 +11,72 @@ import os
 import posixpath
 import stat
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import chain
 
-from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail, host
-from volgraph.graph.errors import DAMAGED
+from volgraph.graph import Fd, Gfid, Iatt, Loc, NewAttributes, fail, host
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import Resolution
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import next_data, write_sparse
 from volgraph.translators.common.cluster import range_checksums
+from volgraph.translators.common.watches import Ranges
 
-from ..mirror.heal.attributes import (
-    SKIP_HOST_OWNED,
-)
+from ..mirror.heal.attributes import SKIP_HOST_OWNED, CopyAttributes, ambiguous
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
 from ..mirror.query import unchecked_error
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import GfidLocator, find_on, path_of_directory
-from .copying import BLOCK_BYTES, for_each_block
+from . import rules
+from .conflict_record import may_count_votes, record_tie
+from .copying import BLOCK_BYTES, Copier, UnreadableFile, checksum, for_each_block
+from .holds import Hold, QuorumLost, unknown_among
 from .survey import Survey
 
 log = get_logger("afr")
+
+
+class CopiesDiffer(ReplicasDiffer):
+    """Clean copies of one term differ. Each of the `groups` has equal ones, and the `unknown` could not be read."""
+
+    def __init__(self, gfid: Gfid, groups: Sequence[frozenset[int]], unknown: Mapping[int, OSError]) -> None:
+        super().__init__(gfid.text, "a copy was changed outside the volume")
+        self.groups, self.unknown = groups, unknown
+
+
+async def keep_equal_members(copier: Copier, hold: Hold, chosen: int | None) -> None:
+    """Compare the current copies. Keep the only readable version if a majority has it, or else the `chosen` one."""
+    groups = await _equal_members(copier, hold)
+    unreadable = {each: block for each, block in copier.unreadable.items() if each in hold.members}
+    if len(groups) == 1 and (not unreadable or hold.is_majority(groups[0])):
+        hold.members &= groups[0]
+    elif winners := next((group for group in groups if chosen in group & hold.members), None):
+        hold.members &= winners
+    elif groups:
+        errors = {replica: fail(block.code) for replica, block in unreadable.items()}
+        raise CopiesDiffer(hold.gfid, groups, unknown_among(hold.errors) | errors)
+    elif unreadable and rules.sources(hold.copies) <= hold.members:  # they stay current, and serve their other blocks
+        raise UnreadableFile.of(hold, unreadable)
+    else:  # a dirty copy may be readable
+        hold.members.clear()
+
+
+async def _equal_members(copier: Copier, hold: Hold) -> list[frozenset[int]]:
+    """Return the groups of equal copies among the current ones that can read all their data."""
+    groups, seen = list[frozenset[int]](), hold.seen
+    alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.members})
+    while left := sorted(hold.members.difference(copier.unreadable, *groups)):
+        copier.source = left[0]
+        others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
+        with suppress(QuorumLost):
+            equal = [each for each in others if await copier.is_equal(each)]
+            if await copier.is_readable():
+                groups.append(frozenset([copier.source, *equal]))
+    return groups
 
 
 async def choose_source(
@@ -45,7 +88,8 @@ async def choose_source(
 ) -> int | None:
     """Choose among groups of equal copies, and save the others. Return None if the operator has to decide.
 
-    Without a named source, the largest group wins. No other rule applies, as a partial copy has any size and mtime.
+    Without a named source, the largest group wins, unless a heal may have enlarged it after a tie (rule 43). No other
+    rule applies, as a partial copy has any size and mtime.
     An `unknown` copy could not be compared. It may belong to any group, or be a version that nothing would save.
     """
     choices = {afr.replicas.name_of(replica): group for group in groups for replica in group}
@@ -59,7 +103,7 @@ async def choose_source(
                 error = OSError(error.errno, f"{error.strerror}: a damaged copy cannot be saved; {advice}")
             raise error
         winners, why = choices[resolution.source], "the operator has chosen it"
-    elif is_outvoted:
+    elif is_outvoted and await may_count_votes(afr, found.gfid):
         why, resolution = "most copies agree with it", None
     elif resolution is None:
         return None
@@ -71,6 +115,19 @@ async def choose_source(
             await _preserve(afr, found, source, loser, is_requested=resolution is not None)
     afr.heal_log.record(Step.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
     return source
+
+
+async def preserve_tie(afr: ReplicaSet, gfid: Gfid, ties: Mapping[rules.Versions, Ranges]) -> None:
+    """Rule 42: record a tie, and save each version of the disputed blocks in a file that has no other data."""
+    await record_tie(afr, gfid)
+    for replica in sorted({min(group) for versions in ties for group in versions}):
+        blocks = Ranges(chain(*[ranges for versions, ranges in ties.items() if replica in map(min, versions)]))
+        try:
+            found = await afr.fencing.ask(replica, lambda node: node.fstat(afr.replicas.own_call(), Fd(gfid)))
+            await _save(afr, replica, found.iatt, blocks)
+        except OSError as error:
+            name = afr.replicas.name_of(replica)
+            log.warning("%s: cannot save the disputed blocks of %s on %s: %s", afr.name, gfid.text, name, error)
 
 
 async def _preserve(afr: ReplicaSet, found: Survey, source: int, loser: int, is_requested: bool) -> None:
@@ -96,7 +153,20 @@ async def _have_equal_data(afr: ReplicaSet, pair: Mapping[int, Iatt]) -> bool:
     return one.size == other.size and await for_each_block(afr, one, seek, is_equal)
 
 
-async def _copy_data(afr: ReplicaSet, replica: int, iatt: Iatt, target: Fd) -> bool:
+async def _has_blocks(afr: ReplicaSet, saved: Iatt, replica: int, iatt: Iatt, blocks: Ranges) -> bool:
+    """Return whether a file of the volume has these blocks of one replica, as after an interrupted heal."""
+    node, call = afr.children[replica], afr.replicas.own_call()
+
+    async def no_seek(start: int, end: int) -> int:
+        return start
+
+    async def is_equal(offset: int) -> bool:
+        return await checksum(call, Fd(saved.gfid), offset, afr) == await checksum(call, Fd(iatt.gfid), offset, node)
+
+    return saved.is_file and await for_each_block(afr, iatt, no_seek, is_equal, blocks)
+
+
+async def _copy_data(afr: ReplicaSet, replica: int, iatt: Iatt, target: Fd, blocks: Ranges | None) -> bool:
     """Copy one replica's data to an empty file of the volume. Return False if it has become shorter."""
     node, call, source = afr.children[replica], afr.replicas.own_call(), Fd(iatt.gfid, os.O_RDONLY)
 
@@ -107,7 +177,7 @@ async def _copy_data(afr: ReplicaSet, replica: int, iatt: Iatt, target: Fd) -> b
         return len(data) == length
 
     await afr.ftruncate(call, target, iatt.size)
-    is_whole = await for_each_block(afr, iatt, partial(next_data, [(node, call, source)]), copy)
+    is_whole = await for_each_block(afr, iatt, partial(next_data, [(node, call, source)]), copy, blocks)
     return is_whole and (await node.fstat(call, source)).iatt.size >= iatt.size
 
 
@@ -119,17 +189,19 @@ async def _require_no_other_entries(afr: ReplicaSet, found: Survey, source: int,
         raise OSError(errno.ENOTEMPTY, f"entries that {name} has would be removed; {advice}")
 
 
-async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
-    """Store one replica's data as a new file of the volume. Only its owner has access, since no ACL is copied."""
+async def _save(afr: ReplicaSet, replica: int, iatt: Iatt, blocks: Ranges | None = None) -> None:
+    """Store one replica's data, or some blocks, as a new file. Only its owner has access, since no ACL is copied."""
     node, call, gfid = afr.children[replica], afr.replicas.own_call(), afr.seams.new_gfid()
     place = await GfidLocator().find(node, call, iatt.gfid)
-    for name in conflict_names(afr, node.name, place.name):
-        if await find_on(afr, call, loc := Loc(parent=place.parent, name=name)) is None:
+    for name in conflict_names(afr, f"{node.name}-blocks" if blocks else node.name, place.name):
+        if (saved := await find_on(afr, call, loc := Loc(parent=place.parent, name=name))) is None:
             break
+        if blocks and await _has_blocks(afr, saved.iatt, replica, iatt, blocks):
+            return
     await record_conflict_copies(afr, loc.parent, [loc.name])
     await afr.mknod(call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
     try:
-        if not await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR)):
+        if not await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR), blocks) and not blocks:
             raise OSError(errno.EBUSY, "it was truncated while a conflict copy was saved")
         new = NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns)
         await afr.setattr(call.with_xdata(SKIP_HOST_OWNED), Loc(gfid), new)
@@ -140,4 +212,8 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
             await afr.unlink(call, loc)
         raise
     path = host.fsdecode(posixpath.join(await path_of_directory(afr, place.parent), place.name))
+    if blocks:
+        path = (
+            f"only the disputed blocks (between bytes {min(blocks)[0]} and {min(max(blocks)[1], iatt.size)}) of {path}"
+        )
     log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, path, node.name, host.fsdecode(loc.name))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Mapping
+import hashlib
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise, product
+from itertools import islice, pairwise
 from stat import S_IMODE
 from typing import Any, NamedTuple, TypeVar
 
@@ -35,6 +36,7 @@ from volgraph.graph.sparse import PAGE_BYTES, next_data
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, ENCODED_KEY, STRICT_KEY, SYNC_FAILED_KEY, HostOwned, Rewrite
 from volgraph.translators.common.cluster import range_checksums
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
+from volgraph.translators.common.watches import Ranges
 from volgraph.translators.storage.changelog import XATTROP, marked
 
 from ..mirror.changelog import ZEROS, Update
@@ -42,7 +44,6 @@ from ..mirror.heal.attributes import (
     ALL_ATTRIBUTES,
     SKIP_HOST_OWNED,
     CopyAttributes,
-    ambiguous,
     attributes_for,
     creating_like,
     have_same_access,
@@ -55,7 +56,7 @@ from ..mirror.query import query
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.report import on_replicas
 from . import rules
-from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, inspecting, seen_in, unknown_among
+from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, inspecting, resized_among, seen_in, unknown_among
 from .rules import Action, Record
 from .transaction import Transaction
 
@@ -75,6 +76,10 @@ UNREADABLE = (errno.EIO, *DAMAGED)
 class BadBlock(NamedTuple):
     offset: int
     code: int
+
+
+class DamagedSink(Exception):
+    """An encoded sink refuses a change, as with a damaged header. It has to be emptied."""
 
 
 class UnreadableFile(OSError):
@@ -237,37 +242,29 @@ async def add_placeholders(hold: Hold) -> None:
         hold.keep_dirty(replica)
 
 
-async def equal_members(transaction: Transaction, hold: Hold) -> tuple[list[frozenset[int]], dict[int, OSError]]:
-    """Compare the current copies in full. Return the groups of equal ones, and the errors of the unreadable ones.
-
-    Those stay current, so that they still serve and supply their other blocks.
-    """
-    groups, seen, unreadable = list[frozenset[int]](), hold.seen, dict[int, BadBlock]()
-    alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.members})
-    while left := sorted(hold.members.difference(unreadable, *groups)):
-        copier = Copier(transaction, hold, left[0])
-        others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
-        with suppress(QuorumLost):
-            equal = [each for each in others if await copier.is_equal(each)]
-            if await copier.is_readable():
-                groups.append(frozenset([copier.source, *equal]))
-        unreadable |= copier.unreadable
-    if unreadable and not groups and rules.sources(hold.copies) <= hold.members:
-        raise UnreadableFile.of(hold, unreadable)
-    return groups, {replica: fail(block.code) for replica, block in unreadable.items()}
+async def checksum(call: Call, fd: Fd, offset: int, node: Translator) -> bytes:
+    return (await range_checksums([node], call, fd, offset, BLOCK_BYTES))[0]
 
 
 async def for_each_block(
-    afr: ReplicaSet, file: Iatt, seek: Callable[[int, int], Awaitable[int]], work: Callable[[int], Awaitable[bool]]
+    afr: ReplicaSet,
+    file: Iatt,
+    seek: Callable[[int, int], Awaitable[int]],
+    work: Callable[[int], Awaitable[bool]],
+    ranges: Iterable[tuple[int, int]] | None = None,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> bool:
     """Run `work` on the offsets of a file's blocks, concurrently, until it returns False. Return whether it never did.
 
     `seek` returns the first offset of a range that is not in a hole, or its end. Each seek depends on the one before,
-    so a sparse file is split into several ranges, which advance together.
+    so a sparse file is split into several ranges, which advance together. By default, the whole file is one range.
     """
     size, succeeded = file.size if file.is_file else 0, True
     is_sparse = size > BLOCK_BYTES and file.blocks * 512 < size
-    starts = {size: 0} if size else {}  # the ranges that are left, by their ends
+    waiting = ((min(end, size), start) for start, end in ([(0, size)] if ranges is None else ranges) if start < size)
+    starts = dict(islice(waiting, 1))  # the ranges that have begun, by their ends
+    if not starts:
+        return True
 
     async def run(offset: int) -> None:
         nonlocal succeeded
@@ -278,7 +275,7 @@ async def for_each_block(
         starts[end] = await seek(starts[end], end)
 
     async with open_window(BLOCKS_IN_FLIGHT if size > BLOCK_BYTES else 1) as window:
-        while starts and succeeded:
+        while starts and succeeded and not should_stop():
             if is_sparse:
                 await run_concurrently(skip_hole, sorted(starts))
             for end, offset in sorted(starts.items()):
@@ -292,6 +289,7 @@ async def for_each_block(
                     del starts[end]
                 elif is_sparse and half and len(starts) < BLOCKS_IN_FLIGHT:
                     starts |= {start + half: start, end: start + half}
+            starts.update(islice(waiting, (BLOCKS_IN_FLIGHT if is_sparse else 1) - len(starts)))
             await checkpoint()
     return succeeded
 
@@ -314,6 +312,12 @@ class Copier:
         """The copies with a block that they cannot read. Such a copy equals no other, and is not a source."""
         self.created: list[Gfid] = []
         """The placeholders that were created for entries."""
+        self.differing: dict[int, Ranges] = {}
+        """If slices have compared the copies, the only blocks of each that may differ from the source."""
+        self.begun: set[int] = set()
+        """The sinks for which `begin_overwrite` has run, possibly under an earlier hold."""
+        self.has_dissent = False
+        """Current copies were found to differ, and are left as they are."""
 
     def assert_source(self, copies: rules.Copies) -> None:
         """Rule 4: the source is a complete copy of the highest term, counting the terms of partial copies."""
@@ -361,18 +365,22 @@ class Copier:
         }
         self.source = min((each for each in order if each in files), key=files.__getitem__, default=order[0])
 
-    async def choose_among_clean(self, candidates: Collection[int], dirty: Collection[int]) -> None:
-        """Prefer a source that a dirty copy equals.
+    async def choose_among_current(self, candidates: Collection[int]) -> bool:
+        """Rule 41: choose a source that most of the readable candidates equal. Return False after a tie.
 
-        A copy that fails in a scrub is left dirty. Overwriting it from a rotten one would give the rot a majority.
+        If slices have voted on the data, only the attributes are left.
         """
-        order = self.by_preference(candidates)
-        for source, witness in product(order, sorted(dirty)):
+        hold, order = self._hold, self.by_preference(candidates)
+        is_equal = self._has_equal_image if self.differing else self.is_equal
+        for source in order:
             self.source = source
-            with suppress(QuorumLost):
-                if await self.is_equal(witness):
-                    return
-        self.source = order[0]
+            equal = {each for each in order if each == source or await is_equal(each)}
+            voters = set(order).difference(self.unreadable)
+            self.has_dissent |= source in voters and not voters <= equal
+            if not voters or (source in voters and rules.is_majority(len(equal & voters), len(voters))):
+                return True
+        self.source = min(order, key=resized_among(hold.seen, hold.members).__contains__)
+        return False
 
     async def choose_readable(self, sources: frozenset[int]) -> None:
         """Rule 31: replace a source that cannot read all its data, before its stamp outranks the other `sources`.
@@ -404,10 +412,15 @@ class Copier:
         return self._equal[pair]
 
     async def _compare(self, replica: int) -> bool:
-        good, image = await self.image(self.source), await self.image(replica)
-        if good.outline != image.outline or not self._have_same_attributes(good, image):
+        if not await self._has_equal_image(replica):
             return False
-        return await self._for_each_block(replica, good.iatt, partial(self._is_block_equal, replica))
+        return await self._for_each_block(
+            replica, self._images[self.source].iatt, partial(self._is_block_equal, replica)
+        )
+
+    async def _has_equal_image(self, replica: int) -> bool:
+        good, image = await self.image(self.source), await self.image(replica)
+        return good.outline == image.outline and self._have_same_attributes(good, image)
 
     async def find_sinks(self, replicas: Collection[int]) -> set[int]:
         """Return the replicas whose copy is partial, has failed to sync, or differs from the source."""
@@ -440,23 +453,35 @@ class Copier:
                 if replica in self._hold.live:
                     raise
 
+    async def begin_overwrite(self, sink: int, is_saved: bool = False) -> None:
+        """Save a sink's out-of-band edit, unless the caller has, and log the decision."""
+        good, old = await self.image(self.source), await self.image(sink)
+        if sink not in self.begun:
+            if not is_saved:
+                await self.save_edit(sink)
+            self._log_overwrite(sink, good, old)
+            self.begun.add(sink)
+
     async def overwrite(self, sink: int) -> None:
         """Make a sink equal to the source. A source whose sync has failed is its own sink, and stays complete."""
         if sink != self.source:
             self.assert_flagged(sink)
-        await self._announce(sink, Rewrite.BEGIN)
+        await self.announce(sink, Rewrite.BEGIN)
         good, old = await self.image(self.source), await self.image(sink)
-        self._log_overwrite(sink, good, old)
         if good.iatt.is_dir:
             await self.set_entries(sink, old.entries, good.entries)
         elif good.iatt.is_file:
             await self._overwrite_data(sink, good, old)
         await self._copy_attributes(sink, good, old)
-        await self._announce(sink, Rewrite.END)
+        await self.announce(sink, Rewrite.END)
 
-    async def _announce(self, sink: int, step: Rewrite) -> None:
+    async def announce(self, sink: int, step: Rewrite) -> None:
         if sink in self.failed_syncs:
             await self._hold.ask(sink, lambda node: node.fsync(self._call.with_xdata(step.xdata), self._fd, 0))
+
+    async def end_rewrite(self, sink: int) -> None:
+        await self.announce(sink, Rewrite.END)
+        self.failed_syncs.discard(sink)
 
     def _log_overwrite(self, sink: int, good: Image, old: Image) -> None:
         afr = self._hold.afr
@@ -554,10 +579,10 @@ class Copier:
 
     # --- data ---------------------------------------------------------------------------------------------------------
 
-    async def _ask_both(self, replica: int, request: Callable[[Translator], Awaitable[R]]) -> dict[int, R]:
-        hold, both = self._hold, {self.source, replica}
-        replies = await hold.round(both, lambda each: request(hold.node(each)))
-        if replies.keys() != both:
+    async def _ask_all(self, replicas: Collection[int], request: Callable[[Translator], Awaitable[R]]) -> dict[int, R]:
+        hold = self._hold
+        replies = await hold.round(replicas, lambda each: request(hold.node(each)))
+        if len(replies) < len(replicas):
             raise hold.lost()
         return replies
 
@@ -565,58 +590,98 @@ class Copier:
         """Skip only what is a hole in both copies."""
 
         async def seek(start: int, end: int) -> int:
-            found = await self._ask_both(replica, lambda node: next_data([(node, self._call, self._fd)], start, end))
+            found = await self._ask_all(
+                {self.source, replica}, lambda node: next_data([(node, self._call, self._fd)], start, end)
+            )
             return min(found.values())
 
-        return await for_each_block(self._hold.afr, good, seek, work)
+        ranges = None if replica in self.failed_syncs else self.differing.get(replica)
+        return await for_each_block(self._hold.afr, good, seek, work, ranges)
 
-    async def _checksum(self, offset: int, node: Translator) -> bytes:
-        return (await range_checksums([node], self._call, self._fd, offset, BLOCK_BYTES))[0]
+    def _checksum(self, offset: int, node: Translator) -> Awaitable[bytes]:
+        return checksum(self._call, self._fd, offset, node)
 
-    async def _is_block_equal(self, replica: int, offset: int) -> bool:
+    async def checksums(self, replicas: Collection[int], offset: int) -> dict[int, bytes | None]:
+        """Return the checksum of a block on each of these replicas, or None where it is unreadable."""
+
         async def first_attempt(node: Translator) -> bytes | None:
             with ignoring(log, *UNREADABLE):
                 return await self._checksum(offset, node)
             return None
 
-        replies = await self._ask_both(replica, first_attempt)
-        sums = {checksum or await self.recheck(each, offset) for each, checksum in replies.items()}
+        replies = await self._ask_all(replicas, first_attempt)
+        return {each: found or await self.recheck(each, offset) for each, found in replies.items()}
+
+    async def read_if_undisputed(self, source: int, offset: int) -> bytes | None:
+        """Read a block, and compare it with the other current copies in the same round trip. None means any doubt."""
+        reader = self._hold.node(source)
+
+        async def request(node: Translator) -> bytes | None:
+            with ignoring(log, *UNREADABLE):
+                if node is reader:
+                    return bytes(await read_in_full(node, self._call, self._fd, BLOCK_BYTES, offset))
+                return await self._checksum(offset, node)
+            return None
+
+        replies = await self._ask_all([*self._hold.members], request)
+        data = replies.pop(source)
+        return data if data and {*replies.values()} <= {hashlib.md5(data, usedforsecurity=False).digest()} else None
+
+    async def _is_block_equal(self, replica: int, offset: int) -> bool:
+        sums = set((await self.checksums({self.source, replica}, offset)).values())
         return len(sums) == 1 and None not in sums
 
     async def _overwrite_data(self, sink: int, good: Image, old: Image) -> None:
-        """Copy the blocks that differ. An encoded sink that refuses them, as with a damaged header, is emptied."""
-        hold = self._hold
-
-        async def copy(old_size: int, *expected: int) -> None:
-            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size), *expected)
-            await self._for_each_block(sink, good.iatt, partial(self._copy_block, sink, old_size, expected))
+        async def copy(old_size: int, may_refuse: bool) -> None:
+            await self.resize(sink, good.iatt.size, may_refuse)
+            await self._for_each_block(sink, good.iatt, partial(self._copy_block, sink, old_size, may_refuse))
 
         try:
-            await copy(old.iatt.size, *(UNREADABLE if old.is_encoded and sink != self.source else ()))
-        except OSError as error:
-            if isinstance(error, QuorumLost) or error.errno not in UNREADABLE:
-                raise
-            self.unreadable[sink] = BadBlock(0, error.errno or errno.EIO)
-            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, 0))
-            await copy(0)
+            await copy(old.iatt.size, sink != self.source)
+        except DamagedSink:
+            self.differing.pop(sink, None)
+            await self.resize(sink, 0)
+            await copy(0, False)
         self.unreadable.pop(sink, None)
 
-    async def _copy_block(self, sink: int, old_size: int, expected: Collection[int], offset: int) -> bool:
-        hold, is_hole = self._hold, offset >= old_size
-        if not is_hole and sink not in self.failed_syncs and await self._is_block_equal(sink, offset):
-            return True
-        is_repair = sink in self.unreadable
-        data = None if is_repair else await self._read(self.source, offset, BLOCK_BYTES)
-        if data is None and await self.recheck(self.source, offset):
-            data = await self._read_agreed(self.source, offset)
-        if data is None:
-            hold.drop(sink, OSError(errno.EIO, f"its sources differ or are unreadable at offset {offset}"))
-            raise hold.lost()
-        if not is_hole or data != bytes(len(data)):
-            await hold.ask(sink, lambda node: write_in_full(node, self._call, self._fd, data, offset), *expected)
-        if is_repair:
-            await hold.ask(sink, partial(self._checksum, offset), *expected)
+    async def _copy_block(self, sink: int, old_size: int, may_refuse: bool, offset: int) -> bool:
+        is_hole = offset >= old_size
+        if is_hole or sink in self.failed_syncs or not await self._is_block_equal(sink, offset):
+            data = await self.supply_block(self.source, [sink], offset)
+            if not is_hole or data != bytes(len(data)):
+                await self.write_block(sink, data, offset, may_refuse)
         return True
+
+    async def read_block(self, source: int, offset: int) -> bytes | None:
+        data = await self._read(source, offset, BLOCK_BYTES)
+        if data is None and await self.recheck(source, offset):
+            data = await self._read_agreed(source, offset)
+        return data
+
+    async def supply_block(self, source: int, sinks: Collection[int], offset: int) -> bytes:
+        """Read a block for these sinks, which leave the hold if it is unreadable."""
+        if (data := await self.read_block(source, offset)) is None:
+            for sink in sinks:
+                self._hold.drop(sink, OSError(errno.EIO, f"its sources differ or are unreadable at offset {offset}"))
+            raise self._hold.lost()
+        return data
+
+    async def write_block(self, sink: int, data: bytes, offset: int, may_refuse: bool) -> None:
+        await self._change(sink, lambda node: write_in_full(node, self._call, self._fd, data, offset), may_refuse)
+        if sink in self.unreadable:
+            await self._change(sink, partial(self._checksum, offset), may_refuse)
+
+    async def resize(self, sink: int, size: int, may_refuse: bool = False) -> None:
+        await self._change(sink, lambda node: node.ftruncate(self._call, self._fd, size), may_refuse)
+
+    async def _change(self, sink: int, request: Callable[[Translator], Awaitable[object]], may_refuse: bool) -> None:
+        """Send a request to a sink. If it is encoded and `may_refuse`, damage gives `DamagedSink`."""
+        try:
+            await self._hold.ask(sink, request, *(UNREADABLE if may_refuse and self._images[sink].is_encoded else ()))
+        except OSError as error:
+            self._hold.node(sink)
+            self.unreadable[sink] = BadBlock(0, error.errno or errno.EIO)
+            raise DamagedSink from error
 
     # --- unreadable blocks (rule 30) ----------------------------------------------------------------------------------
 

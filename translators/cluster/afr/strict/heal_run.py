@@ -17,16 +17,16 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 
 from ..mirror.heal.history import ScrubCursor
 from ..mirror.heal.service import HealService, OnHealed, ignore
-from ..mirror.heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..mirror.heal.throttle import HealProgress, Throttle
 from ..mirror.query import DEFINITE
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.report import replica_errors
 from ..mirror.scan import GfidLocator, drop_from_indices
 from . import rules
 from .conflict_record import change_record
-from .conflicts import choose_source
+from .conflicts import CopiesDiffer, choose_source
 from .copying import UnreadableFile
-from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, Recovery, levels
+from .recovery import Healed, OnlyPartialCopies, Recovery, levels
 from .survey import Need, names, survey
 
 log = get_logger("afr")
@@ -66,6 +66,7 @@ class HealRun:
     """The errors of the replicas whose indices or history could not be read."""
     progress: HealProgress = field(init=False)
     _queued: set[Gfid] = field(init=False, factory=set)
+    _disputed: set[Gfid] = field(init=False, factory=set)
     _removed: set[Gfid] = field(init=False, factory=set)
     _afr: ReplicaSet = field(init=False)
 
@@ -118,7 +119,7 @@ class HealRun:
             await self._recover(directory, verify=True)
 
     def _must_compare(self, gfid: Gfid) -> bool:
-        return (self.verify or gfid in self.suspects) and gfid not in self.compared
+        return (self.verify or gfid in self.suspects or gfid in self._disputed) and gfid not in self.compared
 
     async def _enqueue(
         self, directories: dict[Gfid, frozenset[Gfid]], files: set[Gfid], is_indexed: bool, gfid: Gfid
@@ -156,6 +157,8 @@ class HealRun:
 
         for start in range(0, len(order), step):
             await self.pace.rest(self._afr)
+            if not self.is_requested:
+                self.healer.require_turn()
             await run_concurrently(recover, order[start : start + step])
         return created
 
@@ -178,8 +181,7 @@ class HealRun:
             else:
                 self.left[gfid] = _failed((await survey(afr, gfid)).as_item(afr), error)
             return ()
-        self.pace.account_bytes(max(before.size, OBJECT_BYTES))
-        if verify and not healed.stale & afr.replicas.up:
+        if verify and not healed.stale & afr.replicas.up and not healed.has_dissent:
             self.compared.add(gfid)
             if not healed.stale or healed.source is not None:  # otherwise an offline copy may be current, and differ
                 await self._drop_conflict(gfid)
@@ -187,12 +189,15 @@ class HealRun:
             self.left[gfid] = _incomplete(afr, gfid, healed)
         if healed.source is not None and not healed.stale & afr.replicas.up:
             self._note_healed(gfid, healed.source, healed.sinks | before.stale - healed.stale - {healed.source})
+        if healed.has_dissent and gfid not in self._disputed:  # rule 41
+            self._disputed.add(gfid)
+            return [*healed.created, *await self._recover(gfid, True, resolution)]
         return healed.created
 
     async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
         recovery = self.recovery
         try:
-            return await recovery.heal(gfid, verify, removed=self._removed)
+            return await recovery.heal(gfid, verify, removed=self._removed, progress=self.progress)
         except (OnlyPartialCopies, CopiesDiffer) as error:
             found = await survey(self._afr, gfid)
             if isinstance(error, OnlyPartialCopies) and (error.gfid != gfid or found.need is not Need.SOURCE):
@@ -204,7 +209,7 @@ class HealRun:
                 chosen = await choose_source(self._afr, found, each_alone, found.unknown, resolution)
             if chosen is None:
                 raise
-        return await recovery.heal(gfid, verify, chosen)
+        return await recovery.heal(gfid, verify, chosen, progress=self.progress)
 
     async def _drop_conflict(self, gfid: Gfid) -> None:
         """Drop an entry immediately. By the end of a long scrub, it could stand for a new tie."""

@@ -300,6 +300,11 @@ class Holds:
         hold = None if queue is None else queue.hold
         return hold if hold is not None and hold.reusable and not hold.healing else None
 
+    def is_wanted(self, hold: Hold) -> bool:
+        """Return whether a call of any client is waiting for a hold that is in use."""
+        queue = self._queues[hold.gfid]
+        return hold.is_contended or len(queue.waiting) > (queue.closing is not None)
+
     async def inspect(self, gfid: Gfid) -> tuple[dict[int, Seen], Mapping[int, OSError]]:
         """Return the copies of an object on the online replicas, and the errors of the unknown ones. Take no lock."""
         afr = self._afr
@@ -493,7 +498,7 @@ class Holds:
 
     @property
     def any_open(self) -> bool:
-        return bool(self._queues)
+        return any(queue.hold is not None and not queue.hold.healing for queue in self._queues.values())
 
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._queues
@@ -530,6 +535,8 @@ class Holds:
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
         if self._afr.laggard_timeout:  # the other client may only be trying, and would never find the lock free
             silence_of(self._afr).bypassed.forget(gfid)
+        if (queue := self._queues.get(gfid)) is not None and queue.hold is not None:
+            queue.hold.is_contended = True
         self.close_soon(gfid)
 
     def child_state_changed(self, child: int) -> None:
