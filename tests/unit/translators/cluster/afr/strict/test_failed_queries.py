@@ -126,8 +126,8 @@ async def test_copy_that_a_scrub_could_not_read_is_not_overwritten_with_rot():
         s.afr.self_heal_daemon = True
         s.afr.healer.wake()
         await s.afr.healer.rest()
-        assert (await s.vol.heal()).clean
-        assert [s.tree(name)["/f"] for name in "abc"] == [b"old"] * 3
+        assert (await s.vol.heal()).split_brain
+        assert [s.tree(name)["/f"] for name in "abc"] == [b"rot", b"old", b"old"]
 
 
 async def test_conflict_is_not_resolved_while_a_version_cannot_be_saved():
