@@ -21,7 +21,6 @@ import stat as mode_bits
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import attrs
@@ -397,7 +396,7 @@ class MemoryStore:
         self.lying = False
         self.writeback_error = 0
         self.failed_syncs = FailedSyncs()
-        self.watches: WatchTable[Inode] = WatchTable(attrgetter("st"))
+        self.watches = WatchTable(_stat)
         self.power_losses = 0
         self.suspect = False
         """True after a power loss, until the healer reports that the lost changes have been healed."""
@@ -746,6 +745,10 @@ class MemoryStore:
                 if any(value) and index_of(key) is not None:
                     found.setdefault(gfid, {})[key] = _counters(value)
         return found
+
+
+def _stat(inode: Inode) -> Stat:
+    return inode.st
 
 
 def _item(inode: Inode) -> Item:
