@@ -33,6 +33,7 @@ from .conflicts import keep_equal_members, preserve_tie
 from .copying import Copier, DamagedSink, checksum, for_each_block
 from .holds import DOMAIN, Hold, QuorumLost, ask_each, resized_among
 from .rules import Action, Versions
+from .survey import survey
 from .transaction import Holds, Transaction
 
 log = get_logger("afr")
@@ -248,12 +249,23 @@ class SlicedHeal:
         """Two healers would each take the other's writes for changes. The lock is on a sink, which both reach."""
         afr, lock, self.has_turn = self.afr, InodeLock(Loc(self.gfid), Flock()), True
         call, first = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata), afr.replicas.in_order(sinks)[:1]
+        filled = min(iatt.size for iatt in self.watched.values())
         with best_effort(log):
             while True:
                 with ignoring(log, errno.EAGAIN):
                     await stack.enter_async_context(held(afr, first, call, lock, TURN_DOMAIN, wait=False))
                     return
                 await afr.seams.clock.sleep(TURN_POLL_SECONDS)
+                filled = await self._show_other_healer(filled)
+
+    async def _show_other_healer(self, filled: int) -> int:
+        """Count the growth of the shortest copy as progress, though not toward the rate. Return its size."""
+        found = await survey(self.afr, self.gfid)
+        size = min((iatt.size for iatt in found.iatts.values()), default=filled)
+        if filled < size < found.size:
+            self.progress.pace.bytes += size - filled
+            self.progress.is_done_to(self.gfid, size / found.size)
+        return size
 
     async def _ask_all(self, request: Callable[[Translator], Awaitable[Any]], *expected: int) -> list[Any]:
         """Send a request to the watched copies, without a lock. The reply is None for an `expected` error."""
