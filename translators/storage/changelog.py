@@ -22,7 +22,7 @@ from typing import TypeAlias
 
 import attrs
 
-from volgraph.graph import Gfid, XattropKind, fail
+from volgraph.graph import Call, Gfid, XattropKind, fail
 
 from ..common.baseline import DAY_NS, QUIESCENT_NS, Baseline, BaselineState, Look, Status
 
@@ -55,6 +55,12 @@ INDEX_OF_GFID = {XATTROP_INDEX_GFID: XATTROP, DIRTY_INDEX_GFID: DIRTY, ENTRY_CHA
 COUNT_KEY = "link-count"
 COUNT_VALUE = "glusterfs.xattrop_index_count"
 """In the xdata of a lookup, `link-count` with this value requests the number of objects in the xattrop index."""
+
+INDEX_FILTER_KEY = "volgraph.index-filter-1"
+"""In the xdata of a readdir of the xattrop index: xattr keys, separated by NUL bytes.
+
+The brick may omit the objects that are listed only because of other keys. Ignoring the filter is always correct.
+"""
 
 AFR_PREFIX = "trusted.afr."
 GENERATION_SUFFIX = ".volgraph-milestone"
@@ -91,6 +97,19 @@ def marked(xattrs: Mapping[str, bytes]) -> set[str]:
         if (index := index_of(key)) is not None and counts(value):
             indexes.add(index)
     return indexes
+
+
+def blaming_keys(xattrs: Mapping[str, bytes]) -> frozenset[str]:
+    """Return the keys because of which the xattrop index lists an object."""
+    return frozenset(key for key, value in xattrs.items() if index_of(key) == XATTROP and counts(value))
+
+
+def index_filter(call: Call, directory: Gfid) -> Callable[[frozenset[str]], bool] | None:
+    """Return the test that a listing applies to `blaming_keys`, if any. A stale entry passes, so that it is removed."""
+    if directory != XATTROP_INDEX_GFID or not isinstance(value := call.asked(INDEX_FILTER_KEY), bytes):
+        return None
+    wanted = frozenset(value.decode(errors="surrogateescape").split("\0"))
+    return lambda keys: not keys or not keys.isdisjoint(wanted)
 
 
 # --- xattrop arithmetic -----------------------------------------------------------------------------------------------

@@ -97,7 +97,7 @@ class DefaultProtocol(DefaultState):
         if (progress := self.healer.progress()) is not None:
             return Backlog(progress.total - progress.done)
         marked = await self.healer.candidates(False)
-        return await backlog_of(self._afr, marked, self.healer.lacking)
+        return await backlog_of(self._afr, marked, self.healer.lacking, self.healer.waiting)
 
     async def explain(self, report: HealReport, compare: Collection[Gfid]) -> HealReport:
         return await with_versions(self._afr, report, compare)

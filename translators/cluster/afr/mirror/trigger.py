@@ -82,9 +82,12 @@ class HealTrigger:
                 continue  # the healer wakes as soon as more children are up
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
+            if self.afr.healer.awaits_turn:
+                continue
             before = marked
             with best_effort(log):
                 marked = await self.afr.healer.outstanding()
+            self._left &= marked | self._no_space  # if one is listed again, an online replica has missed it since
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
             # An object may be dirty because it is being changed right now. Count only those seen in two polls.

@@ -23,7 +23,7 @@ from volgraph.translators.common.parking import Request
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import Kind, packed
 from ..mirror.heal.conflict_copies import prune_conflict_copies
-from ..mirror.heal.service import HealService, OnHealed, ignore
+from ..mirror.heal.service import HealService, OnHealed, TurnLost, WaitingCache, ignore
 from ..mirror.heal.throttle import HealProgress, Throttle
 from ..mirror.membership.resync import trust_rebuilt
 from ..mirror.policy import Policy
@@ -51,6 +51,7 @@ class StrictHealer(HealService):
     recovery: Recovery = field(kw_only=True)
     sweeper: Sweeper = field(kw_only=True)
     _progresses: list[HealProgress] = field(init=False, factory=list)
+    _waiting: WaitingCache[Survey] = field(init=False, factory=WaitingCache)
     _is_polling: bool = field(init=False, default=False)
 
     @property
@@ -62,10 +63,6 @@ class StrictHealer(HealService):
         if self._rebuilding() and not self._is_polling:
             self._is_polling = True
             self.afr.tasks.start_daemon(self._poll_rebuilding())
-
-    def _rebuilding(self) -> list[int]:
-        members = self.afr.replicas.members
-        return sorted(members.online & (members.resyncing | members.suspects))
 
     async def _poll_rebuilding(self) -> None:
         while self._rebuilding():
@@ -100,17 +97,17 @@ class StrictHealer(HealService):
             found |= await unverified(afr, replica)
         return found
 
-    async def _indexed(self, unknown: dict[int, OSError]) -> set[Gfid]:
-        """Return the candidates of a heal. A minority that cannot list its indices is added to `unknown`."""
+    async def _indexed(self, run: HealRun) -> set[Gfid]:
+        """Return the candidates of a heal. A minority that cannot list its indices is added to `run.unknown`."""
         try:
-            return await self.candidates(False)
+            return await self.healable(None if run.is_requested else self.index_filter())
         except OSError:
             found, readable = set[Gfid](), set(self.afr.replicas.up)
             for replica in sorted(readable):
                 try:
                     found |= await self.candidates(False, [replica])
                 except OSError as error:
-                    unknown[replica] = error
+                    run.unknown[replica] = error
                     readable.remove(replica)
             if not rules.is_majority(len(readable), len(self.afr.children)):
                 raise
@@ -135,6 +132,14 @@ class StrictHealer(HealService):
 
         await run_concurrently(check, sorted({*gfids, *undecided}))
         return sorted(found, key=lambda each: each.gfid)
+
+    async def unhealed_for_status(self, sample: Collection[Gfid], undecided: Collection[Gfid]) -> list[Survey]:
+        """Like `unhealed`, but survey an object only once while it waits for an offline replica."""
+        waiting = await self._waiting.refresh(self, set(sample).difference(undecided))
+        known = {gfid: each for gfid, each in waiting.items() if each is not None}
+        found = await self.unhealed(set(sample) - known.keys(), undecided)
+        waiting.update({each.gfid: each for each in found if each.gfid in waiting and each.need is Need.NOTHING})
+        return [*known.values(), *found]
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
         recorded = await read_record(self.afr)
@@ -170,7 +175,10 @@ class StrictHealer(HealService):
 
     async def run(self, run: HealRun, scope: Collection[Gfid] | None = None) -> HealReport:
         """Heal the objects in `scope`, or the volume. Only index heals take turns, as they would do the same work."""
-        async with self._my_turn() if scope is None and not run.verify else nullcontext():
+        async with (
+            self._my_turn() if scope is None and not run.verify else nullcontext(),
+            nullcontext() if run.is_requested else self._background_turn(self.afr.monitor),
+        ):
             self._progresses.append(run.progress)
             self.heal_progress = run.progress
             try:
@@ -182,6 +190,9 @@ class StrictHealer(HealService):
                     await (self._heal_volume(run) if scope is None else self._heal_scope(run, scope))
                     if run.is_requested:
                         await self._record_conflicts(run, scope)
+            except TurnLost:
+                self._publish_partial(run.healed.values(), run.unlisted)
+                raise
             except OSError as error:
                 if scope is None and error.errno != errno.ENOTCONN:  # `status` shows an outage anyway
                     self._set_trouble(f"failed: {error.strerror}")
@@ -233,7 +244,8 @@ class StrictHealer(HealService):
         def has_stayed(replica: int) -> bool:
             return members[replica].departures == departures.get(replica)
 
-        await self._drain_indices(run)
+        async with self._requested_turn(run.pace) if run.is_requested else nullcontext():
+            await self._drain_indices(run)
         if run.verify:
             await run.scrub(await self.candidates(True))
             await self._drain_indices(run)
@@ -261,7 +273,7 @@ class StrictHealer(HealService):
         afr = self.afr
         for _ in range(PASSES_MAX):
             before, destroyed = (run.repairs, afr.replicas.epoch), 0
-            await run.heal_all({*await self._indexed(run.unknown), *run.left, *run.suspects}, are_indexed=True)
+            await run.heal_all({*await self._indexed(run), *run.left, *run.suspects}, are_indexed=True)
             try:
                 destroyed = await self.sweeper.sweep()
             except OSError:

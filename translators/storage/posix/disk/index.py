@@ -45,6 +45,32 @@ _NO_LINK = frozenset((errno.EMLINK, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 @define(eq=False)
+class BlameGroups:
+    """The objects of the xattrop index by their `blaming_keys`, so that a filtered listing skips whole groups.
+
+    An object has no keys from each write of a counter until the next such listing reads them.
+    """
+
+    _groups: dict[frozenset[str], dict[Gfid, None]] = field(factory=dict)
+
+    def put(self, gfid: Gfid, keys: frozenset[str] = frozenset()) -> None:
+        self.discard(gfid)
+        self._groups.setdefault(keys, {})[gfid] = None
+
+    def discard(self, gfid: Gfid) -> None:
+        for keys, group in list(self._groups.items()):
+            group.pop(gfid, None)
+            if not group:
+                del self._groups[keys]
+
+    def keys_of(self, gfid: Gfid) -> frozenset[str] | None:
+        return next((keys for keys, group in self._groups.items() if gfid in group), None)
+
+    def select(self, passes: Callable[[frozenset[str]], bool]) -> list[Gfid]:
+        return [gfid for keys, group in self._groups.items() if passes(keys) for gfid in group]
+
+
+@define(eq=False)
 class DiskIndex:
     """The on-disk heal indexes. Each entry is a hard link to a base file in the same directory.
 
@@ -58,6 +84,7 @@ class DiskIndex:
     new_gfid: Callable[[], Gfid]
     read_only: bool = False
     listed: dict[str, dict[Gfid, None]] = field(init=False)
+    blame: BlameGroups = field(factory=BlameGroups, init=False)
     _files: dict[str, bytes] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -72,6 +99,8 @@ class DiskIndex:
             except FileNotFoundError:
                 if not self.read_only:
                     raise
+        for gfid in self.listed[XATTROP]:
+            self.blame.put(gfid)
 
     def _read(self, index: str) -> None:
         directory = self.disk.open(_directory_of(index), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
@@ -91,6 +120,8 @@ class DiskIndex:
             if gfid not in self.listed[index]:
                 self._add(index, gfid)
                 self.listed[index][gfid] = None
+            if index == XATTROP:
+                self.blame.put(gfid)
 
     def drop(self, indexes: Iterable[str], gfid: Gfid) -> None:
         for index in indexes:
@@ -109,6 +140,8 @@ class DiskIndex:
         except FileNotFoundError:
             pass
         del self.listed[index][gfid]
+        if index == XATTROP:
+            self.blame.discard(gfid)
 
     def _add(self, index: str, gfid: Gfid) -> None:
         entry = _entry(index, gfid)

@@ -8,13 +8,14 @@ import stat as mode_bits
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Loc, ReadyReply, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Gfid, Loc, ReadyReply, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
-from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID
+from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID, blaming_keys, index_filter
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
@@ -24,11 +25,15 @@ from ..fds import ListingSnapshot, OpenDirectory
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 
+log = get_logger("posix")
+
 LISTING_BYTES_MAX = 1 << 20
 """The maximum size of one reply, regardless of the size requested."""
 ENTRY_BYTES = 24
 ENTRY_BYTES_WITH_IATT = 192
 """The per-entry overhead, excluding the name, that counts against the size requested from readdir."""
+OMITTED_MAX = 1000
+"""A filtered index keeps one entry in this many while it reads their counters, since only an entry can end a page."""
 
 _FILE_KIND = mode_bits.S_IFREG >> 12
 _VIRTUAL = {**INDEX_OF_GFID, UNVERIFIED_INDEX_GFID: "unverified", PARKING_GFID: "parking"}
@@ -81,6 +86,8 @@ class ListingFops:
         with self._directory(call, fd) as slot:
             if slot.gfid == UNVERIFIED_INDEX_GFID:
                 return self._unverified(size, offset)
+            if (passes := index_filter(call, slot.gfid)) is not None:
+                return ReadyReply(self._filtered_index(slot, size, offset, passes))
             return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES, self._entry))
 
     @retry_with_owner_access
@@ -107,6 +114,23 @@ class ListingFops:
             iatt = self.objects.iatt_of(slot)
             page.xdata = self.xdata.about(call, iatt, slot.fd) if iatt.nlink else None
         return ReadyReply(page)
+
+    def _filtered_index(
+        self, slot: OpenDirectory, size: int, offset: int, passes: Callable[[frozenset[str]], bool]
+    ) -> Entries:
+        brick, blame = self.node.brick, self.node.brick.index.blame
+
+        def names(slot: OpenDirectory) -> Iterator[tuple[bytes, int]]:
+            return ((gfid.text.encode(), _FILE_KIND) for gfid in blame.select(passes))
+
+        def build(slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+            keys = blame.keys_of(gfid := Gfid.from_text(name.decode()))
+            if keys == frozenset():
+                with best_effort(log):  # it is listed, and the healer reports the error
+                    blame.put(gfid, keys := blaming_keys(brick.marks.counters(gfid, brick.find(gfid).where)))
+            return None if keys and not passes(keys) and number % OMITTED_MAX else Entry(name, number, kind)
+
+        return self._list(slot, size, offset, ENTRY_BYTES, build, names)
 
     def _unverified(self, size: int, offset: int) -> Awaitable[Entries]:
         node, brick = self.node, self.node.brick
@@ -140,9 +164,10 @@ class ListingFops:
         offset: int,
         entry_bytes: int,
         build: Callable[[OpenDirectory, bytes, int, int], Entry | None],
+        names: Callable[[OpenDirectory], Iterator[tuple[bytes, int]]] | None = None,
     ) -> Entries:
         if slot.names is None or offset == 0:
-            slot.names = ListingSnapshot(self._named(slot))
+            slot.names = ListingSnapshot((names or self._named)(slot))
         bytes_left = min(size, LISTING_BYTES_MAX)
         found: list[Entry] = []
         number = max(offset, 0)

@@ -41,14 +41,16 @@ from ..reconcile.queries import has_competing_versions
 from ..rules import direction
 from ..state import DefaultMirror
 from .compare import difference_of_xattrs, targets
-from .pending import count
+from .pending import CopiesCache, count
 
 log = get_logger("afr")
 
 DESCENDANTS_MAX = 10_000
 
 
-async def backlog_of(afr: DefaultMirror, marked: set[Gfid], lacking: Mapping[Gfid, frozenset[int]]) -> Backlog:
+async def backlog_of(
+    afr: DefaultMirror, marked: set[Gfid], lacking: Mapping[Gfid, frozenset[int]], cache: CopiesCache
+) -> Backlog:
     """Count the pending heals and conflicts, given the healer's `candidates` and `lacking`.
 
     An entry conflict counts once, and not as changes that each replica missed, because no heal applies those until the
@@ -57,10 +59,11 @@ async def backlog_of(afr: DefaultMirror, marked: set[Gfid], lacking: Mapping[Gfi
     """
     noted = set((await history_of(afr)).undecided) - marked
     undecided = len([gfid for gfid in noted if await attribute_conflict(afr, gfid)])
-    backlog = await count(afr, marked, lacking)
-    if backlog.conflicts or len(backlog.missed) > 1:  # otherwise there can be no entry conflict
+    backlog = await count(afr, marked, lacking, cache)
+    blames_online = any(afr.replicas.name_of(child) in backlog.missed for child in afr.replicas.up)
+    if backlog.conflicts or (len(backlog.missed) > 1 and blames_online):  # otherwise there can be no entry conflict
         names = await entry_conflicts(afr, marked)
-        backlog = await count(afr, marked.difference(*names), lacking) if names else backlog
+        backlog = await count(afr, marked.difference(*names), lacking, cache) if names else backlog
         undecided += len(names)
     return attrs.evolve(backlog, pending=backlog.pending + undecided, conflicts=backlog.conflicts + undecided)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from functools import partial
 
 import attrs
@@ -24,7 +25,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import prune_conflict_copies
 from volgraph.translators.cluster.afr.mirror.heal.history import heal_ended
-from volgraph.translators.cluster.afr.mirror.heal.service import HealService, OnHealed
+from volgraph.translators.cluster.afr.mirror.heal.service import HealService, OnHealed, TurnLost, WaitingCache
 from volgraph.translators.cluster.afr.mirror.heal.throttle import HealProgress, Throttle
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 from volgraph.translators.cluster.afr.mirror.query import read_counters, unchecked_error
@@ -33,7 +34,7 @@ from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, walk
 
 from ..state import DefaultMirror
 from .outdated import OutdatedMarkers
-from .pending import is_conflict
+from .pending import CopiesCache, is_conflict
 from .replica_count import apply_replica_counts, drop_unwanted_copies
 from .run import EditLimit, Run, RunRequest, configured_policy
 from .runner import HealRunner
@@ -61,6 +62,7 @@ class HealDaemon(HealService):
     """
     too_many_edits: Collection[Gfid] = field(init=False, default=())
     """The files edited out of band, if the last volume-wide heal found too many."""
+    waiting: CopiesCache = field(init=False, factory=WaitingCache)
 
     def __attrs_post_init__(self) -> None:
         HealService.__attrs_post_init__(self)
@@ -87,8 +89,12 @@ class HealDaemon(HealService):
         return await self._heal_in_turn(RunRequest(gfid, is_scrub=full, pace=pace or Throttle()))
 
     async def _heal_in_background(self, listed: float) -> HealReport:
-        full = bool(self.afr.suspects.children)
-        return await self._heal_in_turn(RunRequest(is_scrub=full, listed=listed, may_exit_soon=self._may_exit_soon))
+        async with self._my_turn(), self._background_turn(self.afr.monitor):
+            request = partial(RunRequest, listed=listed, may_exit_soon=self._may_exit_soon)
+            if self.afr.suspects.children:  # it never yields, since an index heal would not continue it
+                return await self._heal_volume(request(is_scrub=True))
+            # No await separates the filter from the snapshots by which the report is judged.
+            return await self._heal_volume(request(must_yield=self.turns.must_yield, index_filter=self.index_filter()))
 
     async def heal_on_request(
         self,
@@ -131,12 +137,17 @@ class HealDaemon(HealService):
             if request.gfid is not None:
                 with self.faults.as_errors(request.gfid), self.afr.fencing.without_fencing():
                     return await self._new_sweep(request).heal()
-            try:
-                with self.faults.as_errors("the volume"), self.afr.fencing.without_fencing():
-                    return await self._heal_everything(request)
-            except OSError as error:
-                self._set_trouble(f"failed: {error.strerror}")
-                raise
+            takes_over = not request.is_scrub or self.afr.replicas.resyncing
+            async with self._requested_turn(request.pace) if takes_over else nullcontext():
+                return await self._heal_volume(request)
+
+    async def _heal_volume(self, request: RunRequest) -> HealReport:
+        try:
+            with self.faults.as_errors("the volume"), self.afr.fencing.without_fencing():
+                return await self._heal_everything(request)
+        except OSError as error:
+            self._set_trouble(f"failed: {error.strerror}")
+            raise
 
     def _new_sweep(self, request: RunRequest) -> Sweep:
         run = Run(attrs.evolve(request, default_policy=configured_policy(self.afr)))
@@ -150,6 +161,9 @@ class HealDaemon(HealService):
         self.heal_progress = results.heal_progress = HealProgress(self.afr.seams.clock, request.pace)
         try:
             report = await (sweep.scrub() if full else sweep.heal())
+        except TurnLost:
+            self._publish_partial(results.report().healed, results.unlisted)
+            raise
         finally:
             self.heal_progress = None
         self.afr.outdated.healed(behind, report)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import posixpath
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import islice
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, children_first, host
@@ -17,7 +17,7 @@ from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import skip_any_error
-from volgraph.translators.cluster.afr.mirror.heal.service import BLOCK_BYTES
+from volgraph.translators.cluster.afr.mirror.heal.service import BLOCK_BYTES, WaitingCache
 from volgraph.translators.cluster.afr.mirror.listing import entries_of
 from volgraph.translators.cluster.afr.mirror.query import LOOKED_AT_MAX, UNAVAILABLE, copies_of, copies_with_counters
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, contents_of, file_arbiters, lacking
@@ -145,6 +145,8 @@ async def damaged_names(afr: DefaultMirror, directories: Sequence[Gfid]) -> dict
 
 # --- backlog statistics -----------------------------------------------------------------------------------------------
 
+CopiesCache = WaitingCache[Mapping[int, Copy]]
+
 LOCKED_MAX = 32
 """Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""
 
@@ -184,7 +186,23 @@ async def _has_name_in_conflict(afr: DefaultMirror, gfid: Gfid, copies: Mapping[
     return False
 
 
-async def count(afr: DefaultMirror, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Backlog:
+async def _inspect(
+    afr: DefaultMirror, sample: Sequence[Gfid], cache: CopiesCache
+) -> AsyncIterator[tuple[Gfid, Mapping[int, Copy]]]:
+    """Like `copies_with_counters`, but look an object up only once while it waits for an offline replica."""
+    waiting = await cache.refresh(afr.healer, sample)
+    known = {gfid: copies for gfid, copies in waiting.items() if copies is not None}
+    async for gfid, copies in copies_with_counters(afr, [gfid for gfid in sample if gfid not in known]):
+        if gfid in waiting and lacking(copies).isdisjoint(afr.replicas.up):
+            waiting[gfid] = copies
+        yield gfid, copies
+    for item in known.items():
+        yield item
+
+
+async def count(
+    afr: DefaultMirror, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]], cache: CopiesCache
+) -> Backlog:
     """Compute the backlog from the `candidates`, the objects that may have changelog counters.
 
     `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
@@ -193,7 +211,7 @@ async def count(afr: DefaultMirror, candidates: Collection[Gfid], unmarked: Mapp
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
     to_lock: dict[Gfid, Collection[Copy]] = {}
-    async for gfid, copies in copies_with_counters(afr, sample):
+    async for gfid, copies in _inspect(afr, sample, cache):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
         if not blamed and afr.protocol.transactions.is_open(gfid):
@@ -202,7 +220,7 @@ async def count(afr: DefaultMirror, candidates: Collection[Gfid], unmarked: Mapp
         if is_conflict(afr, copies) or await _has_name_in_conflict(afr, gfid, copies, blamed):
             conflicts += 1
         elif blamed:
-            if next(iter(copies.values())).iatt.is_dir:
+            if next(iter(copies.values())).iatt.is_dir and blamed & afr.replicas.up:
                 directories.append(gfid)
             missed.update(map(afr.replicas.name_of, blamed))
             lacks.update({afr.replicas.name_of(child): _bytes_to_heal(copies, child, blamed) for child in blamed})

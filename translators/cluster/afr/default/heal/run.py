@@ -23,7 +23,7 @@ from ..state import DefaultMirror
 
 
 def never() -> bool:
-    """Default for `RunRequest.may_exit_soon`: someone waits for the heal, so the process stays until it finishes."""
+    """Default for the conditions in `RunRequest`: someone waits for the heal, so it runs until it finishes."""
     return False
 
 
@@ -57,6 +57,10 @@ class RunRequest:
     """
     may_exit_soon: Callable[[], bool] = never
     """Returns whether the process may exit at any moment. See `require_time`."""
+    must_yield: Callable[[], bool] = never
+    """Returns whether to stop before the next object, with `TurnLost`."""
+    index_filter: bytes | None = None
+    """See `HealService.index_filter`. The report omits what it hides."""
     pace: Throttle = field(factory=Throttle)
     on_healed: OnHealed = ignore
     """Called with each object as soon as it is healed."""

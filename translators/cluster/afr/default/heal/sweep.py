@@ -21,6 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
+from volgraph.translators.cluster.afr.mirror.heal.service import TurnLost
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.report import replica_errors
@@ -53,6 +54,7 @@ class SweepHost(Protocol):
     too_many_edits: Collection[Gfid]
 
     async def candidates(self, full: bool) -> set[Gfid]: ...
+    async def healable(self, index_filter: bytes | None) -> set[Gfid]: ...
     async def marked(self, indices: Sequence[str] = ...) -> set[Gfid] | None: ...
     async def throttle(self, pace: Throttle, yields_turn: bool) -> None: ...
     async def yield_to_waiters(self) -> None: ...
@@ -121,13 +123,15 @@ class Sweep:
         return report
 
     async def _heal_volume(self, everything: bool) -> None:
-        run = self.run
-        waiting = await self.daemon.candidates(everything)
+        run, online, index_filter = self.run, frozenset(self.afr.replicas.up), self.run.request.index_filter
+        waiting = await (self.daemon.candidates(True) if everything else self.daemon.healable(index_filter))
         if run.request.is_scrub:  # no entry leads to a file that was moved out of a brick
             waiting |= await self.daemon.marked() or set()
         if run.request.is_requested:
             run.findings.to_compare.update(self.daemon.lacking)
         await self._run_passes(waiting)
+        if index_filter is not None and self.afr.replicas.up - online:  # the steps below need what was hidden
+            await self._run_passes(await self.daemon.candidates(False))
         if not everything and waiting and (later := await self._marked_by_glusterfs()):
             await self._run_passes(later - waiting - run.results.by_object.keys())
         await self._place_parked()
@@ -268,12 +272,12 @@ class Sweep:
         run = self.run
         run.results.unhealed, run.results.progressed, run.results.met_other_healer = set(), False, False
         run.renames.disputed = set()
-        epoch = self.afr.replicas.epoch
+        epoch, yields = self.afr.replicas.epoch, False
         queue = HealQueue(self.afr, run, dict.fromkeys(order))
         if run.results.heal_progress is not None:
             run.results.heal_progress.begin_pass(queue)
         async with HealPipeline.heals() as heals:
-            while await heals.has_next(queue):
+            while await heals.has_next(queue) and not (yields := run.request.must_yield()):
                 await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
                 await self.daemon.throttle(run.pace, yields_turn=cursor is not None)
                 each = await queue.next()
@@ -288,6 +292,8 @@ class Sweep:
                     await self.runner.heal_one(each, run, queue)
                 elif queue.small:
                     await self.runner.heal_batch(run, queue)
+        if yields:
+            raise TurnLost
         if self.afr.replicas.epoch != epoch:  # membership changed, which is all that some objects wait for
             run.results.progressed = True
 

@@ -7,26 +7,34 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from traceback import extract_tb
-from typing import TypeAlias
+from typing import Generic, TypeAlias, TypeVar
 
 import anyio
 import anyio.lowlevel
 
 from volgraph.graph import (
+    NULL_GFID,
+    Call,
     Gfid,
     ReplyFuture,
+    State,
     healing,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.translators.storage.changelog import INDEX_FILTER_KEY
 
+from ..membership.monitor import MembershipMonitor
 from ..policy import Policy
 from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of
-from .throttle import HealProgress, Throttle
+from .throttle import HealProgress, ScrubThrottle, Throttle
+from .turns import HealTurns
+
+T = TypeVar("T")
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
 # An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
@@ -38,6 +46,10 @@ log = get_logger("afr")
 
 class NotHealed(Exception):
     """An expected reason to leave an object unhealed, as opposed to a bug."""
+
+
+class TurnLost(NotHealed):
+    """Ends a background heal, or prevents it, because another heal has the turn."""
 
 
 @define(eq=False)
@@ -76,6 +88,8 @@ AFTER_ACCEPT_MAX = 100
 """Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """Initial and maximum retry delay of the background heal. It doubles with each error."""
+TURN_POLL_SECONDS = 4.0
+"""The longest pause of a background healer between two attempts to get the turn."""
 
 
 Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
@@ -109,9 +123,14 @@ class HealService(ABC):
     _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
     _began: float = field(init=False)
     faults: Faults = field(init=False)
+    turns: HealTurns = field(init=False)
+    awaits_turn: bool = field(init=False, default=False)
+    """Whether a background heal will start after a pause, because another heal had the turn."""
+    _has_waited: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
         self.faults = Faults(self.afr.name)
+        self.turns = HealTurns(self.afr)
         self._began = self.afr.seams.clock.monotonic()
 
     # --- what a healer implements ------------------------------------------------------------------------------------
@@ -179,8 +198,12 @@ class HealService(ABC):
                 report = await self._heal_in_background(listed)
                 if not report.pending and not report.failed:
                     self.pause = PAUSE_SECONDS
-                elif self.trouble or self.afr.replicas.all_online:
+                elif self.trouble or self.afr.replicas.all_online or self._blames_online(report):
                     self.wake_later()  # otherwise a returning child wakes the healer
+        except TurnLost:
+            if not self.awaits_turn:
+                self.awaits_turn = True
+                self.afr.tasks.start_daemon(self._wake_for_turn())
         except OSError as error:
             log_ignored(log, error)
             self.wake_later()
@@ -188,6 +211,47 @@ class HealService(ABC):
             running, self._running = self._running, None
             if running is not None:
                 running.resolve(None)
+
+    def _blames_online(self, report: HealReport) -> bool:
+        online = set(map(self.afr.replicas.name_of, self.afr.replicas.up))
+        return any(online.intersection(item.blamed) for item in (*report.pending, *report.failed))
+
+    async def _wake_for_turn(self) -> None:
+        """Try again until this client has had a turn. The other healer may exit, or skip large files."""
+        seams = self.afr.seams
+        await seams.clock.sleep(seams.random.uniform(0.25, 1) * (TURN_POLL_SECONDS if self._has_waited else 1))
+        self.awaits_turn, self._has_waited = False, True
+        self.wake()
+
+    @asynccontextmanager
+    async def _background_turn(self, monitor: MembershipMonitor) -> AsyncIterator[None]:
+        """Have the turn among all clients during the block, or raise `TurnLost`."""
+        async with self.turns.in_background():
+            self.require_turn()
+            has_waited, self._has_waited = self._has_waited or self.awaits_turn, False
+            if has_waited and self._rebuilding():  # the other healer may have finished, which saves a walk of the tree
+                for replica in sorted(self.afr.replicas.up):
+                    monitor.probe(replica)
+                await monitor.quiet()
+            yield
+
+    def _requested_turn(self, pace: Throttle) -> AbstractAsyncContextManager[None]:
+        """Take over from the background healers, unless the heal is throttled and would be slower than they are."""
+        return nullcontext() if pace.rate < math.inf or isinstance(pace, ScrubThrottle) else self.turns.on_request()
+
+    def require_turn(self) -> None:
+        if self.turns.must_yield():
+            raise TurnLost
+
+    def _publish_partial(self, healed: Collection[HealItem], unlisted: int) -> None:
+        """Report what a heal has done before it lost the turn. That says nothing about any other object."""
+        if healed:
+            self.afr.changed()
+            self.publish(NULL_GFID, False, HealReport(list(healed), unlisted=unlisted))
+
+    def _rebuilding(self) -> list[int]:
+        members = self.afr.replicas.members
+        return sorted(members.online & (members.resyncing | members.suspects))
 
     def _may_exit_soon(self) -> bool:
         """Return whether this process may exit at any moment, like a command that only lists a directory."""
@@ -201,7 +265,7 @@ class HealService(ABC):
         self.wake()
 
     async def rest(self) -> None:
-        """Wait until no background heal is running."""
+        """Wait until no background heal is running in this client. One that awaits its turn is not running."""
         while self._running is not None:
             with best_effort(log):
                 await self._running
@@ -215,21 +279,45 @@ class HealService(ABC):
         left = None if fills else running.seconds_left
         return healing.HealProgress(running.done, running.total, left, running.begun, running.pace.bytes, fills)
 
-    async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
+    def index_filter(self) -> bytes | None:
+        """Return the filter with which bricks omit the objects that only wait for an offline replica, if any may.
+
+        That replica may also belong to a mirror above or below this one, which shares the indices.
+        """
+        replicas, keys = self.afr.replicas, self.afr.replicas.keys
+        if self._rebuilding() or (replicas.all_online and all(node.state is State.UP for node in self.afr.graph.nodes)):
+            return None
+        blame = [key for replica in sorted(replicas.up) for key in (keys.pending[replica], keys.moved[replica])]
+        return "\0".join([keys.incomplete, *blame]).encode(errors="surrogateescape")
+
+    async def marked(
+        self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None, index_filter: bytes | None = None
+    ) -> set[Gfid] | None:
         """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
+
+        def call() -> Call:
+            own = self.afr.replicas.own_call()
+            return own if index_filter is None else own.with_xdata({INDEX_FILTER_KEY: index_filter})
+
         found: set[Gfid] = set()
         for number in sorted(self.afr.replicas.up if on is None else on):
-            part = await self.afr.fencing.ask(
-                number, lambda node: index_of(node, self.afr.replicas.own_call(), indices)
-            )
+            part = await self.afr.fencing.ask(number, lambda node: index_of(node, call(), indices))
             if part is None:
                 return None
             found |= part
         return found
 
+    async def healable(self, index_filter: bytes | None) -> set[Gfid]:
+        """Return the `candidates` of an index heal that pass the filter."""
+        if index_filter is not None:
+            with best_effort(log):  # the full search handles or reports the error
+                if (found := await self.marked(index_filter=index_filter)) is not None:
+                    return found
+        return await self.candidates(False)
+
     async def outstanding(self) -> set[Gfid]:
-        """Return the objects that the bricks list as work for a heal. This is cheap enough to poll."""
-        return await self.marked() or set()
+        """Return the objects that the bricks list as work for a heal now. This is cheap enough to poll."""
+        return await self.marked(index_filter=self.index_filter()) or set()
 
     @asynccontextmanager
     async def _my_turn(self) -> AsyncIterator[None]:
@@ -261,6 +349,27 @@ class HealService(ABC):
             self.after_accept.append(report)
         for listener in self.listeners:
             listener(gfid, compared, report)
+
+
+CACHED_MIN = 20
+"""A smaller backlog is inspected again for each status."""
+
+
+class WaitingCache(Generic[T]):
+    """What status polls have found out about the objects that only wait for an offline replica. Sizes may lag."""
+
+    def __init__(self) -> None:
+        self._epoch, self._known = -1, dict[Gfid, T | None]()
+
+    async def refresh(self, healer: HealService, sample: Collection[Gfid]) -> dict[Gfid, T | None]:
+        """Return an entry for each such object in the sample. The caller fills in those that are None."""
+        epoch, index_filter, waiting = healer.afr.replicas.epoch, healer.index_filter(), set[Gfid]()
+        if index_filter is not None and len(sample) >= CACHED_MIN:
+            healable = await healer.marked(index_filter=index_filter)
+            waiting = waiting if healable is None else set(sample) - healable
+        known = self._known if epoch == self._epoch else {}
+        self._epoch, self._known = epoch, {gfid: known.get(gfid) for gfid in sorted(waiting)}
+        return self._known
 
 
 BLOCK_BYTES = 512
