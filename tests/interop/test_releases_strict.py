@@ -1,7 +1,7 @@
 """Earlier releases as the peers of a mirror with strict-writes.
 
 One before 0.3.0 is refused, and can use the mirror again after a conversion back. 0.3.0 has the mode, but neither
-receipts nor fencing. The servers of 0.4.0 do not check terms for reads.
+receipts nor fencing. The servers of 0.4.0 neither check terms for reads nor watch files.
 """
 
 import errno
@@ -23,6 +23,7 @@ from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
 from volgraph.graph import State
 from volgraph.graph.errors import is_outcome_unknown
+from volgraph.translators.cluster.afr.strict import copying, slices
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.common.parking import RECEIPT_KEY
 
@@ -284,3 +285,67 @@ def test_strict_reads_fall_back_while_a_released_server_is_online(releases, rele
             check_reads("new", b"one, two")
             has_sent_conditions = any(kind.startswith(("name", "path", "resolve")) for kind in counts)
             assert has_sent_conditions == set(reached).isdisjoint(released), counts
+
+
+BLOCK, BLOCKS = 4096, 64
+OVERWRITE_AND_RESIZE = """
+import sys, volgraph
+with volgraph.open_sync(sys.argv[1]) as vol:
+    size = vol.stat("/file").st_size
+    with vol.open("/file", "r+") as file:
+        file.write(b"released")
+    vol.truncate("/file", int(sys.argv[2]))
+    vol.truncate("/file", size)
+"""
+
+
+@pytest.fixture
+def between_slices(monkeypatch):
+    """Make every slice short. Return a list of functions, of which each pause removes and calls the first."""
+    actions, pause = [], slices.SlicedHeal._between_slices
+
+    async def act_and_pause(heal, *args):
+        if actions:
+            await anyio.to_thread.run_sync(actions.pop(0))
+        await pause(heal, *args)
+
+    monkeypatch.setattr(copying, "BLOCK_BYTES", BLOCK)
+    monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(slices, "IDLE_SLICE_SECONDS", 0)
+    monkeypatch.setattr(slices.SlicedHeal, "_between_slices", act_and_pause)
+    return actions
+
+
+def client_with_stale_c(servers, data):
+    vol = servers.client(*recommended_lines(), "self-heal-daemon off")
+    vol.write_bytes("/file", b"o" * len(data))
+    with missed_by_c(servers, vol):
+        vol.write_bytes("/file", data)
+    return vol
+
+
+def test_sliced_heal_copies_what_a_released_client_changes_behind_it(releases, between_slices, tmp_path):
+    data, kept = b"n" * BLOCKS * BLOCK, 3 * BLOCK
+
+    def write():
+        spec = spec_reaching(servers, "abc", [*recommended_lines(), "self-heal-daemon off"])
+        releases("0.4.0").python(OVERWRITE_AND_RESIZE, spec, kept)
+        (sink,) = contents(servers, "file", "c")
+        assert sink.startswith(data[: kept + BLOCK]), "the changed blocks must have been copied already"
+
+    with OldCluster(tmp_path, release=CURRENT) as servers:  # each runs `volgraph serve`, as in a deployment
+        vol = client_with_stale_c(servers, data)
+        between_slices += lambda: None, write
+        assert vol.heal().clean
+        assert contents(servers, "file") == {(b"released" + data)[:kept].ljust(len(data), b"\0")}
+
+
+@pytest.mark.parametrize("released", [pytest.param("abc", marks=pytest.mark.nightly), "a", "c"])
+def test_heal_keeps_its_lock_if_a_released_server_cannot_watch(releases, released, between_slices, tmp_path):
+    with MixedCluster(tmp_path, release=releases("0.4.0"), released=released) as servers:
+        vol = client_with_stale_c(servers, data := b"n" * BLOCKS * BLOCK)
+        between_slices.append(lambda: None)
+        assert vol.heal().clean
+        assert between_slices, "the heal has paused"
+        assert contents(servers, "file") == {data}
+        assert vol.heal(verify=True).clean

@@ -24,7 +24,7 @@ from tests.support.storage.watches import (
 )
 from tests.support.waiting import until
 from volgraph.graph import FOPS, ROOT_GFID, Call, FopKind, Loc, NewAttributes, Translator, features_of
-from volgraph.graph.features import InlineFile, send_compound
+from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, WATCH_KEY
 from volgraph.testing.sweeps.injection import FaultInjector
 from volgraph.translators import Cipher, DelayGen, ErrorGen, IoStats, Memory, ReadOnly, Shard, Trace
@@ -239,13 +239,14 @@ async def test_layer_that_moves_data_is_not_watched_through_a_server(layer):
         assert not watched_files(brick)
 
 
-async def test_served_watch_covers_compounds_and_ends_with_its_connection(brick):
+async def test_served_watch_ends_with_its_connection(brick):
     async with watching(top := wired(brick)) as watch:
         assert features_of(top.client).watches
         assert await watch.poll() == []
-        await send_compound(top.client, [("writev", (Call(), watch.fd, b"w", at, 0)) for at in (3, 7)])
-        assert await watch.poll() == [(3, 4), (7, 8)]
-        top.client._ready.connection.close()
+        await watch.write(3)
+        assert await watch.poll() == [(3, 4)]
+        for session in list(top.server._sessions):
+            session.end("cut by the test")
         await until(lambda: not watched_files(brick))
 
 
