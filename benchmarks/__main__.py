@@ -44,6 +44,7 @@ from benchmarks import (
     unify,
     wire,
 )
+from benchmarks.deployed.maintenance import MAINTENANCE, maintenance
 from benchmarks.deployed.turns import DEPLOYED, deployed
 from benchmarks.measure import FULL, QUICK, Scale
 from benchmarks.tables import Table, as_json, as_text
@@ -85,7 +86,8 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "mount messages": mount_messages.mount_messages,
 }
 """These run their own event loops, mostly simulated ones."""
-TABLES = [DEPLOYED, *LOCAL, *SIMULATED, WIRE]
+WITH_BASELINE = {DEPLOYED: deployed, MAINTENANCE: maintenance}
+TABLES = [*WITH_BASELINE, *LOCAL, *SIMULATED, WIRE]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -113,8 +115,8 @@ def _tables(scale: Scale, wanted: Sequence[str], loop: str, baseline: Path | Non
     for name in wanted:
         if name == WIRE:
             yield from wire.wire(scale)
-        elif name == DEPLOYED:
-            yield from deployed(scale, baseline)
+        elif name in WITH_BASELINE:
+            yield from WITH_BASELINE[name](scale, baseline)
         elif name in SIMULATED:
             yield SIMULATED[name](scale)
         else:
@@ -129,11 +131,11 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     about = "the event loop; by default the one that the commands, fsspec and open_sync use"
     parser.add_argument("--loop", choices=loops, default=loops[0], help=about)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every turn of every row to FILE too")
-    about = f"also time the volgraph of this checkout, in the turns of the table '{DEPLOYED}'"
+    about = f"also time the volgraph of this checkout, in the tables '{DEPLOYED}' and '{MAINTENANCE}'"
     parser.add_argument("--baseline", type=_checkout, metavar="DIR", help=about)
     options = parser.parse_args(arguments)
-    if options.baseline and DEPLOYED not in (options.only or TABLES):
-        parser.error(f"--baseline needs the table '{DEPLOYED}'")
+    if options.baseline and WITH_BASELINE.keys().isdisjoint(options.only or TABLES):
+        parser.error(f"--baseline needs the table '{DEPLOYED}' or '{MAINTENANCE}'")
     return options
 
 

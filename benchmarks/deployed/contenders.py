@@ -6,12 +6,14 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -27,6 +29,7 @@ from tests.support.paths import ROOT
 
 INSTALLED, MOUNT_POINT = "/etc/volgraph/data", "/mnt/data"
 """The paths in the generated units."""
+IN_MEMORY = "/dev/shm"
 
 Process = subprocess.Popen[str]
 
@@ -37,8 +40,8 @@ class Contender(ABC):
     library: str
     spec: Path
 
-    def __init__(self, stack: ExitStack, checkout: Path) -> None:
-        self.workdir = Path(stack.enter_context(TemporaryDirectory(prefix="volgraph-bench-", dir="/dev/shm")))
+    def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY) -> None:
+        self.workdir = Path(stack.enter_context(TemporaryDirectory(prefix="volgraph-bench-", dir=parent)))
         self.mount_point = self.workdir / "mnt"
         self.results: defaultdict[str, Series] = defaultdict(Series)
         self._stack = stack
@@ -46,6 +49,7 @@ class Contender(ABC):
         self._clients: list[Process] = []
         self._pids: set[int] = set()
         """The running servers, clients and mount."""
+        self._keepers: list[Process] = []
 
     @abstractmethod
     def mount(self) -> None: ...
@@ -56,11 +60,10 @@ class Contender(ABC):
     def call(self, *requests: Request) -> float:
         """Run each request in a client of its own, concurrently. Return the seconds of the slowest."""
         while len(self._clients) < len(requests):
-            self._clients.append(self._spawn(client.__file__, self.library, self.spec))
-            self._pids.add(self._clients[-1].pid)
+            self._clients.append(self.start_client(client.__file__, self.library, self.spec))
         for process, request in zip(self._clients, requests, strict=False):
             print(json.dumps(request), file=process.stdin, flush=True)
-        return max(float(self._read_line(process)) for process in self._clients[: len(requests)])
+        return max(float(self.read_line(process)) for process in self._clients[: len(requests)])
 
     def run(self, *command: str | Path) -> float:
         """Run a program in the mount, and return its seconds."""
@@ -68,8 +71,18 @@ class Contender(ABC):
         subprocess.run(command, cwd=self.mount_point, check=True, stdout=subprocess.DEVNULL)
         return time.perf_counter() - began
 
-    def cpu_seconds(self) -> float:
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self._pids)  # the id from clock_getcpuclockid(3)
+    def start_client(self, *arguments: str | Path) -> Process:
+        self._pids.add((process := self._spawn(*arguments)).pid)
+        return process
+
+    def kill(self, process: Process) -> None:
+        self._pids.discard(process.pid)
+        process.kill()
+        process.wait()
+
+    def cpu_seconds(self, with_keepers: bool = False) -> float:
+        pids = self._pids.union(keeper.pid for keeper in self._keepers if with_keepers)
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the id from clock_getcpuclockid(3)
 
     def _spawn(self, *arguments: str | Path) -> Process:
         """Start Python in its own session, like GlusterFS's daemons. Linux shares the CPU by session."""
@@ -87,7 +100,7 @@ class Contender(ABC):
         self._stack.callback(_stop, self._stack.enter_context(process))
         return process
 
-    def _read_line(self, process: Process) -> str:
+    def read_line(self, process: Process) -> str:
         if not (line := process.stdout.readline()):
             raise self._failure(process)
         return line
@@ -108,14 +121,15 @@ class Deployment(Contender):
 
     library = "volgraph"
 
-    def __init__(self, stack: ExitStack, checkout: Path) -> None:
-        super().__init__(stack, checkout)
+    def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY) -> None:
+        super().__init__(stack, checkout, parent)
         bricks = {host: self.workdir / name for host, name in zip(SERVERS, "abc", strict=True)}
         members = [f"{host}:{free_port()}:{brick}" for host, brick in bricks.items()]
-        self._volgraph("init", "--deploy", "cluster", "data.vol", *members)
+        self.volgraph("init", "--deploy", "cluster", "data.vol", *members)
         self.spec = self.workdir / "cluster/client/data.vol"
         homes = [self.workdir / "cluster/servers" / host for host in SERVERS]
-        for home, brick in zip(homes, bricks.values(), strict=True):
+        self.bricks, self._last_home = [*bricks.values()], homes[-1]
+        for home, brick in zip(homes, self.bricks, strict=True):
             self._format(home, brick)
         self._servers = [self._start_unit(home, "serve") for home in homes]
         self._pids |= {server.pid for server in self._servers}
@@ -127,28 +141,44 @@ class Deployment(Contender):
         self._pids.add(self._start_unit(self.spec.parent, "mount").pid)
 
     def kill_server(self) -> None:
+        self.kill(self._servers.pop())
+        self.kill(self._keepers.pop())
+
+    @contextmanager
+    def stopped_server(self) -> Iterator[None]:
+        """Shut the last server down, and start it again after the block."""
         self._pids.remove(self._servers[-1].pid)
-        for process in (self._servers[-1], self._keepers[-1]):
-            process.kill()
+        _stop(self._servers.pop())
+        yield
+        self._servers.append(self._start_unit(self._last_home, "serve"))
+        self._pids.add(self._servers[-1].pid)
+
+    def erase_brick(self) -> None:
+        """Give the stopped server a new disk."""
+        shutil.rmtree(self.bricks[-1])
+        self._format(self._last_home, self.bricks[-1])
+
+    def accept(self) -> None:
+        self.volgraph("accept", "--wait", "60", self.spec, self.bricks[-1].name)
 
     def _format(self, home: Path, brick: Path) -> None:
         """Format a brick as install.sh does, through a copy of its spec that allows it."""
         brick.mkdir(exist_ok=True)
         spec = (home / f"data.{brick.name}.vol").read_text()
         (home / "formatting.vol").write_text(re.sub(r"option auto-format .*", "", spec))
-        self._volgraph("stat", "--top", brick.name, f"{home}/formatting.vol:/")
+        self.volgraph("stat", "--top", brick.name, f"{home}/formatting.vol:/")
 
-    def _volgraph(self, *arguments: str) -> None:
+    def volgraph(self, *arguments: str | Path) -> None:
         process = self._spawn("-m", "volgraph", *arguments)
-        process.communicate()
+        output, _ = process.communicate()
         if process.returncode:
-            raise self._failure(process)
+            raise RuntimeError(f"{self._failure(process)}{output}")
 
     def _start_unit(self, home: Path, kind: str) -> Process:
         (unit,) = home.glob(f"volgraph-data-{kind}*.service")
         (command,) = re.findall(r"^ExecStart=\S+ (.*)", unit.read_text(), re.MULTILINE)
         command = command.replace(INSTALLED, str(home)).replace(MOUNT_POINT, str(self.mount_point))
-        self._read_line(process := self._spawn("-m", "volgraph", *shlex.split(command)))
+        self.read_line(process := self._spawn("-m", "volgraph", *shlex.split(command)))
         return process
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -144,7 +144,7 @@ def _measure(contenders: Sequence[Contender], size: Size) -> list[Row]:
         if shutil.which("git") is None:
             raise Missing("git")
     except Missing as missing:
-        skipped.append(Row("mount", not_run=_reason(missing)))
+        skipped.append(Row("mount", not_run=skip_reason(missing)))
     else:
         source_repository(source := contenders[0].workdir / "source", size.source_files)
         for each in contenders:
@@ -160,7 +160,7 @@ def _measure(contenders: Sequence[Contender], size: Size) -> list[Row]:
 def _rows(ours: Contender, peer: Contender | Missing, size: Size) -> Iterator[Row]:
     for name, series in ours.results.items():
         if isinstance(peer, Missing):
-            yield Row(name, series, not_run=_reason(peer))
+            yield Row(name, series, not_run=skip_reason(peer))
         elif name in TARGETS:
             yield at_most(TARGETS[name], "wall", name, series, "GlusterFS", peer.results[name])
         else:
@@ -170,8 +170,17 @@ def _rows(ours: Contender, peer: Contender | Missing, size: Size) -> Iterator[Ro
         yield at_most(OFFLINE_READ_TARGET, "wall", f"cost of the outage: {step.name}", offline, "all online", online)
 
 
-def _reason(missing: Missing) -> str:
+def skip_reason(missing: Missing) -> str:
     return str(missing).removeprefix("NOT RUN: ")
+
+
+@contextmanager
+def deployment_network() -> Iterator[None]:
+    """Enter the network of the servers. Raise `Missing` if this machine cannot run a deployment."""
+    with delayed_network(ROUND_TRIP_SECONDS):
+        if shutil.which("openssl") is None:
+            raise Missing("openssl")
+        yield
 
 
 def deployed(scale: Scale, baseline: Path | None = None) -> list[Table]:
@@ -180,11 +189,9 @@ def deployed(scale: Scale, baseline: Path | None = None) -> list[Table]:
     about = "what init --deploy writes, with TLS, against GlusterFS's replica 3 without"
     with ExitStack() as stack:
         try:
-            stack.enter_context(delayed_network(ROUND_TRIP_SECONDS))
-            if shutil.which("openssl") is None:
-                raise Missing("openssl")
+            stack.enter_context(deployment_network())
         except Missing as missing:
-            return [Table(DEPLOYED, about, "wall", [Row("all", not_run=_reason(missing))])]
+            return [Table(DEPLOYED, about, "wall", [Row("all", not_run=skip_reason(missing))])]
         about += f"; a round trip takes {duration(measure_round_trip())} (wall time per call or file)"
         checkouts = {DEPLOYED: ROOT, f"{DEPLOYED}, baseline": baseline}
         ours = {name: Deployment(stack, checkout) for name, checkout in checkouts.items() if checkout}

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from benchmarks import mount_messages, mounts
+from benchmarks.deployed.maintenance import maintenance
 from benchmarks.deployed.network import delayed_network, measure_round_trip
 from benchmarks.deployed.turns import TARGETS, deployed
 from benchmarks.measure import QUICK
@@ -100,6 +101,16 @@ def test_deployed_benchmark_names_a_missing_peer_and_mount(monkeypatch):
         pytest.skip(f"NOT RUN: {rows['all'].not_run}")
     assert rows["stat"].ours.wall
     assert [rows[name].not_run.split()[0] for name in ("stat", "mount")] == ["libgfapi", "/dev/fuse"]
+
+
+@pytest.mark.nightly
+def test_maintenance_benchmark_times_a_writer_during_each_event():
+    (table,) = maintenance(QUICK)
+
+    if reasons := {row.not_run for row in table.rows if row.not_run}:
+        pytest.skip(f"NOT RUN: {', '.join(reasons)}")
+    assert all(row.ours.best("wall") > 0 for row in table.rows)
+    assert sum(bool(row.bound) for row in table.rows) == 5
 
 
 def test_benchmark_network_delays_packets_in_both_directions():

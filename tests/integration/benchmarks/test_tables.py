@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.__main__ import main
+from benchmarks.deployed.maintenance import maintenance
 from benchmarks.deployed.turns import deployed
 from benchmarks.inodes import as_row, by_name, synthetic_target
 from benchmarks.jobs import jobs
@@ -273,9 +274,10 @@ def test_write_behind_and_read_ahead_raise_slow_link_utilization(tmp_path):
         assert 0 < shares[f"{name}, off"] < shares[f"{name}, active"] < 100
 
 
-def test_deployed_table_names_the_missing_program(tmp_path, monkeypatch):
+@pytest.mark.parametrize("tables", [deployed, maintenance])
+def test_deployed_table_names_the_missing_program(tmp_path, monkeypatch, tables):
     monkeypatch.setenv("PATH", str(tmp_path))
-    (table,) = deployed(QUICK)
+    (table,) = tables(QUICK)
 
     assert [(row.not_run.split()[0], row.met) for row in table.rows] == [("ip", None)]
 
