@@ -66,6 +66,8 @@ class HealRun:
     """The errors of the replicas whose indices or history could not be read."""
     progress: HealProgress = field(init=False)
     _queued: set[Gfid] = field(init=False, factory=set)
+    _surveyed: dict[Gfid, tuple[Need, frozenset[int]]] = field(init=False, factory=dict)
+    """The need and the stale replicas of each object when it was queued. Only its report uses them."""
     _disputed: set[Gfid] = field(init=False, factory=set)
     _removed: set[Gfid] = field(init=False, factory=set)
     _afr: ReplicaSet = field(init=False)
@@ -133,6 +135,7 @@ class HealRun:
             else:
                 files.add(gfid)
             self._queued.add(gfid)
+            self._surveyed[gfid] = found.need, found.stale
             return
         self._queued.discard(gfid)
         self.left.pop(gfid, None)
@@ -164,17 +167,17 @@ class HealRun:
 
     async def _recover(self, gfid: Gfid, verify: bool, resolution: Resolution | None = None) -> Sequence[Gfid]:
         """Recover one object and record the result. Return the new placeholders."""
-        afr, before = self._afr, await survey(self._afr, gfid)
+        afr, (need, stale) = self._afr, await self._state_before(gfid)
         self.left.pop(gfid, None)
         try:
             with self.healer.faults.as_errors(gfid):
                 healed = await self._heal(gfid, verify, resolution)
         except CopiesDiffer:
             self.undecided.add(gfid)
-            self.left[gfid] = before.undecided().as_item(afr)
+            self.left[gfid] = (await survey(afr, gfid)).undecided().as_item(afr)
             return ()
         except OSError as error:
-            if isinstance(error, UnreadableFile) and before.need is not Need.RECOVERY:  # no index lists it
+            if isinstance(error, UnreadableFile) and need is not Need.RECOVERY:  # no index lists it
                 self.undecided.add(gfid)
             if error.errno == errno.ESTALE:
                 self._removed.add(gfid)
@@ -185,14 +188,20 @@ class HealRun:
             self.compared.add(gfid)
             if not healed.stale or healed.source is not None:  # otherwise an offline copy may be current, and differ
                 await self._drop_conflict(gfid)
-        if healed.stale & (afr.replicas.up | before.stale) or (healed.stale and healed.source is not None):
+        if healed.stale & (afr.replicas.up | stale) or (healed.stale and healed.source is not None):
             self.left[gfid] = _incomplete(afr, gfid, healed)
         if healed.source is not None and not healed.stale & afr.replicas.up:
-            self._note_healed(gfid, healed.source, healed.sinks | before.stale - healed.stale - {healed.source})
+            self._note_healed(gfid, healed.source, healed.sinks | stale - healed.stale - {healed.source})
         if healed.has_dissent and gfid not in self._disputed:  # rule 41
             self._disputed.add(gfid)
             return [*healed.created, *await self._recover(gfid, True, resolution)]
         return healed.created
+
+    async def _state_before(self, gfid: Gfid) -> tuple[Need, frozenset[int]]:
+        if gfid in self._surveyed:
+            return self._surveyed.pop(gfid)
+        found = await survey(self._afr, gfid)
+        return found.need, found.stale
 
     async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
         recovery = self.recovery
