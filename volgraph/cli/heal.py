@@ -509,9 +509,11 @@ async def _healed(args: argparse.Namespace, job: HealJob, volume: Volume, healed
 
     verify = job.verify or job.accept is not None
     with progress_shown(volume, f"{job.where}: {'comparing all replicas' if job.verify else 'healing'}") as line:
-        return await volume.heal(
+        report = await volume.heal(
             job.where, resolve=job.resolve, verify=verify, discard=job.discard, progress=step, rate=args.rate
         )
+    healed.is_shared_fill |= bool(job.accept or line.saw_fill) and any(node.remote for node in volume.graph.nodes)
+    return report
 
 
 @contextmanager

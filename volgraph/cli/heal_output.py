@@ -154,6 +154,8 @@ class HealedLines:
 
     limit: float
     """Beyond this many lines, objects are counted by directory."""
+    is_shared_fill: bool = False
+    """A replica was being filled, and the volume may have other clients."""
     _printed: Counter[str] = field(init=False, factory=Counter)
     _count: int = field(init=False, default=0)
     _more: DirectoryCounts = field(init=False, factory=lambda: DirectoryCounts("healed"))
@@ -179,6 +181,8 @@ class HealedLines:
                 self._printed[line] -= 1
         for line in self._more.lines():
             print(line)
+        if self.is_shared_fill:
+            print("note: objects that other running clients have healed are not counted")
 
 
 def line_of(title: str, item: HealItem) -> str:
@@ -372,6 +376,7 @@ class ProgressLine:
         self._speed = Speed(now)
         self._healed = 0
         self._progress = ""
+        self.saw_fill = False
 
     def healed(self, count: int) -> None:
         self._healed += count
@@ -379,6 +384,7 @@ class ProgressLine:
 
     def progressed(self, progress: HealProgress | None, scanned: int = 0) -> None:
         if progress is not None:
+            self.saw_fill |= progress.fills
             self._progress = f", {progress_line(progress, self._speed.of(progress.bytes))}"
             self._show()
         elif scanned:
@@ -390,7 +396,10 @@ class ProgressLine:
 
 
 def progress_line(progress: HealProgress, speed: float) -> str:
-    words = [] if progress.fills else [f"{progress.percent} %", f"{progress.done:,} of {progress.total:,}"]
+    if progress.fills:  # the total is unknown, and these counts include what another healer has copied first
+        words = [f"{progress.done:,} checked", human(progress.bytes)]
+    else:
+        words = [f"{progress.percent} %", f"{progress.done:,} of {progress.total:,}"]
     words.append(f"{human(int(speed))}/s")
     if progress.seconds_left is not None:
         words.append(f"{duration(progress.seconds_left)} left")

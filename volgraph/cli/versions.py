@@ -6,6 +6,7 @@ import argparse
 import errno
 import os
 import posixpath
+import re
 import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -51,6 +52,11 @@ class Risk(NamedTuple):
     of_many: str
 
 
+BLOCKS_TAG = re.compile(r"\.conflict-[^/]+-blocks-\d{4}-\d\d-\d\d[^/]*\Z")
+"""Matches a conflict copy from a tie. It has the size of its file, but is zero outside the disputed blocks."""
+ONLY_BLOCKS = Risk("only the disputed blocks", "with disputed blocks that may exist nowhere else")
+
+
 def register(commands: Any) -> None:
     about = "A conflict copy is a losing version that `resolve` or a heal has saved beside its file."
     parser = add_command(commands, "versions", about, example="photos.vol:/trip")
@@ -68,7 +74,7 @@ async def versions(args: argparse.Namespace) -> int:
         risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
         for path, st in found:
             await _list_or_discard(volume, path, st, risks.get(path), args.discard)
-        version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
+        version = next(_whole_files(found), "")
         file = version and await _real_file_of(volume, version)
         if file and await _has_database_log(volume, (version, file)):
             file = ""
@@ -98,6 +104,10 @@ async def _list_or_discard(volume: Volume, path: str, st: os.stat_result, risk: 
     print(printable(f"{'discarded' if discard else 'kept':11}  {name_of(path)}  {about}"))
 
 
+def _whole_files(found: Iterable[tuple[str, os.stat_result]]) -> Iterator[str]:
+    return (path for path, st in found if not stat.S_ISDIR(st.st_mode) and not BLOCKS_TAG.search(path))
+
+
 def _advice(
     found: Sequence[tuple[str, os.stat_result]],
     risks: Iterable[Risk],
@@ -107,15 +117,19 @@ def _advice(
 ) -> Iterator[Remedy]:
     """Yield the commands that restore or remove conflict copies.
 
-    `file` is the original of the first one, unless that is part of a database. `own_name` is an unused name for the
-    first directory, which is more than a version: its files may exist nowhere else.
+    `file` is the original of the first whole one, unless that is part of a database. `own_name` is an unused name for
+    the first directory, which is more than a version: its files may exist nowhere else.
     """
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
-    if files and not file:
+    whole = [*_whole_files(found)]
+    if whole != files:
+        yield Remedy("a copy of disputed blocks is zero elsewhere: never move it over its file")
+        yield Remedy.run("keep it until you have checked the file; to see if that is in conflict", "heal", "--info")
+    if whole and not file:
         yield Remedy("a database and its -wal or -journal file belong together: open them in place, or move them all")
-    elif files:
-        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{files[0]}", f"{SPEC}:{file}"))
+    elif whole:
+        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
         yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
@@ -153,6 +167,8 @@ async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | N
     """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
     if stat.S_ISDIR(st.st_mode):
         return None
+    if BLOCKS_TAG.search(version):
+        return ONLY_BLOCKS
     try:
         file = await volume.lstat(await _real_file_of(volume, version))
     except FileNotFoundError:

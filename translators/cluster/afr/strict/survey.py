@@ -21,6 +21,7 @@ from .holds import DOMAIN, Seen, copies_in, inspecting, seen_in, unknown_among
 
 LOCKS_KEY = DOMAIN_PREFIX + DOMAIN
 ONLY_PARTIAL = "only partial copies of its newest version remain"
+UNDECIDED = "a copy is damaged, or was changed outside the volume; copies that agree may be wrong too"
 
 
 class Need(Enum):
@@ -34,7 +35,7 @@ class Need(Enum):
     SOURCE = auto()
     """All online copies of the highest term are partial."""
     DECISION = auto()
-    """A scrub has found that its clean copies differ or are unreadable, and no version has the most copies."""
+    """A comparison has found that its clean copies differ or are unreadable, and no count of them decides."""
 
 
 @frozen
@@ -78,7 +79,7 @@ class Survey:
                 frozenset(self.copies),
             )
         elif self.need is Need.DECISION:
-            item.reason, choices = "a copy is damaged, or was changed outside the volume", rules.sources(self.copies)
+            item.reason, choices = UNDECIDED, rules.sources(self.copies)
         elif self.stale & absent and not self.unknown:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
         empty = {each for each in choices if self.copies[each].record.partial and not self.iatts[each].size}
