@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from traceback import extract_tb
-from typing import Generic, TypeAlias, TypeVar
+from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -20,6 +20,8 @@ from volgraph.graph import (
     Gfid,
     ReplyFuture,
     State,
+    Translator,
+    children_first,
     healing,
 )
 from volgraph.graph._attrs import define, field
@@ -27,7 +29,6 @@ from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.storage.changelog import INDEX_FILTER_KEY
 
-from ..membership.monitor import MembershipMonitor
 from ..policy import Policy
 from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of
@@ -98,6 +99,19 @@ Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
 It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
 too, and the report.
 """
+
+
+class Monitor(Protocol):
+    """What a healer needs from `MembershipMonitor`."""
+
+    def probe(self, child: int) -> None: ...
+    async def quiet(self) -> None: ...
+
+
+def _is_whole_graph_up(node: Translator) -> bool:
+    if node.parents:
+        return all(map(_is_whole_graph_up, node.parents))
+    return all(each.state is State.UP for each in children_first(node))
 
 
 @define(eq=False)
@@ -224,7 +238,7 @@ class HealService(ABC):
         self.wake()
 
     @asynccontextmanager
-    async def _background_turn(self, monitor: MembershipMonitor) -> AsyncIterator[None]:
+    async def _background_turn(self, monitor: Monitor) -> AsyncIterator[None]:
         """Have the turn among all clients during the block, or raise `TurnLost`."""
         async with self.turns.in_background():
             self.require_turn()
@@ -285,7 +299,7 @@ class HealService(ABC):
         That replica may also belong to a mirror above or below this one, which shares the indices.
         """
         replicas, keys = self.afr.replicas, self.afr.replicas.keys
-        if self._rebuilding() or (replicas.all_online and all(node.state is State.UP for node in self.afr.graph.nodes)):
+        if self._rebuilding() or (replicas.all_online and _is_whole_graph_up(self.afr)):
             return None
         blame = [key for replica in sorted(replicas.up) for key in (keys.pending[replica], keys.moved[replica])]
         return "\0".join([keys.incomplete, *blame]).encode(errors="surrogateescape")
