@@ -261,6 +261,7 @@ async def for_each_block(
     """
     size, succeeded = file.size if file.is_file else 0, True
     is_sparse = size > BLOCK_BYTES and file.blocks * 512 < size
+    ranges_max = BLOCKS_IN_FLIGHT if is_sparse else 1
     waiting = ((min(end, size), start) for start, end in ([(0, size)] if ranges is None else ranges) if start < size)
     starts = dict(islice(waiting, 1))  # the ranges that have begun, by their ends
     if not starts:
@@ -274,6 +275,14 @@ async def for_each_block(
     async def skip_hole(end: int) -> None:
         starts[end] = await seek(starts[end], end)
 
+    def advance(end: int) -> None:
+        starts[end] = start = starts[end] + BLOCK_BYTES
+        half = (end - start) // (2 * BLOCK_BYTES) * BLOCK_BYTES
+        if start >= end:
+            del starts[end]
+        elif half and len(starts) < ranges_max:
+            starts.update({start + half: start, end: start + half})
+
     async with open_window(BLOCKS_IN_FLIGHT if size > BLOCK_BYTES else 1) as window:
         while starts and succeeded and not should_stop():
             if is_sparse:
@@ -283,13 +292,8 @@ async def for_each_block(
                     raise fail(errno.ENOTCONN, f"{afr.name}: the graph is closing")
                 if offset < end:
                     await window.start(partial(run, offset))
-                starts[end] = start = offset + BLOCK_BYTES
-                half = (end - start) // (2 * BLOCK_BYTES) * BLOCK_BYTES
-                if start >= end:
-                    del starts[end]
-                elif is_sparse and half and len(starts) < BLOCKS_IN_FLIGHT:
-                    starts |= {start + half: start, end: start + half}
-            starts.update(islice(waiting, (BLOCKS_IN_FLIGHT if is_sparse else 1) - len(starts)))
+                advance(end)
+            starts.update(islice(waiting, ranges_max - len(starts)))
             await checkpoint()
     return succeeded
 
