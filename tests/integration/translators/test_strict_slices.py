@@ -202,7 +202,7 @@ async def test_cancelled_heal_stops_within_the_file():
         c.network.fops.clear()
         async with anyio.create_task_group() as group:
             group.start_soon(c.keeper.heal)
-            while not Counter(c.network.fops)["writev"]:
+            while not Counter(c.network.fops)["writev"]:  # noqa: ASYNC110
                 await anyio.sleep(0.001)
             group.cancel_scope.cancel()
         await anyio.sleep(30)

@@ -31,6 +31,7 @@ from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
 from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
+from tests.proofs.mutants.slices import SLICES
 from tests.proofs.mutants.strict import STRICT
 from tests.proofs.mutants.strict_reads import STRICT_READS
 from tests.proofs.mutants.suspects import SUSPECTS
@@ -58,6 +59,7 @@ MUTANTS = tuple(
             *OFFSITE,
             *SEVERAL_CLIENTS,
             *ARBITERS,
+            *SLICES,
             *STRICT,
             *STRICT_READS,
             *TREES,

@@ -1,0 +1,12 @@
+"""Heals and scrubs of a file of many slices keep every acknowledged write, under the faults of the simulation."""
+
+import pytest
+
+from tests.support.cases import soak_except
+from tests.support.simulation.slices import run_slices
+
+
+@pytest.mark.parametrize("seed", soak_except(range(400), ci=[0, 2, 3], nightly=range(24)))
+def test_sliced_heal_converges_beside_writers_and_faults(seed):
+    counts = run_slices(seed)
+    assert counts["heal slices"], counts
