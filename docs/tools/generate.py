@@ -98,9 +98,13 @@ EXIT_CONDITIONS = {
     ),
     "heal": (
         "nothing is left to do",
-        "something is pending, in conflict, failed or offline, or if `--until-healthy` times out",
+        "something is pending, in conflict or failed, if an offline part may hide such files, or if `--until-healthy`"
+        " times out",
     ),
-    "scrub": ("nothing is left to do", "something is pending, in conflict, failed or offline"),
+    "scrub": (
+        "nothing is left to do",
+        "something is pending, in conflict or failed, or if an offline part may hide such files",
+    ),
     "resolve": ("nothing is left to do at the path", "the rule is invalid, or a conflict or another problem remains"),
     "versions": ("the conflict copies were listed or removed", "they could not be"),
     "lost": ("the lost files were listed or discarded", "a disk is offline, or an entry could not be removed"),

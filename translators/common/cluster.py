@@ -76,6 +76,9 @@ def _algorithm(reply: Checksums) -> str:
 
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """Matches an extension such as `.jpg`, but not the whole of `.profile` or the `.12` of a date."""
+BLOCKS_TAG = "-blocks"
+"""Follows the replica's name in the conflict copy of a tie."""
+_BLOCK_COPY = re.compile(rb"\.conflict-[^/]+%b-\d{4}-\d\d-\d\d[^/]*\Z" % BLOCKS_TAG.encode())
 KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?((?:\.[A-Za-z\d]{1,10})?(?:-wal|-journal)?)\Z", re.DOTALL)
 DATABASE_LOGS, DATABASE_INDEX = (b"-wal", b"-journal"), b"-shm"
 """The suffixes of the files that SQLite keeps beside a database."""
@@ -150,6 +153,11 @@ def is_conflict_copy(name: bytes) -> bool:
     return KEPT.search(name) is not None
 
 
+def is_block_copy(name: bytes) -> bool:
+    """Return whether a conflict copy is from a tie. It then has the size of its file, but only the disputed blocks."""
+    return _BLOCK_COPY.search(name) is not None
+
+
 def without_tag(version: bytes) -> bytes:
     """Remove the conflict tag: `a.jpg` for `a.conflict-b-2025-12-31.jpg`. A part of a table keeps its `_`."""
     found = KEPT.search(version)
@@ -161,6 +169,13 @@ def file_of(version: bytes) -> bytes:
     name = without_tag(version)
     is_hidden = name.startswith(b"_") and version.startswith(name) and PART_OF_TABLE.fullmatch(name[1:])
     return name[1:] if is_hidden else name
+
+
+def is_conflict_copy_of(version: bytes, file: bytes) -> bool:
+    """Return whether `version` is a conflict copy of `file`, as far as a truncated name can tell."""
+    if not is_conflict_copy(version):
+        return False
+    return may_be_conflict_copy_of(version, file) if may_be_shortened(version) else file_of(version) == file
 
 
 def may_be_shortened(name: bytes) -> bool:

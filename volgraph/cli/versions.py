@@ -6,7 +6,6 @@ import argparse
 import errno
 import os
 import posixpath
-import re
 import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -52,8 +51,6 @@ class Risk(NamedTuple):
     of_many: str
 
 
-BLOCKS_TAG = re.compile(r"\.conflict-[^/]+-blocks-\d{4}-\d\d-\d\d[^/]*\Z")
-"""Matches a conflict copy from a tie. It has the size of its file, but is zero outside the disputed blocks."""
 ONLY_BLOCKS = Risk("only the disputed blocks", "with disputed blocks that may exist nowhere else")
 
 
@@ -105,7 +102,13 @@ async def _list_or_discard(volume: Volume, path: str, st: os.stat_result, risk: 
 
 
 def _whole_files(found: Iterable[tuple[str, os.stat_result]]) -> Iterator[str]:
-    return (path for path, st in found if not stat.S_ISDIR(st.st_mode) and not BLOCKS_TAG.search(path))
+    return (path for path, st in found if not stat.S_ISDIR(st.st_mode) and not _is_block_copy(path))
+
+
+def _is_block_copy(path: str) -> bool:
+    from volgraph.translators.common.cluster import is_block_copy
+
+    return is_block_copy(host.fsencode(posixpath.basename(path)))
 
 
 def _advice(
@@ -125,11 +128,12 @@ def _advice(
     whole = [*_whole_files(found)]
     if whole != files:
         yield Remedy("a copy of disputed blocks is zero elsewhere: never move it over its file")
-        yield Remedy.run("keep it until you have checked the file; to see if that is in conflict", "heal", "--info")
+        yield Remedy('keep it until you have checked the file; see "Ties" in the reference of cluster/afr')
     if whole and not file:
         yield Remedy("a database and its -wal or -journal file belong together: open them in place, or move them all")
     elif whole:
-        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
+        which = "one" if whole == files else "a whole copy"
+        yield Remedy(f"to use {which} in place of its file", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
         yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
@@ -167,7 +171,7 @@ async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | N
     """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
     if stat.S_ISDIR(st.st_mode):
         return None
-    if BLOCKS_TAG.search(version):
+    if _is_block_copy(version):
         return ONLY_BLOCKS
     try:
         file = await volume.lstat(await _real_file_of(volume, version))

@@ -58,6 +58,7 @@ def test_progress_of_a_fill_shows_counts_without_a_total():
 async def test_waiting_heal_shows_what_another_healer_has_copied(monkeypatch):
     monkeypatch.setattr(slices, "SYNC_BLOCKS", 2)
     monkeypatch.setattr(slices, "SLICE_BLOCKS_MIN", 1)
+    monkeypatch.setattr(Throttle, "is_limited", False)  # the first healer is slow, but keeps its turn
     stores = new_stores()
     async with strict_volume(stores) as s:
         await s.vol.write_bytes("/f", b"x" * 40 * copying.BLOCK_BYTES)

@@ -5,6 +5,7 @@ import os
 import random
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from itertools import product
 
 import anyio
@@ -219,6 +220,18 @@ async def test_two_healers_copy_a_file_once():
             for vol in c.app, c.keeper:
                 group.start_soon(vol.heal, "/f")
         assert Counter(c.network.fops)["writev"] == 200
+        await c.assert_equal_and_unwatched()
+
+
+async def test_throttled_heal_does_not_delay_another():
+    async with cluster(100) as c:
+        await missing_copy(c)
+        async with anyio.create_task_group() as group:
+            group.start_soon(partial(c.keeper.heal, "/f", rate=BLOCK))
+            await anyio.sleep(20)
+            began = anyio.current_time()
+            assert (await c.app.heal("/f")).clean
+            assert anyio.current_time() - began < 5
         await c.assert_equal_and_unwatched()
 
 

@@ -21,7 +21,7 @@ from volgraph.graph.healing import Resolution
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import next_data, write_sparse
-from volgraph.translators.common.cluster import range_checksums
+from volgraph.translators.common.cluster import BLOCKS_TAG, range_checksums
 from volgraph.translators.common.watches import Ranges
 
 from ..mirror.heal.attributes import SKIP_HOST_OWNED, CopyAttributes, ambiguous
@@ -193,7 +193,7 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt, blocks: Ranges | None
     """Store one replica's data, or some blocks, as a new file. Only its owner has access, since no ACL is copied."""
     node, call, gfid = afr.children[replica], afr.replicas.own_call(), afr.seams.new_gfid()
     place = await GfidLocator().find(node, call, iatt.gfid)
-    for name in conflict_names(afr, f"{node.name}-blocks" if blocks else node.name, place.name):
+    for name in conflict_names(afr, node.name + BLOCKS_TAG if blocks else node.name, place.name):
         if (saved := await find_on(afr, call, loc := Loc(parent=place.parent, name=name))) is None:
             break
         if blocks and await _has_blocks(afr, saved.iatt, replica, iatt, blocks):

@@ -14,7 +14,9 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import HealCode, HealItem, Resolution
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.translators.common.cluster import is_block_copy
 
+from ..mirror.heal.conflict_copies import conflict_copies_of
 from ..mirror.heal.history import ScrubCursor
 from ..mirror.heal.service import HealService, OnHealed, ignore
 from ..mirror.heal.throttle import HealProgress, Throttle
@@ -154,14 +156,14 @@ class HealRun:
         step = GROUP_MAX if self.pace.rate == math.inf else 1
 
         async def recover(gfid: Gfid) -> None:
+            if not self.is_requested:
+                self.healer.require_turn()
             created.extend(await self._recover(gfid, self._must_compare(gfid), self.resolution))
             self._queued.discard(gfid)
             self.progress.is_done(gfid, succeeded=gfid not in self.left)
 
         for start in range(0, len(order), step):
             await self.pace.rest(self._afr)
-            if not self.is_requested:
-                self.healer.require_turn()
             await run_concurrently(recover, order[start : start + step])
         return created
 
@@ -221,10 +223,14 @@ class HealRun:
         return await recovery.heal(gfid, verify, chosen, progress=self.progress)
 
     async def _drop_conflict(self, gfid: Gfid) -> None:
-        """Drop an entry immediately. By the end of a long scrub, it could stand for a new tie."""
+        """Drop an entry immediately. By the end of a long scrub, it could stand for a new tie.
+
+        After a tie, an outage can make all copies equal to the guess. So its saved blocks keep the entry.
+        """
         if gfid in self.recorded:
             with best_effort(log):  # it is then still reported
-                await change_record(self._afr, drop=[gfid])
+                if self.resolution or not any(map(is_block_copy, await conflict_copies_of(self._afr, gfid))):
+                    await change_record(self._afr, drop=[gfid])
 
     def _note_healed(self, gfid: Gfid, source: int, sinks: Collection[int]) -> None:
         item = HealItem(gfid, names(self._afr, sinks), names(self._afr, [source]))

@@ -169,15 +169,17 @@ class SlicedHeal:
 
     async def run(self, attempt: Callable[[], Awaitable[R]]) -> R:
         """Repeat a transaction that calls `step` until it no longer raises `Pause`."""
-        async with AsyncExitStack() as stack:
-            stack.callback(self._end)
-            while True:
-                work, total = self.work, self.work.todo.total
-                with suppress(Pause):
-                    return await attempt()
-                await self.holds.close(self.gfid)
-                self._check_progress(self.work is not work or (self.is_catching_up and work.todo.total >= total))
-                await self._between_slices(stack)
+        try:
+            async with AsyncExitStack() as turn:
+                while True:
+                    work, total = self.work, self.work.todo.total
+                    with suppress(Pause):
+                        return await attempt()
+                    await self.holds.close(self.gfid)
+                    self._check_progress(self.work is not work or (self.is_catching_up and work.todo.total >= total))
+                    await self._between_slices(turn)
+        finally:
+            self._end()
 
     async def step(self, transaction: Transaction, hold: Hold) -> Copier | None:
         """Run one slice, and return the copier that finishes the heal. Return None if the object cannot be sliced."""
@@ -224,12 +226,12 @@ class SlicedHeal:
         if self._setbacks > SETBACKS_MAX:
             raise OSError(errno.EBUSY, "it changes faster than it can be healed", self.gfid.text)
 
-    async def _between_slices(self, stack: AsyncExitStack) -> None:
+    async def _between_slices(self, turn: AsyncExitStack) -> None:
         clock, sinks = self.afr.seams.clock, self.watched.keys() - self.current
         if not self.work.todo:
             await self._arbitrate()
         elif sinks and not self.has_turn:
-            await self._wait_for_turn(stack, sinks)
+            await self._wait_for_turn(turn, sinks)
             await self._sync()
         if not self.watched:
             return
@@ -245,15 +247,20 @@ class SlicedHeal:
                 if sinks:
                     await self._sync()
 
-    async def _wait_for_turn(self, stack: AsyncExitStack, sinks: Collection[int]) -> None:
-        """Two healers would each take the other's writes for changes. The lock is on a sink, which both reach."""
+    async def _wait_for_turn(self, turn: AsyncExitStack, sinks: Collection[int]) -> None:
+        """Two healers would each take the other's writes for changes. The lock is on a sink, which both reach.
+
+        A throttled heal only waits for it, so that a faster one can take over.
+        """
         afr, lock, self.has_turn = self.afr, InodeLock(Loc(self.gfid), Flock()), True
         call, first = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata), afr.replicas.in_order(sinks)[:1]
         filled = min(iatt.size for iatt in self.watched.values())
         with best_effort(log):
             while True:
                 with ignoring(log, errno.EAGAIN):
-                    await stack.enter_async_context(held(afr, first, call, lock, TURN_DOMAIN, wait=False))
+                    await turn.enter_async_context(held(afr, first, call, lock, TURN_DOMAIN, wait=False))
+                    if self.progress.pace.is_limited:
+                        await turn.aclose()
                     return
                 await afr.seams.clock.sleep(TURN_POLL_SECONDS)
                 filled = await self._show_other_healer(filled)

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
-from volgraph.translators.common.cluster import is_conflict_copy, version_of
+from volgraph.translators.common.cluster import is_conflict_copy, is_conflict_copy_of, version_of
 
 from ..listing import entries_of
 from ..lock_types import InodeLock
@@ -55,6 +55,17 @@ async def prune_conflict_copies(afr: ReplicaSet) -> None:
 async def count_conflict_copies(afr: ReplicaSet) -> int:
     """Return how many of the listed conflict copies still exist."""
     return sum([await _count(afr, place) for place in await _places(afr)])
+
+
+async def conflict_copies_of(afr: ReplicaSet, gfid: Gfid) -> list[bytes]:
+    """Return the names of the conflict copies that are beside a file, and named after it."""
+    found = list[bytes]()
+    for directory in dict.fromkeys(directory for directory, _ in await _places(afr)):
+        with ignoring(log, *ABSENT):
+            entries = await entries_of(afr, afr.replicas.own_call(), directory, attributes=True)
+            for file in (each.name for each in entries if each.iatt is not None and each.iatt.gfid == gfid):
+                found += [each.name for each in entries if is_conflict_copy_of(each.name, file)]
+    return found
 
 
 async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:

@@ -32,7 +32,7 @@ from volgraph.translators.storage.changelog import INDEX_FILTER_KEY
 from ..policy import Policy
 from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of
-from .throttle import HealProgress, ScrubThrottle, Throttle
+from .throttle import HealProgress, Throttle
 from .turns import HealTurns
 
 T = TypeVar("T")
@@ -251,7 +251,7 @@ class HealService(ABC):
 
     def _requested_turn(self, pace: Throttle) -> AbstractAsyncContextManager[None]:
         """Take over from the background healers, unless the heal is throttled and would be slower than they are."""
-        return nullcontext() if pace.rate < math.inf or isinstance(pace, ScrubThrottle) else self.turns.on_request()
+        return nullcontext() if pace.is_limited else self.turns.on_request()
 
     def require_turn(self) -> None:
         if self.turns.must_yield():

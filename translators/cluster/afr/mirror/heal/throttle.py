@@ -48,6 +48,11 @@ class Throttle:
     _paused: float | None = field(init=False, default=None)
     """When the last `rest`, or a later pause for callers, ended."""
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether the heal pauses even while no caller is active, and so is slower than a background heal."""
+        return self.rate < math.inf
+
     def account_bytes(self, size: int = OBJECT_BYTES) -> None:
         self.bytes += size
         self._ahead += size / self.rate
@@ -108,6 +113,10 @@ SCRUB_SHARE = 5
 @define(eq=False)
 class ScrubThrottle(Throttle):
     """Sleeps four times as long as it has worked, or longer if the rate limit requires."""
+
+    @property
+    def is_limited(self) -> bool:
+        return True
 
     async def rest(self, afr: ReplicaSet) -> None:
         clock = afr.seams.clock

@@ -73,6 +73,26 @@ async def test_tie_is_saved_and_completes_the_sink(name, damage, has_copy, expec
         await s.assert_converged()
 
 
+@pytest.mark.parametrize("decision", ["resolve", "discard"])
+async def test_conflict_outlasts_an_outage_that_makes_all_copies_equal(decision):
+    async with strict_volume() as s:
+        await leave_stale(s, has_copy=False)
+        await on_brick(s, "a", "writev", ROTTEN, BLOCK_BYTES)
+        await s.vol.heal()
+        await s.cut("b")
+        await s.vol.chmod("/f", 0o600)
+        await s.cut("")
+        await assert_stays_a_conflict(s)
+        assert (second_blocks(s), len(saved(s))) == (["rot"] * 3, 2)
+
+        if decision == "resolve":
+            await s.vol.heal("/f", resolve="source=a")
+        else:
+            for name in set(await s.vol.listdir("/")) - {"f"}:
+                await s.vol.unlink(f"/{name}")
+        assert (await s.vol.heal()).clean
+
+
 async def test_background_heal_records_a_tie():
     async with strict_volume() as s:
         await leave_stale(s)
