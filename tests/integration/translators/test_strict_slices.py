@@ -169,6 +169,15 @@ async def test_heal_fails_if_each_write_exceeds_what_a_slice_may_catch_up(monkey
         await c.assert_equal_and_unwatched()
 
 
+async def test_sink_that_cannot_sync_is_blamed_instead_of_the_writer():
+    async with cluster(200) as c:
+        await missing_copy(c)
+        c.bricks["c"].store.writeback_error = errno.EIO
+        async with c.writing():
+            report = await c.keeper.heal()
+        assert [item.errors for item in report.failed if item.path == b"/f"] == [(("c", errno.EIO),)]
+
+
 async def test_scrub_compares_each_block_once_however_fast_the_writer_is():
     async with cluster(200) as c:
         await c.write_all()

@@ -280,9 +280,13 @@ class SlicedHeal:
         return [None if each.errno in expected else each.reply for each in outcomes.values()]
 
     async def _sync(self) -> None:
-        call, self.unsynced_blocks = self.afr.replicas.own_call().with_xdata(Rewrite.CONTINUE.xdata), 0
-        with best_effort(log):  # the brick records a failure, and voids the watch
-            await self._ask_all(lambda node: node.fsync(call, Fd(self.gfid), 0))
+        """A current copy that fails is a sink in the next slice, since its brick records the failure."""
+        afr, self.unsynced_blocks = self.afr, 0
+        call = afr.replicas.own_call().with_xdata(Rewrite.CONTINUE.xdata)
+        outcomes = await ask_each(afr, self.watched, lambda each: afr.children[each].fsync(call, Fd(self.gfid), 0))
+        for replica, outcome in outcomes.items():
+            if outcome.error is not None and replica not in self.current:
+                self.failed[replica] = outcome.error
 
     async def scan(self, deadline: float) -> None:
         """Rule 38: take the blocks that are equal off the worklist. The next poll adds those that change meanwhile."""
@@ -307,7 +311,7 @@ class SlicedHeal:
 
     def needs_arbitration(self) -> bool:
         """Return whether a block is withheld although some current copy can read it."""
-        return self.work.withheld.total > self.work.disputed[frozenset()].total
+        return self.work.withheld.total > self.work.disputed.get(frozenset(), Ranges()).total
 
     async def _arbitrate(self) -> None:
         """Rules 42 and 43: record and save the ties among the disputed blocks, and list all for the sinks."""

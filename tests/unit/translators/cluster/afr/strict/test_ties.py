@@ -6,9 +6,11 @@ import os
 import pytest
 
 from tests.support.cluster.strict_healing import new_stores, strict_volume
-from volgraph.graph import Call, Fd, NewAttributes
+from volgraph.graph import Call, Fd, NewAttributes, XattropKind
 from volgraph.translators.base import Files
+from volgraph.translators.cluster.afr.strict import conflicts, heal_run
 from volgraph.translators.cluster.afr.strict.copying import BLOCK_BYTES
+from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY, ONE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -91,6 +93,42 @@ async def test_conflict_outlasts_an_outage_that_makes_all_copies_equal(decision)
             for name in set(await s.vol.listdir("/")) - {"f"}:
                 await s.vol.unlink(f"/{name}")
         assert (await s.vol.heal()).clean
+
+
+async def resolve_to_b_after(s, event, monkeypatch):
+    """Make b a minority, and run `event` between the operator's choice and its execution."""
+
+    async def choose_and_wait(*args):
+        chosen = await conflicts.choose_source(*args)
+        await event()
+        return chosen
+
+    await leave_stale(s, has_copy=False)
+    await on_brick(s, "a", "writev", ROTTEN, BLOCK_BYTES)
+    await s.vol.heal()
+    monkeypatch.setattr(heal_run, "choose_source", choose_and_wait)
+    return await s.vol.heal("/f", resolve="source=b")
+
+
+async def test_resolve_fails_if_the_chosen_copy_misses_a_change(monkeypatch):
+    async def change_without_b():
+        await s.cut("b")
+        await s.vol.chmod("/f", 0o600)
+        await s.cut("")
+
+    async with strict_volume() as s:
+        assert not (await resolve_to_b_after(s, change_without_b, monkeypatch)).clean
+        assert "conflicts" in await s.codes()
+
+
+async def test_resolve_keeps_its_choice_if_all_copies_become_dirty(monkeypatch):
+    async def flag_all():
+        for name in "abc":
+            await on_brick(s, name, "fxattrop", XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})
+
+    async with strict_volume() as s:
+        assert (await resolve_to_b_after(s, flag_all, monkeypatch)).clean
+        assert second_blocks(s) == ["good"] * 3
 
 
 async def test_background_heal_records_a_tie():
