@@ -353,7 +353,7 @@ STRICT = (
         "S39",
         "a fresh file is born with a majority as its holders, although more replicas have it",
         wrapping(Names, "_first_xattrs", lambda real, *args: real(*args[:-1], args[-1]._replace(holders=3))),
-        by_schedule("abcd: create y; bcd: write y; abc: read y"),
+        by_schedule("abcd: create y; bcd: write y; abe: read y"),
     ),
     Mutant(
         "S40",
