@@ -286,7 +286,7 @@ def test_promptly_accepted_disk_emits_no_quarantine_event(tmp_path: Path, caplog
         bricks = [Posix(name, directory=str(tmp_path / name), health_check_interval=0.05) for name in "abc"]
         async with Graph(Afr.recommended("mirror", bricks)) as graph, kept(graph, PLAN):
             await graph.heard_from_all(HANG_SECONDS)
-            shutil.rmtree(tmp_path / "b")
+            (tmp_path / "b").rename(tmp_path / "removed")  # in one step, since the first heal may still be running
             while bricks[1].state is State.UP:
                 await graph.next_change()
             (tmp_path / "b").mkdir()
