@@ -84,11 +84,11 @@ class Cluster(AsyncExitStack):
 
 
 @contextmanager
-def outage():
+def outage(*others):
     try:
         yield
     except OSError as error:
-        if error.errno not in (errno.ENOTCONN, errno.EROFS, errno.EIO):
+        if error.errno not in (errno.ENOTCONN, errno.EROFS, errno.EIO, *others):
             raise
 
 
@@ -241,13 +241,14 @@ def test_heal_that_waits_for_its_source_does_not_continue_on_a_reconnected_sink(
 @pytest.mark.parametrize("seed", range(10))
 def test_no_change_or_heal_is_late_under_random_resets(mirror, seed):
     rng = random.Random(seed)
+    lacks_file = [errno.ESTALE] if mirror is Afr else []  # from a replica that has missed the creation
 
     def delay(name, children):
         return DelayGen(name, children, delay_percentage=4, delay_duration=2_000_000)
 
     async def work(volume, until):
         while anyio.current_time() < until:
-            with outage():
+            with outage(*lacks_file):
                 await overwrite(volume, rng.randbytes(3))
                 await volume.write_bytes(f"/{rng.randrange(3)}", b"data")
             await anyio.sleep(rng.uniform(0, 3))
