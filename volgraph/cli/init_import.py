@@ -276,7 +276,7 @@ class Import:
         self.gaps[f"{member.name} is on a server"] = [
             Remedy(f"fill in the password of {member.name}, and compare its other options, from the server's spec")
         ]
-        return self._specs.client(self._specs.main, member, member.name, PLACEHOLDER.lstrip("/"))
+        return self._specs.client(self._specs.main, member.relay or member, member.name, PLACEHOLDER.lstrip("/"))
 
     def _missing(self, name: str, cluster: str) -> str:
         """Add a recorded child that no brick matches. A member without labels may be its server or its new disk."""

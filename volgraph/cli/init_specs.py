@@ -7,7 +7,9 @@ import os
 import posixpath
 import re
 import secrets
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, pairwise
 
 import attrs
 
@@ -37,6 +39,8 @@ class Member:
     host: str = ""
     port: int = 0
     name: str = ""
+    relay: Member | None = None
+    """In a strict tree, the member whose server forwards the client's requests to this one's."""
 
     def __str__(self) -> str:
         return f"{self.host}:{self.directory}" if self.host else self.directory
@@ -126,6 +130,45 @@ def with_ports(members: Sequence[Member]) -> list[Member]:
     return found
 
 
+# --- the sites of a strict tree ---------------------------------------------------------------------------------------
+
+SITES_MIN = 3
+
+
+def with_relays(members: Sequence[Member]) -> list[Member]:
+    """Divide the servers into sites, and make the first member of each the relay of the others.
+
+    A site is a run of consecutive hosts. There are three, or as many more as a majority needs to survive the loss of
+    any one. Loopback ports count as hosts if all servers are on this machine; otherwise no relay could reach them.
+    """
+    servers = [each for each in members if each.host]
+    by_host = defaultdict[object, list[Member]](list)
+    for member in [each for each in servers if not each.is_loopback] or servers:
+        by_host[member if member.is_loopback else member.ip or member.host].append(member)
+    hosts, sites = list(by_host.values()), list[list[Member]]()
+    for count in range(min(SITES_MIN, len(hosts)), len(hosts) + 1):
+        sites = _divided(hosts, count)
+        if all(is_minority(site, members) for site in sites):
+            break
+    relays = {member: first for first, *others in sites for member in others}
+    return [attrs.evolve(member, relay=relays.get(member)) for member in members]
+
+
+def _divided(hosts: Sequence[Sequence[Member]], count: int) -> list[list[Member]]:
+    """Return the members of `count` runs of hosts. If the runs differ in length, the longer ones come first."""
+    starts = [number * (len(hosts) // count) + min(number, len(hosts) % count) for number in range(count)]
+    return [list(chain(*hosts[start:end])) for start, end in pairwise([*starts, len(hosts)])]
+
+
+def sites_of(members: Sequence[Member]) -> list[list[Member]]:
+    """Return each member that the client reaches directly, followed by those that it relays."""
+    return [[first, *(each for each in members if each.relay == first)] for first in members if first.relay is None]
+
+
+def is_minority(site: Sequence[Member], members: Sequence[Member]) -> bool:
+    return 2 * len(site) < len(members)
+
+
 # --- specs ------------------------------------------------------------------------------------------------------------
 
 USER = "volgraph"
@@ -202,7 +245,10 @@ class Specs:
         return Member(os.path.join(self._directory, f"{self._stem}.namespace"), name="namespace")
 
     def mirror(self, members: Sequence[Member]) -> str:
-        return self._top_mirror([self.attach(self.main, member) for member in members])
+        """Add a mirror of all members. If some have a relay, it is a strict tree."""
+        for first, *relayed in sites_of(members):
+            self.attach(self.main, first, relayed=relayed)
+        return self._top_mirror([member.name for member in members])
 
     def pool(self, members: Sequence[Member]) -> str:
         require_local_bricks("the local namespace of a pool")
@@ -240,14 +286,20 @@ class Specs:
         comment = "One replica of the top mirror. It stops without a quorum, so it cannot split."
         file.add(comment, name, "cluster/afr", {"quorum-type": "auto"}, *replicas)
         file.has_mirror = True
-        return self._export(file, first, name, self.main) if is_served else name
+        if is_served:
+            self._export(file, first, [name], self.main)
+        return name
 
-    def attach(self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None) -> str:
-        """Add a member to a spec: its brick, or a client of its server."""
+    def attach(
+        self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None, relayed: Sequence[Member] = ()
+    ) -> str:
+        """Add a member to a spec: its brick, or a client of its server. That server also exports the `relayed` ones."""
         if not member.host:
             return self.brick(file, member, options or {})
         server = self.server_file(member)
-        return self._export(server, member, self.brick(server, member, options or {}), file)
+        exports = [self.brick(server, member, options or {}), *(self.attach(server, each) for each in relayed)]
+        self._export(server, member, exports, file)
+        return member.name
 
     def brick(self, file: SpecFile, member: Member, options: Mapping[str, str], comment: str = "") -> str:
         """A directory below that of the spec gets a relative path, so that the two can move together."""
@@ -260,15 +312,16 @@ class Specs:
         path = os.path.join(os.path.dirname(self.main.path), f"{self._stem}.{member.name}.vol")
         return SpecFile(path, f"Written by `volgraph init`. Run it on {member.host} with `volgraph serve`.", member)
 
-    def _export(self, server: SpecFile, at: Member, name: str, client: SpecFile) -> str:
-        """Serve the volume `name` of one spec to another, with a password of its own."""
+    def _export(self, server: SpecFile, at: Member, names: Sequence[str], client: SpecFile) -> None:
+        """Serve volumes of one spec to another, with a password that no other server has."""
         password = secrets.token_hex(PASSWORD_BYTES)
         listen = {"bind-address": at.bind_address, "listen-port": str(at.port)}
-        login = {f"auth.login.{name}.allow": USER, f"auth.login.{USER}.password": password}
-        server.add("", "server", "protocol/server", listen | login, name)
+        login = {f"auth.login.{name}.allow": USER for name in names} | {f"auth.login.{USER}.password": password}
+        server.add("", "server", "protocol/server", listen | login, *names)
         self.servers.append(server)
         server.has_password = True
-        return self.client(client, at, name, password)
+        for name in names:
+            self.client(client, at, name, password)
 
     def client(self, file: SpecFile, at: Member, name: str, password: str) -> str:
         file.has_password = True

@@ -111,7 +111,7 @@ def test_fewer_than_three_members_are_refused(words):
     assert "3 members" in refused("--recommended", "m.vol", *words.split(), status=2)
 
 
-@pytest.mark.parametrize("words", ["a b c --pool", "a b c d --tree", "a b c --strict", "--resume"])
+@pytest.mark.parametrize("words", ["a b c --pool", "a b c --strict", "--resume"])
 def test_contradicting_flag_is_refused(words):
     refused("--recommended", "m.vol", *words.split(), status=2)
 
