@@ -28,6 +28,7 @@ from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.block_transform import is_transform
+from volgraph.translators.storage.strict_mode import ModeUser
 
 from .text import spec_words
 from .vfs.bricks import same_exports
@@ -88,6 +89,38 @@ def _name_clashes(graph: Graph) -> Iterator[str]:
                 yield f"{name} is {reference} of an installed package, not the built-in type of that name"
             else:
                 yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
+
+
+def nesting_warnings(graph: Graph, others: Iterable[Graph]) -> Iterator[str]:
+    """Yield a warning for each default mirror above strict ones that the servers of other specs export.
+
+    A spec does not name the host that runs it, so an export is recognized by its port and its name.
+    """
+    exports = {
+        (server.address.rpartition(":")[2], export.name)
+        for other in others
+        for node, server in find_all(other.nodes, Listening).items()
+        for export in children_first(node)
+        if any(map(_is_strict, children_first(export)))
+    }
+    clients = {
+        node
+        for node in graph.nodes
+        if node.served_volume and (node.served_volume[0].rpartition(":")[2], _export(node)) in exports
+    }
+    for mirror in mirrors_in(graph.nodes):  # the lowest first
+        below = [node for node in children_first(mirror) if node in clients]
+        clients.difference_update(below)
+        if below and not _is_strict(mirror):
+            names = ", ".join(node.name for node in below)
+            yield (
+                f"volume {mirror.name}: it lacks the guarantees of the strict mirrors behind {names}, and can read"
+                " stale data or lose writes; in a new volume, list all leaves in one strict mirror"
+            )
+
+
+def _is_strict(node: Translator) -> bool:
+    return isinstance(node, ModeUser) and node.strict_writes
 
 
 # --- the same volume --------------------------------------------------------------------------------------------------

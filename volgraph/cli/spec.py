@@ -69,12 +69,12 @@ def register(commands: Any) -> None:
 
 
 async def check(args: argparse.Namespace) -> int:
-    from ..spec_checks import spec_warnings
+    from ..spec_checks import nesting_warnings, spec_warnings
 
-    status = 0
+    status, graphs = 0, dict[str, Graph]()
     for spec in args.specs:
         try:
-            graph = await linked(args, spec, serve=True)
+            graph = graphs[spec] = await linked(args, spec, serve=True)
         except SpecError as error:
             print(error, file=sys.stderr)
             status = 1
@@ -93,6 +93,9 @@ async def check(args: argparse.Namespace) -> int:
             print(f"{spec}: warning: its local bricks require Linux; check their directories there", file=sys.stderr)
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
+    for spec, graph in graphs.items():
+        for warning in nesting_warnings(graph, (other for other in graphs.values() if other is not graph)):
+            print(f"{spec}: warning: {warning}", file=sys.stderr)
     return status
 
 
