@@ -287,6 +287,17 @@ def test_options_of_replaced_nodes_are_validated():
 
 # --- specs and output -------------------------------------------------------------------------------------------------
 
+
+def test_sites_of_a_strict_tree_fail_as_wholes():
+    sites = {"a1": "a", "a2": "a", "a3": "a", "b1": "b", "b2": "b", "c1": "c"}
+    clients = "".join(client(leaf, f"{site}.invalid") for leaf, site in sites.items())
+    result = rehearse(clients + volume_block("top", "cluster/afr", ["strict-writes on"], list(sites)), "fails")
+
+    row = result.rows["fails"]
+    assert (row.runs, row.findings["writable"].cases) == (3, ["a1+a2+a3 fails"])
+    assert any("a1+a2+a3, b1+b2:" in note for note in result.not_simulated)
+
+
 EXAMPLES = sorted(
     {str(path.relative_to(ROOT / "examples")) for path in ROOT.glob("examples/**/*.vol")} - {"read-only.vol"}
 )

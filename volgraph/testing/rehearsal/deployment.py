@@ -7,7 +7,7 @@ judged by the text of the spec, because importing one already runs its code.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib.metadata import entry_points
 from typing import NamedTuple
 
@@ -109,7 +109,7 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
         [_units_below(mirror, units) for mirror in mirrors_in(graph.nodes)],
         files=_file_names(spec, graph),
         reconnect_seconds=max(getattr(node, "reconnect_interval", 0.0) for node in leaves),
-        not_simulated=[*_limits(graph, local), *notes],
+        not_simulated=[*_limits(graph, local, units.values()), *notes],
     )
 
 
@@ -248,10 +248,12 @@ def _units_below(top: Translator, units: Mapping[Translator, Unit]) -> list[Unit
     return list(dict.fromkeys(units[node] for node in children_first(top) if node in units))
 
 
-def _limits(graph: Graph, local: Collection[str]) -> Iterator[str]:
+def _limits(graph: Graph, local: Collection[str], units: Iterable[Unit]) -> Iterator[str]:
     remotes = find_all(graph.nodes, Remote)
     if remotes:
         yield "what is behind a server, such as a mirror: each ran as one volgraph brick with default options"
+    if sites := dict.fromkeys(unit.name for unit in units if len(unit.disks) > 1):
+        yield f"relays, and the outage of one brick within {', '.join(sites)}: each of these failed only as a whole"
     if names := [node.name for node, remote in remotes.items() if remote.standbys]:
         yield f"the standby servers of {', '.join(names)}"
     if local:
