@@ -166,6 +166,7 @@ nav:
           - design/replication.md
           - design/healing.md
           - design/strict-writes.md
+          - design/trees.md
           - design/durability.md
           - design/bricks.md
           - design/unify.md

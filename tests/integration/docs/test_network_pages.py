@@ -8,13 +8,14 @@ import pytest
 import volgraph
 from benchmarks import tiers
 from tests.support.cases import nightly, soak
-from tests.support.docs import code_blocks, section
+from tests.support.docs import FENCE, code_blocks, section
 from tests.support.paths import ROOT
 from tests.support.reader import Reader
-from tests.support.reloading import Writer, follow_recipe
+from tests.support.reloading import Writer, apply_diff, follow_recipe
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr import recommended_options
 
+TREES = "guide/trees.md"
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
 FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
 
@@ -58,13 +59,30 @@ def test_failover_walkthrough_stalls_heals_and_grows_into_a_tree(reader: Reader)
 
 
 @pytest.mark.nightly
+def test_strict_tree_walkthrough_heals_a_leaf_behind_its_site(reader: Reader) -> None:
+    reader.follow(section(TREES, "Create a strict tree") + section(TREES, "Operate a strict tree"))
+
+    assert reader.contents("hello", *LEAVES) == {"hello\n"}
+
+
+def test_python_example_builds_a_strict_tree(reader: Reader) -> None:
+    reader.follow(section(TREES, "Build one in Python"))
+
+    assert reader.contents("hello", *LEAVES) == {"hello\n"}
+
+
+@pytest.mark.nightly
 def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> None:
     """The specs open the bricks that the program wrote, so both describe the same tree."""
     shutil.copytree(ROOT / "examples/tree", reader.directory, dirs_exist_ok=True)
     for path in reader.directory.iterdir():
         reader.save(path.name, path.read_text())
 
-    failures, power_loss = section("guide/trees.md").split("## Restart after a power loss")
+    program, failures, power_loss = re.split("### Restart .*", section(TREES, "A tree of mirrors"))
+    reader.follow(section(TREES, "Build one in Python").partition("```console")[0])
+    for _, diff in FENCE.findall(program):
+        apply_diff(reader.directory / "tree.py", diff)
+    reader.run("python tree.py")
     reader.follow(failures)
     reader.follow(section("reference/stacking.md"))
     reader.run("rm east.pid west.pid north.pid")  # the reference has killed the inner servers

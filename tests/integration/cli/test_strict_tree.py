@@ -1,0 +1,191 @@
+"""A strict tree at the command line: `init --tree --recommended`, outages, and the ways into one."""
+
+import json
+import os
+import re
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.commands import command, run_printed, shell_words
+from tests.support.docs import FENCE, section
+from tests.support.init import FILES, files_in, fill, refused, remote, serving, succeeds
+from tests.support.reloading import COMMAND, Writer, apply_diff, edit, service
+from tests.support.waiting import wait_until
+from volgraph.translators import Afr, Memory, Server
+from volgraph.translators.cluster.afr import recommended_options
+
+TREE = "--tree", "--recommended"
+LEAVES = "east1", "east2", "west1", "west2", "north1", "north2"
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def servers_in(text):
+    """Return the address of each client of a spec, by name."""
+    volumes = volgraph.parse(text).volumes.items()
+    return {name: each.option_map["remote-host"] for name, each in volumes if each.type.text == "protocol/client"}
+
+
+def offline_leaves():
+    tree = json.loads(command("status", "--format", "json", "m.vol").stdout)
+    return {leaf["name"]: leaf["problems"][0]["code"] for leaf in tree["children"] if leaf["state"] != "up"}
+
+
+# --- the layout -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("hosts", "site_servers", "warnings"),
+    [
+        ("abcde", "aacce", 0),
+        ("abcdef", "aaccee", 0),
+        ("abcdefg", "aaaddff", 0),
+        ("abcdefghi", "aaadddggg", 0),
+        ("abcabc", "abcabc", 0),
+        ("aabbccdd", "aabbccdd", 0),
+        ("abcd", "abcd", 1),
+        ("aaabcd", "aaabcd", 1),
+        ("aabb", "aabb", 2),
+    ],
+)
+def test_sites_are_minorities_or_init_warns(hosts, site_servers, warnings):
+    done = command("init", *TREE, "--dry-run", "m.vol", *(f"{host}:/disk{n}" for n, host in enumerate(hosts)))
+
+    assert volgraph.parse(done.stdout).volumes["mirror"].option_map == recommended_options(over_servers=True)
+    servers = servers_in(done.stdout)
+    assert [servers[name] for name in sorted(servers)] == [f"{host}:24007" for host in site_servers]
+    assert done.stderr.count("volgraph: warning: ") == warnings
+
+
+def test_local_loopback_and_offsite_members_are_not_relayed():
+    members = ["a:/a", "localhost:/near", "local", *(f"{host}:/{host}" for host in "bcd")]
+    servers = servers_in(succeeds("init", *TREE, "--dry-run", "--offsite", "far:/far", "m.vol", *members))
+
+    hosts = {name: server.partition(":")[0] for name, server in servers.items()}
+    assert hosts == {"a": "a", "b": "a", "c": "c", "d": "d", "near": "localhost", "remote": "far"}
+
+
+def test_deployment_has_the_same_sites():
+    members = [f"{leaf}:/data" for leaf in LEAVES]
+    succeeds("init", *TREE, "--deploy", "D", "m.vol", *members)
+
+    planned = servers_in(succeeds("init", *TREE, "--dry-run", "m.vol", *members))
+    assert servers_in(Path("D/client/m.vol").read_text()) == planned
+    assert servers_in(Path("D/servers/east1/m.east1.vol").read_text()) == {"east2": "east2:24007"}
+
+
+@pytest.mark.parametrize("words", ["--recommended a b c", "--strict a b c d", "--pool a b c d"])
+def test_unusable_arguments_are_refused(words):
+    flag, *members = words.split()
+    refused("--tree", flag, "m.vol", *members, status=2)
+
+
+# --- real servers -----------------------------------------------------------------------------------------------------
+
+
+def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
+    fill("west2")
+    members = remote(*LEAVES)
+    output = succeeds("init", *TREE, "m.vol", *members)
+    assert command("check", *map(str, Path().glob("*.vol"))).stderr == ""
+    *starts, finish = [line.strip() for line in output.splitlines() if line.startswith("    ")]
+
+    with ExitStack() as stack:
+        servers = {}
+        for line in starts:
+            directory, spec = (shell_words(part)[-1] for part in line.split(" && "))
+            os.makedirs(directory, exist_ok=True)
+            servers[Path(directory).name] = server = stack.enter_context(ExitStack())
+            server.enter_context(volgraph.open_sync(spec))
+        for _ in range(2):
+            run_printed(finish)
+        assert [files_in(leaf) for leaf in LEAVES] == [FILES] * 6
+
+        servers["east2"].close()
+        wait_until(lambda: offline_leaves() == {"east2": "remote-down"}, "the leaf's outage")
+        servers["east1"].close()
+        assert offline_leaves() == {"east1": "unreachable", "east2": "unreachable"}
+        succeeds("mv", "m.vol:/letter", "m.vol:/moved")
+
+        with serving("east2", "east1"):
+            succeeds("heal", "--until-healthy", "60", "m.vol")
+    assert {files_in(leaf).get("moved") for leaf in LEAVES} == {FILES["letter"]}
+
+    written = servers_in(Path("m.vol").read_text())
+    os.unlink("m.vol")
+    done = command("init", *TREE, "m.vol", *members)
+    assert (done.returncode, "password" in done.stderr, servers_in(done.stdout)) == (1, True, written)
+
+
+def test_flat_mirror_becomes_a_tree_beside_a_writer():
+    """Follow the guide for each site, with its names, ports and passwords."""
+    members = remote(*LEAVES)
+    ports = {leaf: member.split(":")[1] for leaf, member in zip(LEAVES, members, strict=True)}
+    succeeds("init", "--recommended", "data.vol", *(each.replace("127.0.0.1", "localhost") for each in members))
+    for leaf in LEAVES:
+        os.mkdir(leaf)
+        password = volgraph.load("data.vol").volumes[leaf].option_map["password"]
+        for spec in ("data.vol", f"data.{leaf}.vol"):
+            edit(Path(spec), password, f"{leaf.upper()}-PASSWORD")
+    edit(Path("data.vol"), "type protocol/client\n", "type protocol/client\n  option reconnect-interval 0.2\n")
+    Path("flat.vol").write_text(Path("data.vol").read_text())
+
+    def relay(site):
+        text = section("guide/trees.md", "Turn a flat mirror into a strict tree")
+        text = re.sub("2411([12])", lambda port: ports[site + port[1]], text)
+        specs = iter([f"data.{site}1.vol"] * 2 + ["data.vol"])
+        for language, block in FENCE.findall(text.replace("east", site).replace("EAST", site.upper())):
+            if language == "diff":
+                apply_diff(Path(next(specs)), block)
+            for line, _ in COMMAND.findall(block):
+                run_printed(line)
+                writer.advance()
+        volume.reconfigure()
+
+    with ExitStack() as stack:
+        for leaf in LEAVES:
+            stack.enter_context(service("serve", f"data.{leaf}.vol", cwd="."))
+        succeeds("init", "--resume", "data.vol")
+        stack.enter_context(service("keep", "data.vol", cwd="."))
+        volume = stack.enter_context(volgraph.open_sync("data.vol", reloadable=True))
+        with volume.open("/log", "a") as log, Writer(log.write) as writer:
+            for site in ("east", "west", "north"):
+                relay(site)
+            assert len({child.server for child in volume.health().tree.children}) == 3
+        succeeds("heal", "--until-healthy", "60", "data.vol")
+        assert succeeds("cat", "flat.vol:/log") == writer.data.decode()
+    assert {Path(leaf, "log").read_bytes() for leaf in LEAVES} == {writer.data}
+
+
+# --- trees of mirrors -------------------------------------------------------------------------------------------------
+
+
+def test_tree_of_mirrors_is_not_converted_but_moves_by_copying():
+    fill("a")
+    succeeds("init", "--tree", "top.vol", *"abcdef")
+    hints = refused(*TREE, "m.vol", *"abcdef")
+    assert ("copy its files" in hints, "volgraph convert" in hints) == (True, False)
+
+    succeeds("init", *TREE, "m.vol", *remote(*LEAVES[:5]))
+    with serving(*reversed(LEAVES[:5])):
+        succeeds("init", "--resume", "m.vol")
+        ((_, block),) = FENCE.findall(section("guide/trees.md", "Move to a strict tree"))
+        for line, _ in COMMAND.findall(block):
+            run_printed(line.replace("data.vol", "m.vol"))
+    assert [files_in(leaf) for leaf in LEAVES[:5]] == [FILES] * 5
+
+
+def test_check_finds_a_strict_mirror_in_the_spec_of_a_server():
+    succeeds("init", "top.vol", *(f"{site}:/{site}" for site in "abc"))
+    site = Server("server", [Afr.recommended("a", [*map(Memory, "xyz")])], auth={"a": ["127.0.0.1"]})
+    Path("site.vol").write_text(volgraph.to_spec(site).to_vol())
+
+    assert "strict" not in command("check", "top.vol", "top.a.vol").stderr
+    done = command("check", "top.vol", "site.vol")
+    assert (done.returncode, done.stderr.count("one strict mirror")) == (0, 1)
