@@ -501,6 +501,10 @@ class Handover(ABC):
     async def recover(self) -> None:
         """Complete the changes that were in flight when the previous owner was killed. Clients wait for this."""
 
+    async def _check_reload(self, replicas: Sequence[str]) -> None:
+        """Raise a `status.refusal` if a successor with replicas of these names is known not to serve."""
+        return
+
 
 class Attached(ABC):
     """A node that stands for the whole volume of another process on this machine, which owns the bricks."""

@@ -54,8 +54,8 @@ from volgraph.graph.linking.secret_files import (
     secrets_of,
 )
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.status import SPEC, Remedy, refusal
-from volgraph.graph.status.diagnosis import not_up
+from volgraph.graph.status import SPEC, Code, Remedy, refusal
+from volgraph.graph.status.diagnosis import diagnose, not_up
 from volgraph.graph.status.probe import query
 from volgraph.graph.translator import is_server
 from volgraph.graph.walk import visit_tree
@@ -289,6 +289,7 @@ class ReloadableGraph(Graph):
             warn(warning)
         if not anyway and (change := volume_change(old.top, new.top)):
             raise refusal(errno.EINVAL, f"the new spec describes another volume: it {change}", CHECK_SPEC, ANYWAY)
+        await self._refuse_unserved(new)
         await self._refuse_stale_remainder(kept_names(old.top, new.top))
         samples = [] if anyway or keeps_nodes or self._is_offline else await self._samples(new)
         async with self._switching():
@@ -300,6 +301,9 @@ class ReloadableGraph(Graph):
             self.origin = attrs.evolve(self.origin, spec=spec)
             self.spec, self.warnings = new.spec, new.warnings
         await adopt_secrets(renewal.values)
+        for problem in chain.from_iterable(map(diagnose, mirrors_in(self.nodes))):
+            if problem.code == Code.RESIZING:
+                warn(problem.message)
         if paths := paths_of(all_secrets(self.top)):
             log.info("%s: reread %s", self.top.name, ", ".join(paths))
         return True
@@ -387,6 +391,12 @@ class ReloadableGraph(Graph):
             raise refusal(errno.EINVAL, "a reload cannot add, rename or remove the server at the top", RESTART)
         if isinstance(self._server, Frontend) and (key := self._server.fixed_option(new)):
             raise refusal(errno.EINVAL, f"{new.name}: option {key} cannot change while the server runs", RESTART)
+
+    async def _refuse_unserved(self, new: Graph) -> None:
+        """Let each mirror refuse its successor now. Otherwise calls would wait while that fails to start."""
+        successors = self._counterparts(new)
+        for node, mirror in find_all(successors, Handover).items():
+            await mirror._check_reload([child.name for child in successors[node].children])
 
     async def _refuse_stale_remainder(self, names: set[str]) -> None:
         """Raise EBUSY if keeping only these nodes leaves a mirror no good replica. Applications would see old files."""

@@ -69,6 +69,8 @@ class Code(StrEnum):
     """A replica does not serve, because its missing peer may have newer data. `accept` lets it serve alone."""
     NO_MAJORITY = "no-majority"
     """A mirror with `strict-writes` has too few filled replicas online. It cannot forget a lost one."""
+    RESIZING = "resizing"
+    """A notice: a replica of such a mirror has no vote, because it is not a member or is being filled."""
     LOST_FILES = "lost-files"
     """A pool may list files that none of its disks has."""
     ADOPTION_UNFINISHED = "adoption-unfinished"

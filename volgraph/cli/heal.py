@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import anyio
+import attrs
 
 from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
@@ -129,6 +130,11 @@ class HealOutcome:
         has_unseen_files = any(not parent.is_mirror or is_tiered(self.tree) for parent, _ in self.missing)
         needs_operator = self.quarantined or self.decisions or is_left(self.found)
         return self.report.clean and not has_unseen_files and not needs_operator
+
+    def without_new_replicas(self, accepted: str) -> HealOutcome:
+        """Leave out the other replicas that wait for their turn to be added to a strict mirror."""
+        waiting = [node for node in self.quarantined if node.name != accepted and node.has(Code.RESIZING)]
+        return attrs.evolve(self, quarantined=[node for node in self.quarantined if node not in waiting])
 
     @property
     def may_have_mirror(self) -> bool:
@@ -424,7 +430,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
         healed.end(report.healed)
         for line in outcome.lines(job, words, limit, args.list):
             print(line)
-    return 0 if outcome.is_complete else 1
+    return 0 if (outcome.without_new_replicas(job.accept) if job.accept else outcome).is_complete else 1
 
 
 async def _list_or_heal(args: argparse.Namespace, job: HealJob, volume: Volume, healed: HealedLines) -> HealReport:
@@ -457,7 +463,7 @@ async def _accepted(
         try:
             with _with_resume_hint(args, job), _scan_shown(graph, f"{job.where.spec}: accepting {name}"):
                 old = await admin.entries_only_on(name)
-                return await admin.accept(name, job.join, job.anyway), old
+                report = await admin.accept(name, job.join, job.anyway)
         except OSError as error:
             remedies = remedies_of(error)
             if any({"forget", "--forget"} & set(each.argv) for each in remedies) and (
@@ -469,6 +475,14 @@ async def _accepted(
             elif error.errno in (errno.ENOSPC, errno.EDQUOT):
                 with_remedies(error, [FREE_SPACE, *remedies])
             raise
+        for problem in _resizing(await admin.current()):
+            report_problem(f"warning: {problem.message}")
+        return report, old
+
+
+def _resizing(tree: NodeStatus) -> list[Problem]:
+    """Return the notices that say how many outages a strict mirror tolerates meanwhile."""
+    return [problem for node in nodes_of(tree) for problem in node.problems if problem.code == Code.RESIZING]
 
 
 async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list[Finding]:
@@ -595,13 +609,16 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
         admin = admin_of(graph)
         is_history = name not in replicas and await _is_history(admin, name)
         left = await admin.forget(name, args.anyway)
-        last_change = await _stale_warning(admin)
+        last_change, tree = await _stale_warning(admin), await admin.current()
     if not left.is_whole and not args.anyway:
         _list_incomplete(left)
         raise _refused(name, left)
     remove = Remedy(f"remove {name} from {SPEC}")
     print(printable(f"{name} is forgotten"))
     if is_history:
+        return 0
+    if any(problem.node == name for problem in _resizing(tree)):
+        _print_removal(tree, name, spec)
         return 0
     if name in children_of_pools(in_spec) or not replicas:
         print_hints(spec, remove, Remedy.run("if it had files, their entries remain; to list them", "heal"))
@@ -621,6 +638,17 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
         Remedy.run("if the disk is found again, to list what differs", "accept", name),
     )
     return 0
+
+
+def _print_removal(tree: NodeStatus, name: str, spec: SpecWords) -> None:
+    """Print what follows a removal from a strict mirror."""
+    for problem in _resizing(tree):
+        print(printable(f"warning: {problem.message}"))
+    (mirror,) = (node for node in nodes_of(tree) if any(child.name == name for child in node.children))
+    offline = [child.name for child in mirror.children if not child.is_active and not child.has(Code.RESIZING)]
+    when_back = f"is offline and still lists {name}; when it is back, unless you forget it too"
+    repeat = [Remedy.run(f"{each} {when_back}", "forget", name) for each in offline]
+    print_hints(spec, *repeat, Remedy(f"remove {name} from {SPEC}, and reload all clients"))
 
 
 def _list_incomplete(left: Remaining) -> None:

@@ -151,7 +151,6 @@ async def test_marking_an_empty_volume_stops_its_default_clients(known_children)
         ({"strict_writes": True}, {"name": "other"}, "strict-writes"),
         ({"strict_writes": True}, {"name": "other", "known_children": False}, "renamed"),
         ({"strict_writes": True}, {"names": "ab"}, "resized"),
-        ({"strict_writes": True}, {"names": "abcd", "strict_writes": True}, "resized"),
         ({"strict_writes": True, "names": "abcd"}, {"strict_writes": True}, "resized"),
     ],
 )

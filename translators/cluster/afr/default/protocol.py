@@ -34,7 +34,6 @@ class DefaultProtocol(DefaultState):
     transactions: OpenTransactions
 
     merges_disks = True
-    can_forget = True
 
     def __init__(self, afr: Assembly) -> None:
         super().__init__()

@@ -7,7 +7,7 @@ that a full heal resyncs it. The operator removes a replica whose disk is dead o
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import anyio.lowlevel
 
@@ -15,11 +15,10 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translato
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.translators.cluster.merge import prepare_merge
-from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS, NOTHING, MissedChange, PreImage
 
 from ..mirror import superblock
@@ -36,28 +35,26 @@ from ..mirror.members import Reject
 from ..mirror.membership.admission import was_removed
 from ..mirror.membership.last_use import LastUse, last_use
 from ..mirror.membership.mode import require_matching_mode
-from ..mirror.membership.monitor import MembershipMonitor
 from ..mirror.membership.reconfigure import (
     clear_markers,
     has_position,
     identities_on,
     needing_only,
     remedies_of,
+    remove_from_lists,
     report_possible_loss,
     require_acceptable,
     root_names,
     superblock_of,
     tombstones_on,
-    with_tombstones,
     write_lists,
 )
-from ..mirror.membership.resync import ResyncMarkers
 from ..mirror.query import DEFINITE, Lookups, query
 from ..mirror.quorum import contents_of, naming_full_replica
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.replicas import Replicas
 from ..mirror.scan import find_on, probe, walk
-from ..mirror.superblock import NO_ID, Identity
+from ..mirror.superblock import NO_ID
 from .heal.compare import compare_bytes
 from .heal.lost_files import reports_loss
 from .inspection import offer_gfid, visit_objects
@@ -290,7 +287,7 @@ async def accept(afr: DefaultMirror, child: int, others: frozenset[int], join: b
     members, monitor, markers = afr.replicas.members, afr.monitor, afr.resync_markers
     await require_acceptable(afr, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
-    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
+    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True) as require_lock:
         await _assign_gfids(afr, others)
         if child in members.online:
             if child not in members.resyncing and await has_files(afr, child):
@@ -308,16 +305,16 @@ async def accept(afr: DefaultMirror, child: int, others: frozenset[int], join: b
             await report_possible_loss(afr, others, on={*others, child})
         # By accepting a new disk the operator declares the previous one lost, and what only it could have healed.
         await clear_markers(monitor, markers, others & needing_only(afr, members[child].name))
-        await _admit_rejected(afr, monitor, markers, child, others)
+        await _admit_rejected(afr, child, others, require_lock)
     for each in (*sorted(others), child):
         monitor.probe(each)
 
 
 async def _admit_rejected(
-    afr: DefaultMirror, monitor: MembershipMonitor, markers: ResyncMarkers, child: int, others: frozenset[int]
+    afr: DefaultMirror, child: int, others: frozenset[int], require_lock: Callable[[], None]
 ) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
-    members, member = afr.replicas.members, afr.replicas.members[child]
+    members, member, monitor = afr.replicas.members, afr.replicas.members[child], afr.monitor
     identity, rolled_back, older = superblock_of(member).identity, member.rolled_back, None
     if removed := was_removed(child, members.identities):
         await flag_possible_conflicts(afr, child, others)
@@ -328,8 +325,9 @@ async def _admit_rejected(
     if rolled_back or (is_retired and not superblock.may_have_unseen_writes(tombstones, own_id, number, replaced)):
         older = OlderDisk(afr, child, others, await last_use(afr, child))
     await blame_everything(afr, child, others, drop_its_blame=not removed, older=older)
-    await markers.begin(child, others, all_blamed=True)
-    await write_lists(afr, monitor, child, others, rolled_back, tombstones, {own_id: number} if removed else {})
+    await afr.resync_markers.begin(child, others, all_blamed=True)
+    former = {own_id: number} if removed else {}
+    await write_lists(afr, monitor, child, others, rolled_back, tombstones, former, require_lock)
 
 
 async def _assign_gfids(afr: DefaultMirror, witnesses: Collection[int]) -> None:
@@ -475,11 +473,11 @@ async def take_out(afr: DefaultMirror, name: str) -> None:
             *remedies_of(diagnose(afr)),
         )
     call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
-    async with held(afr, others, call, lock, f"{afr.stored_name}:accept", wait=True):
+    async with held(afr, others, call, lock, f"{afr.stored_name}:accept", wait=True) as require_lock:
         for gfid in sorted(await afr.healer.candidates(False)):
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
             await _drop_blame(afr, replica, gfid)
-        await _remove_from_lists(afr, monitor, replica, others)
+        await remove_from_lists(afr, monitor, replica, others, require_lock)
 
 
 async def _drop_blame(afr: DefaultMirror, replica: int, gfid: Gfid) -> None:
@@ -498,40 +496,6 @@ async def _drop_blame(afr: DefaultMirror, replica: int, gfid: Gfid) -> None:
                 {keys.pending[replica]: record.pending[replica], keys.moved[replica]: moves.pending[replica]}
             ):
                 await update.store(node, call, Loc(gfid))
-
-
-async def _remove_from_lists(
-    afr: DefaultMirror, monitor: MembershipMonitor, replica: int, others: Collection[int]
-) -> None:
-    """Remove the replica from the UUID and key lists on all roots.
-
-    Later replicas move up one position and keep their generation numbers. Another client may have the mirror open, and
-    would mistake lower numbers for a rollback.
-    """
-    tombstones = await tombstones_on(afr, others)
-    for child in others:
-        identity = superblock_of(afr.replicas.members[child]).identity
-        if identity is None:
-            continue
-        root, before = afr.replicas.root(child), monitor.positions_on(child)
-        left = [each for each in monitor.members_on(child) if each != replica]
-        numbers = (await root.load("generations", positions=before)).generations
-        await root.store(
-            **with_tombstones(tombstones, {identity.at(replica): monitor.generations.recorded(replica)}),
-            identity=Identity(identity.own, tuple(map(identity.at, left))),
-            members=[afr.replicas.keys.pending[each] for each in left],
-            generations={
-                position: numbers.get(before[each], 0)
-                for position, each in enumerate(left)
-                if position != before[each] and numbers.keys() & {position, before[each]}
-            },
-        )
-        for position in sorted(numbers.keys() - range(len(left))):
-            with ignoring(log, errno.ENODATA):  # another client may have removed it first
-                await root.erase("generations", position)
-        await synced(root.node)
-    for child in others:
-        monitor.probe(child)
 
 
 async def clear_disk_blame(replicas: Replicas, disk: Translator) -> None:

@@ -235,6 +235,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         if self.auto_heal:
             await self.afr.healer.finish_interrupted()
 
+    async def _check_reload(self, replicas: Sequence[str]) -> None:
+        await self.afr.protocol.check_reload(replicas)
+
     def release_locks(self) -> None:
         if self.afr.servers:
             self.afr.eager_locks.close_all_soon()

@@ -120,7 +120,7 @@ class Reject(StrEnum):
     RENAMED = "renamed"
     """Its mode marker names another mirror."""
     RESIZED = "resized"
-    """It has a mode marker, and the spec adds or omits a replica."""
+    """It has a mode marker, and lists a replica that the spec omits."""
     UNKNOWN_MODE = "unknown-mode"
     """Its mode marker cannot be decoded."""
     NOT_A_BRICK = "not-a-brick"
@@ -140,7 +140,7 @@ class Rejection:
     peer: int | None = None
     """The other replica involved, if any."""
     error: str = ""
-    """For one of the `FAULTS`, the text of the error. For `RENAMED` and `UNKNOWN_NAME`, the stored names."""
+    """For one of the `FAULTS`, the text of the error. For `RENAMED`, `RESIZED` and `UNKNOWN_NAME`, stored names."""
 
 
 class IdentityWrite(NamedTuple):

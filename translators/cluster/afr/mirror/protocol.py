@@ -109,8 +109,6 @@ class ReplicationProtocol(ABC):
 
     merges_disks: ClassVar[bool]
     """Whether an accepted disk keeps the files that only it has."""
-    can_forget: ClassVar[bool]
-    """Whether `forget` can remove a replica."""
     fencing_type: ClassVar[type[Fencing]] = Fencing
     """The implementation of `laggard-timeout`."""
 
@@ -195,6 +193,15 @@ class ReplicationProtocol(ABC):
     @abstractmethod
     async def accept(self, replica: int, sources: frozenset[int], join: bool) -> None:
         """Add a replica's disk to the members, and schedule its resync from `sources`. `join` allows a foreign disk."""
+
+    @property
+    def can_forget(self) -> bool:
+        """Whether `forget` can remove a replica now."""
+        return True
+
+    async def check_reload(self, replicas: Sequence[str]) -> None:
+        """Raise an error if a spec with replicas of these names is known not to serve."""
+        return
 
     @abstractmethod
     async def remaining_without(self, name: str) -> Remaining:

@@ -30,6 +30,7 @@ from volgraph.translators.common.missed_changes import PreImage
 from . import superblock
 from .changelog import NO_REPLICAS, NONE, Counters, Keys, Kind, added, one_miss
 from .members import Members
+from .membership.resizing import Standing, standing
 from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, is_unsettled, readable, unblamed
 from .unsynced import UnsyncedWrites
 
@@ -243,6 +244,8 @@ class Replicas:
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
     forgotten: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
+    outsiders: frozenset[int] = field(init=False, default=NO_REPLICAS)
+    """The children of a strict mirror that are not its members. They count as offline, but miss no change."""
     uncompared: set[Gfid] = field(init=False, factory=set)
     """Files that were replaced out of band on one replica, or placed on several.
 
@@ -301,6 +304,11 @@ class Replicas:
 
     def online_roots(self) -> list[superblock.Root]:
         return [self.root(child) for child in sorted(self.up)]
+
+    def standings(self, replica: int, on: Iterable[int]) -> set[Standing]:
+        """Return what the roots of these children recorded about a replica at their last probe."""
+        roots = filter(None, (self.members[child].superblock for child in on))
+        return {standing(root, replica, self.keys.pending[replica]) for root in roots}
 
     @property
     def departures(self) -> list[int]:

@@ -229,6 +229,9 @@ class AfrStatus(Diagnosable):
                 yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
+            case Reject.REMOVED if not self.protocol.merges_disks:
+                yield Remedy(f"remove {name} from {SPEC}")
+                yield Remedy.run(f"only to add {name} again ({caveat})", "accept", name)
             case Reject.REMOVED:
                 yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
             case Reject.SUPERSEDED:
@@ -345,7 +348,8 @@ class AfrStatus(Diagnosable):
         for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
             name = self._name(child)
             remedies = Remedy(f"remove {name} from {SPEC}"), Remedy.run(f"if {name} is found again", "accept", name)
-            yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
+            fact = "it was forgotten, or is not accepted yet" if self.afr.strict_writes else "it was forgotten"
+            yield Problem(Code.FORGOTTEN, name, fact, remedies, Impact.QUARANTINED)
 
     def fenced(self) -> Iterator[Problem]:
         for child in sorted(self.afr.fencing.fenced):

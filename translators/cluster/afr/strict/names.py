@@ -113,8 +113,10 @@ class Names:
 
     def _first_xattrs(self, holders: Collection[int], record: Record) -> dict[str, bytes]:
         """Return the xattrs of a new object. It needs none if all replicas get it."""
-        pending = {key: ONE for replica, key in enumerate(self._afr.replicas.keys.pending) if replica not in holders}
-        return {RECORD_KEY: record.pack(), **pending} if pending else {}
+        replicas = self._afr.replicas
+        missing = [replica for replica in range(len(replicas.children)) if replica not in holders]
+        pending = {replicas.keys.pending[replica]: ONE for replica in missing if replica not in replicas.outsiders}
+        return {RECORD_KEY: record.pack(), **pending} if missing else {}
 
     async def _make_locked(
         self,

@@ -1,13 +1,22 @@
-"""Accepting a new or restored disk, whose copies are all overwritten."""
+"""Replacing, adding and removing a replica. `membership.resizing` has the states of the last two.
+
+Each command holds the roots' lock in the domain `<afr>:accept`, and can be repeated after an interruption.
+"""
 
 from __future__ import annotations
 
 import errno
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, XattropKind
-from volgraph.graph.logs import get_logger
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, State, Translator, XattropKind, children_first
+from volgraph.graph.admin import Remote, find
+from volgraph.graph.errors import ABSENT
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import run_concurrently
-from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.xdata import NOT_KNOWING_KEY
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, Request
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
@@ -16,31 +25,134 @@ from ..mirror.assembly import Assembly
 from ..mirror.changelog import ZEROS, Kind, packed
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import held
-from ..mirror.members import Reject, State
+from ..mirror.members import Reject
+from ..mirror.membership.clients import require_known_to_all, require_used_by_none
+from ..mirror.membership.monitor import SUCCESSOR_SECONDS
 from ..mirror.membership.reconfigure import (
     clear_markers,
     foreign,
     identities_on,
     needing_only,
+    remove_from_lists,
     report_possible_loss,
     require_acceptable,
     root_names,
+    superblock_of,
     tombstones_on,
     write_lists,
 )
+from ..mirror.membership.resizing import Standing, fingerprint, is_unfinished
+from ..mirror.options import STRICT_REPLICAS_MIN
 from ..mirror.query import query
 from ..mirror.replica_set import ReplicaSet
 from ..mirror.scan import walk
+from ..mirror.superblock import NO_ID, add_predecessor
 from .rules import PLACEHOLDER
+from .survey import names
 
 log = get_logger("afr")
+
+CLIENTS_SECONDS = 1.5 * SUCCESSOR_SECONDS
+"""How long a command waits for the other clients, which probe the roots while a replica of their spec is not online."""
+POLL_SECONDS = 0.2
+
+STATUS = Remedy.run("to see why", "status")
+
+
+def listed(afr: ReplicaSet, children: Collection[int]) -> str:
+    return " and ".join(names(afr, children))
+
+
+def spare_votes(afr: ReplicaSet, replicas: int) -> int:
+    """Return how many more outages a spec with this number of replicas tolerates. Negative if it has no majority."""
+    return len(afr.replicas.up - afr.replicas.resyncing) - (replicas // 2 + 1)
+
+
+# --- the steps of all changes -----------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def _changing_members(afr: Assembly, child: int, others: frozenset[int]) -> AsyncIterator[Callable[[], None]]:
+    """Lock the roots of `others` and read them again. Call the yielded function before each change."""
+    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
+    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True) as require_lock:
+        await probe_again(afr, [*sorted(others), child])
+        for other in sorted(others):
+            superblock_of(afr.replicas.members[other])
+        yield require_lock
+
+
+def _require_no_other_change(afr: ReplicaSet, child: int, roots: Collection[int]) -> None:
+    if other := unfinished(afr, roots) - {child}:
+        fact = f"the members of {afr.name} change one at a time, and {describe_unfinished(afr, min(other), roots)}"
+        raise refusal(errno.EBUSY, fact, *finishing(afr, min(other), roots))
+
+
+async def probe_again(afr: Assembly, children: Collection[int]) -> None:
+    """Raise ETIMEDOUT unless the connected ones of these children have replied to a new probe."""
+    for each in children:
+        afr.monitor.probe(each)
+    await afr.monitor.quiet()
+    if late := afr.monitor.unanswered.intersection(children):
+        raise refusal(errno.ETIMEDOUT, f"{listed(afr, late)} did not reply", STATUS)
+
+
+def unfinished(afr: ReplicaSet, roots: Collection[int]) -> frozenset[int]:
+    """Return the replicas whose addition or removal has begun, and has not ended on all these roots."""
+    return afr.replicas.members.where(lambda each: is_unfinished(afr.replicas.standings(each.index, roots)))
+
+
+def _is_being_added(afr: ReplicaSet, replica: int, roots: Collection[int]) -> bool:
+    standings = afr.replicas.standings(replica, roots)
+    return Standing.JOINING in standings and Standing.LEAVING not in standings
+
+
+def describe_unfinished(afr: ReplicaSet, replica: int, roots: Collection[int]) -> str:
+    change = "addition" if _is_being_added(afr, replica, roots) else "removal"
+    return f"the {change} of replica {afr.replicas.name_of(replica)} is unfinished"
+
+
+def finishing(afr: ReplicaSet, replica: int, roots: Collection[int]) -> Sequence[Remedy]:
+    name = afr.replicas.name_of(replica)
+    if _is_being_added(afr, replica, roots):
+        return Remedy.run("to finish it", "accept", name), Remedy.run(f"or, to do without {name}", "forget", name)
+    return (Remedy.run("to finish it", "forget", name),)
+
+
+async def wait_for_clients(afr: Assembly, others: Collection[int]) -> None:
+    """Wait until every client of these replicas has applied the lists on their roots. Raise EBUSY if one does not.
+
+    A client that connects later reads the lists before it uses the replica.
+    """
+    await probe_again(afr, others)
+    clock, call = afr.seams.clock, afr.replicas.own_call()
+    deadline = clock.monotonic() + CLIENTS_SECONDS
+    served = [each for each in sorted(others) if any(node.remote for node in children_first(afr.children[each]))]
+    keys = {each: NOT_KNOWING_KEY + fingerprint(superblock_of(afr.replicas.members[each])) for each in served}
+    for child, key in keys.items():
+        while (await afr.fencing.ask(child, partial(_getxattr, call=call, key=key))) != b"0":
+            if clock.monotonic() > deadline:
+                raise refusal(
+                    errno.EBUSY,
+                    f"a client of {listed(afr, [child])} has not acknowledged the members of {afr.name}",
+                    Remedy("on all hosts, reload the clients that have another spec, and resume suspended ones"),
+                    Remedy("update or stop those that run an earlier release of volgraph; then repeat this command"),
+                )
+            await clock.sleep(POLL_SECONDS)
+
+
+async def _getxattr(node: Translator, call: Call, key: str) -> bytes | None:
+    return (await node.getxattr(call, ROOT_LOC, key)).values.get(key)
+
+
+# --- accepting a disk -------------------------------------------------------------------------------------------------
 
 
 async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None:
     """Accept a child. Nothing is merged, so its disk must be empty, or a former replica."""
     monitor, markers = afr.monitor, afr.resync_markers
     members, member = afr.replicas.members, afr.replicas.members[child]
-    is_known = member.state is State.ONLINE or member.is_rejected(Reject.SUPERSEDED)
+    is_known = child in members.online or member.is_rejected(Reject.SUPERSEDED, Reject.REMOVED)
     is_known = is_known or bool(await identities_on(afr, child) and await foreign(afr, child, others) is None)
     if not is_known and await _has_files(afr, child):
         raise refusal(
@@ -50,24 +162,57 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
             Remedy(f"otherwise give {member.name} an empty directory, and copy the files into the volume afterwards"),
         )
     await require_acceptable(afr, child, others, join=False)
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
-    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
-        for each in (*sorted(others), child):  # another client may have accepted it, and be using it
-            monitor.probe(each)
-        await monitor.quiet()
-        if child in members.admitted:
+    async with _changing_members(afr, child, others) as require_lock:
+        if child in members.admitted:  # another client has accepted it, and may be using it
             return
-        await report_possible_loss(afr, others - members.resyncing, on={*others, child})
-        await clear_markers(monitor, markers, others & needing_only(afr, member.name))
+        _require_no_other_change(afr, child, others)
+        standings = afr.replicas.standings(child, others)
+        if standings == {Standing.MEMBER}:
+            await report_possible_loss(afr, others - members.resyncing, on={*others, child})
+            await clear_markers(monitor, markers, others & needing_only(afr, member.name))
+        elif _is_being_added(afr, child, others) or standings == {Standing.ABSENT}:
+            await _join(afr, child, others, require_lock)
+        elif afr.state is State.UP:  # otherwise only this disk can restore a majority
+            fact = f"{member.name} is not accepted: {describe_unfinished(afr, child, others)}"
+            raise refusal(errno.EBUSY, fact, *finishing(afr, child, others))
         await invalidate(afr, child)
         await markers.begin(child, others, all_blamed=True)
-        await write_lists(afr, monitor, child, others, member.rolled_back, await tombstones_on(afr, others), {})
+        tombstones = await tombstones_on(afr, others)
+        await write_lists(afr, monitor, child, others, member.rolled_back, tombstones, {}, require_lock)
         await afr.children[child].setxattr(
             afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.stored_name).xattrs
         )
         await synced(afr.children[child])
     for each in (*sorted(others), child):
         monitor.probe(each)
+
+
+async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock: Callable[[], None]) -> None:
+    """Make a new replica `JOINING` on all roots, and wait until no client can be using a spec without it."""
+    replicas, key = afr.replicas, afr.replicas.keys.pending[child]
+    absent = [each for each in sorted(others) if replicas.standings(child, [each]) == {Standing.ABSENT}]
+    if len(absent) == len(others):
+        require_filled(afr, child, others)
+        await wait_for_clients(afr, others)
+    await require_known_to_all(afr, others, child)
+    for each in absent:
+        require_lock()
+        await replicas.root(each).store(members=[*superblock_of(replicas.members[each]).members, key], sync=True)
+    await wait_for_clients(afr, others)
+
+
+def require_filled(afr: Assembly, child: int, others: frozenset[int]) -> None:
+    """Raise an error unless all members are online and filled, and are enough to fill a further one."""
+    replicas, name = afr.replicas, afr.replicas.name_of(child)
+    members = frozenset(range(len(afr.children))) - replicas.outsiders
+    if offline := members - (replicas.up & others):
+        raise refusal(errno.ENOTCONN, f"{name} cannot be added without {listed(afr, offline)}", STATUS)
+    if unfilled := members & replicas.resyncing:
+        fact = f"{name} cannot be added until {listed(afr, unfilled)} is filled"
+        raise refusal(errno.EBUSY, fact, Remedy.run("to continue filling it", "heal"))
+    if spare_votes(afr, len(afr.children)) < 0:
+        fact = f"{name} cannot be added: the {len(members)} members are no majority of {len(afr.children)} replicas"
+        raise refusal(errno.EINVAL, fact, Remedy(f"list at most {len(members) - 1} new replicas at a time in {SPEC}"))
 
 
 async def _has_files(afr: ReplicaSet, replica: int) -> bool:
@@ -86,7 +231,11 @@ async def invalidate(afr: ReplicaSet, replica: int) -> None:
     """
     node, keys, call = afr.children[replica], afr.replicas.keys, afr.replicas.own_call()
     log.info("%s: every copy on %s will be overwritten: the operator has accepted its disk", afr.name, node.name)
-    values = {RECORD_KEY: PLACEHOLDER.pack(), keys.dirty: packed(Kind.DATA, 1), **dict.fromkeys(keys.pending, ZEROS)}
+    values = {
+        RECORD_KEY: PLACEHOLDER.pack(),
+        keys.dirty: packed(Kind.DATA, 1),
+        **dict.fromkeys(keys.pending, ZEROS),
+    }
 
     async def store(gfid: Gfid) -> None:
         await node.xattrop(call.with_xdata(Request.SYNC_AFTER.xdata), Loc(gfid), XattropKind.GET_AND_SET, values)
@@ -95,3 +244,119 @@ async def invalidate(afr: ReplicaSet, replica: int) -> None:
     for top in ROOT_GFID, PARKING_GFID:
         async for directory in walk([node], call.with_xdata({COVERED_KEY: 1}), top, needs_all=True):
             await run_concurrently(store, [iatt.gfid for iatt in directory.objects])
+
+
+# --- removing a replica -----------------------------------------------------------------------------------------------
+
+
+async def remove_replica(afr: Assembly, child: int) -> None:
+    """Remove a replica that is not online. Other members may be offline too, and keep their lists."""
+    replicas, members = afr.replicas, afr.replicas.members
+    _require_removable(afr, child)
+    others = frozenset(replicas.up)
+    async with _changing_members(afr, child, others) as require_lock:
+        _require_removable(afr, child)  # another operator may have been first
+        if child not in unfinished(afr, others):  # after two removals without one member, either may be finished first
+            _require_no_other_change(afr, child, others)
+        await wait_for_clients(afr, others)
+        if child not in replicas.outsiders:
+            await require_used_by_none(afr, child)
+        await require_current(afr, child, others)
+        log.info("%s: the operator removes replica %s; the others are current", afr.name, members[child].name)
+        for each in sorted(others):
+            require_lock()
+            await _retire(afr, child, each)
+        await wait_for_clients(afr, others)
+        await require_current(afr, child, others)  # a client may have counted its vote until now
+        await _clear_counters(afr, child, others)
+        await remove_from_lists(afr, afr.monitor, child, sorted(others), require_lock)
+        await probe_again(afr, others)
+
+
+def _require_removable(afr: Assembly, child: int) -> None:
+    replicas, name = afr.replicas, afr.replicas.name_of(child)
+    members = frozenset(range(len(afr.children))) - replicas.outsiders - {child}
+    if len(members) < STRICT_REPLICAS_MIN:
+        raise refusal(
+            errno.EPERM,
+            f"{name} cannot be forgotten: {afr.name} needs {STRICT_REPLICAS_MIN} members with strict-writes",
+            Remedy.run(f"to replace {name}, give it an empty directory on any host; then", "accept", name),
+        )
+    if child in replicas.members.admitted:
+        is_served = find(afr.children[child], Remote) is not None
+        stop = Remedy("stop its server, and try again") if is_served else Remedy.run("first", "eject", name)
+        raise refusal(errno.EBUSY, f"replica {name} is online and in use", stop)
+    if len(replicas.up) < max(STRICT_REPLICAS_MIN, len(afr.children) // 2 + 1):
+        if missing := listed(afr, members - replicas.up):
+            raise refusal(errno.ENOTCONN, f"{name} cannot be forgotten without {missing}", STATUS)
+        shorten = Remedy(f"first remove the replicas that are not members from {SPEC}, and reload all clients")
+        raise refusal(errno.ENOTCONN, f"{name} cannot be forgotten: the others are no majority of this spec", shorten)
+
+
+async def require_current(afr: Assembly, child: int, others: frozenset[int]) -> None:
+    """Heal, and raise EBUSY unless all `others` have every change that was acknowledged before."""
+    replicas, departures = afr.replicas, afr.replicas.departures
+    report, remaining = await afr.heal(), set(names(afr, others))
+    left = [item for item in report.pending if remaining.intersection(item.blamed) or not item.blamed]
+    has_left = any(departures[each] != replicas.departures[each] for each in others) or not others <= replicas.up
+    if left or report.split_brain or report.failed or has_left or others & (replicas.resyncing | afr.suspects.children):
+        name = replicas.name_of(child)
+        raise refusal(
+            errno.EBUSY,
+            f"{name} is not forgotten: the other replicas are not all up to date",
+            Remedy.run("to see what they lack", "heal"),
+            Remedy.run(f"only if they need {name} and it is lost, give it an empty directory; then", "accept", name),
+        )
+
+
+async def _retire(afr: Assembly, child: int, on: int) -> None:
+    """Make a replica `LEAVING` on one root, or `ABSENT` if that knows no disk of it."""
+    replicas, root = afr.replicas, superblock_of(afr.replicas.members[on])
+    if root.identity is not None and (disk := root.identity.at(child)) != NO_ID:
+        await replicas.root(on).store(predecessors=add_predecessor([root.predecessors], disk, ()), sync=True)
+    else:
+        key = replicas.keys.pending[child]
+        await replicas.root(on).store(members=[each for each in root.members if each != key], sync=True)
+
+
+async def _clear_counters(afr: Assembly, child: int, others: Collection[int]) -> None:
+    """Clear the pending counters that name a replica. Without it in the spec, nothing would."""
+    call, values = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata), {afr.replicas.keys.pending[child]: ZEROS}
+
+    async def clear(node: Translator, gfid: Gfid) -> None:
+        with ignoring(log, *ABSENT):
+            await node.xattrop(call, Loc(gfid), XattropKind.GET_AND_SET, values)
+
+    for each in sorted(others):
+        await run_concurrently(partial(clear, afr.children[each]), sorted(await afr.healer.candidates(False, [each])))
+        await synced(afr.children[each])
+
+
+# --- reloading --------------------------------------------------------------------------------------------------------
+
+
+async def require_served(afr: Assembly, spec: Sequence[str]) -> None:
+    """Raise an error if a spec with these replicas omits a member, or needs more than are online and filled.
+
+    A spec of the same size may give an offline replica another address, so only its start shows whether it serves.
+    """
+    replicas = afr.replicas
+    if len(spec) == len(afr.children):
+        return
+    for each in sorted(replicas.up):  # a removal may have just ended
+        afr.monitor.probe(each)
+    await afr.monitor.quiet()
+    if afr.state is not State.UP:
+        return
+    needed = replicas.members.where(lambda each: Standing.ABSENT not in replicas.standings(each.index, replicas.up))
+    if len(spec) < len(needed):
+        name = next(each for each in names(afr, needed) if each not in spec)
+        forget = Remedy.run(f"to remove {name}, restore the old spec and stop that replica; then", "forget", name)
+        raise refusal(errno.EINVAL, f"{afr.name}: the new spec omits the member {name}", forget)
+    if len(spec) > len(afr.children) and spare_votes(afr, len(spec)) < 0:
+        raise refusal(
+            errno.ENOTCONN,
+            f"{afr.name}: only {listed(afr, replicas.up - replicas.resyncing)} are online and filled,"
+            f" which is no majority of the {len(spec)} replicas in the new spec",
+            Remedy("bring all members online and heal them, or add fewer replicas at a time"),
+        )

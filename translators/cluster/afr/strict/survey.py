@@ -107,7 +107,7 @@ def require_known(afr: ReplicaSet, surveys: Iterable[Survey]) -> None:
 
 
 def offline(afr: ReplicaSet) -> frozenset[int]:
-    return frozenset(range(len(afr.children))) - afr.replicas.up
+    return frozenset(range(len(afr.children))) - afr.replicas.up - afr.replicas.outsiders
 
 
 async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
@@ -126,7 +126,7 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     complete = {replica for replica, copy in rules.newest(copies).items() if not copy.record.partial}
     stale = online - complete
     for replica in complete:
-        stale |= _blamed_by(afr, seen[replica])
+        stale |= _blamed_by(afr, seen[replica]) - afr.replicas.outsiders
     if copies and not complete and not unknown:
         need = Need.SOURCE
     elif not online or rules.current(copies) != online or (stale & online and not in_use):

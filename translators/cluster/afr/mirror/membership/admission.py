@@ -134,8 +134,13 @@ def of_another_mirror(evidence: Evidence, child: int, identity: Identity) -> Rej
 
 
 def listed_as_predecessor(evidence: Evidence, child: int, identity: Identity) -> Rejection | None:
-    """A replica, which may be offline by now, lists the disk as replaced."""
-    return Rejection(Reject.SUPERSEDED) if _is_predecessor(evidence, child, identity) else None
+    """A replica, which may be offline by now, lists the disk as replaced. A strict mirror also lists removed ones."""
+    if not _is_predecessor(evidence, child, identity):
+        return None
+    members, peers = evidence.members, evidence.peers(child)
+    successors = {each.at(child) for other, each in peers if identity.own in members[other].predecessors}
+    is_removed = members[child].marked_strict and successors and successors <= {NO_ID, identity.own}
+    return Rejection(Reject.REMOVED if is_removed else Reject.SUPERSEDED)
 
 
 def _is_predecessor(evidence: Evidence, child: int, identity: Identity) -> bool:

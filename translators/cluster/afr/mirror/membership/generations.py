@@ -40,6 +40,7 @@ from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
+from .resizing import is_leaving_any
 
 log = get_logger("afr")
 
@@ -261,13 +262,10 @@ class Generations:
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
         must not catch up.
         """
-        root, position = (
-            self._afr.replicas.root(child, Call(pid=INTERNAL_PID)),
-            self._monitor.positions_on(child)[child],
-        )
+        root, position = self._afr.replicas.root(child, Call(pid=INTERNAL_PID)), self._positions_on(child)[child]
         before, offline = self.own_number(child), self._offline_ids(child, up)
         stored = await root.load("generations", "solo_runs", positions=[position])
-        if stored.generations.get(position, 0) < before:
+        if stored.generations.get(position, 0) < before or position != self._positions_on(child)[child]:
             raise fail(errno.ESTALE)
         number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
         if child not in self._members.resyncing:
@@ -277,6 +275,13 @@ class Generations:
             with best_effort(log):
                 await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
         return number
+
+    def _positions_on(self, child: int) -> Sequence[int]:
+        """Raise EBUSY while a removal may move the numbers on a root. One at the wrong position looks rolled back."""
+        member = self._members[child]
+        if member.marked_strict and (member.superblock is None or is_leaving_any(member.superblock)):
+            raise fail(errno.EBUSY, f"the member list on {member.name} may change")
+        return self._monitor.positions_on(child)
 
     async def _time_on(self, child: int) -> int:
         """Return the current time by the replica's clock. A local disk uses ours."""
@@ -294,8 +299,8 @@ class Generations:
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
+        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._positions_on(witness)
         news = {positions[child]: number for child, number in passed.items() if child != witness}
-        while news:
+        while news and positions == self._positions_on(witness):
             before = await root.update_generations(XattropKind.GET_AND_SET, news)
             news = {position: before[position] for position in news if before[position] > news[position]}

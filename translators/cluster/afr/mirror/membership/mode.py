@@ -9,6 +9,7 @@ from typing import Any
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Translator
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 
 from ..members import MODE_CONFLICTS, Reject, Rejection
@@ -17,21 +18,13 @@ from ..superblock import MemberOrder
 
 PAGE_BYTES = 4096
 CONVERT = ("volgraph", "convert", SPEC)
-RESIZE = (
-    Remedy(
-        "to change the number of replicas, convert the volume, change it, and convert it back; first list the original"
-        f" replicas in {SPEC} and turn strict-writes off, then",
-        CONVERT,
-    ),
-    Remedy("a conversion needs all replicas: replace a dead one with an empty directory on any host, and accept that"),
-)
 
 FACTS = {
     Reject.STRICT: "its brick uses strict-writes, and the spec does not",
     Reject.UNCONVERTED: "its brick has not been converted to strict-writes",
     Reject.CONVERTING: "its conversion to or from strict-writes is unfinished",
     Reject.RENAMED: "its brick belongs to a mirror with strict-writes that is named {error}",
-    Reject.RESIZED: "the spec adds or omits a replica, which strict-writes does not allow",
+    Reject.RESIZED: "its brick lists {error}, which the spec omits",
     Reject.UNKNOWN_MODE: "its mode marker is damaged, or is from a later release",
     Reject.NOT_A_BRICK: "strict-writes needs a brick, and its server exports another volume or lacks that mode",
 }
@@ -57,8 +50,9 @@ def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members
         return Rejection(Reject.UNKNOWN_MODE)
     if marker.mirror != name:
         return Rejection(Reject.RENAMED, error=marker.mirror)
-    is_resized = len(members) not in (0, len(pending)) or MemberOrder.of(pending, members).unconfigured
-    return Rejection(Reject.RESIZED) if is_resized else None
+    # A replica that only the spec lists counts as offline, so a majority of the spec is also one of the members.
+    omitted = [key.removeprefix(AFR_PREFIX) for key in MemberOrder.of(pending, members).unconfigured]
+    return Rejection(Reject.RESIZED, error=" and ".join(omitted)) if omitted else None
 
 
 def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequence[Remedy]:
@@ -72,12 +66,15 @@ def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequenc
             return [Remedy(f"export a storage/posix volume for {name}, with this release of volgraph")]
         case Reject.UNCONVERTED if others_serve:
             return [Remedy.run(f"to fill {name} from the other replicas", "accept", name)]
+        case Reject.RESIZED:
+            update = Remedy(f"if {SPEC} is out of date, get the current one")
+            forget = Remedy(f"to remove {rejection.error}, run volgraph forget with a spec that still lists it")
+            refill = Remedy.run(f"or give {name} an empty directory; then", "accept", name)
+            return [update, forget, refill] if others_serve else [update, forget]
         case _ if others_serve:
             return [Remedy.run(f"mount the right disk for {name}; or give it an empty directory, then", "accept", name)]
         case Reject.RENAMED:
             return [Remedy(f"name the mirror {rejection.error} in {SPEC}")]
-        case Reject.RESIZED:
-            return RESIZE
         case Reject.STRICT:
             keep = Remedy(f"add `option strict-writes on` to the mirror in {SPEC}")
             return [keep, Remedy("only to return to the default rules, stop all clients; then", CONVERT)]

@@ -54,6 +54,7 @@ from .generations import Generations
 from .histories import contested_keys, histories_on, spelled_out
 from .mode import conflict_of, is_empty
 from .naming import Ambiguity, Names, choose_names
+from .resizing import fingerprint, is_outside
 
 log = get_logger("afr")
 
@@ -155,7 +156,7 @@ class MembershipMonitor:
     @property
     def settled(self) -> bool:
         """Whether no probe or identity write is in flight."""
-        return not self._in_flight and self._writing is None
+        return not self.unanswered and self._writing is None
 
     async def quiet(self) -> None:
         """Wait until `settled`, but at most `QUIET_SECONDS`, since a child may hang."""
@@ -193,7 +194,7 @@ class MembershipMonitor:
         member = self._members[child]
         if not member.connected:
             member.fire(Event.LINK_UP)
-        if member.superblock is not None or child in self._in_flight:
+        if member.superblock is not None or child in self.unanswered:
             return
         if not self.checking and kind_of(self._afr.children[child]) is not BrickKind.STRICT:
             member.heard, member.superblock = True, Superblock()
@@ -279,11 +280,12 @@ class MembershipMonitor:
             self._converse(self._look_up_root(child))
 
     @property
-    def _in_flight(self) -> set[int]:
+    def unanswered(self) -> set[int]:
+        """The children with a probe in flight."""
         return {child for child, channel in enumerate(self._channels) if channel.probe is not None}
 
     def _probe_idle(self, children: Iterable[int]) -> None:
-        for child in sorted(set(children) - self._in_flight):
+        for child in sorted(set(children) - self.unanswered):
             self.probe(child)
 
     def _probe_peers(self, member: Member) -> None:
@@ -296,7 +298,7 @@ class MembershipMonitor:
         peers = list(self._members.identities)
         for peer in peers:
             self.probe(peer)
-        member.unconfirmed_by = self._in_flight.intersection(peers) or member.unconfirmed_by
+        member.unconfirmed_by = self.unanswered.intersection(peers) or member.unconfirmed_by
 
     def _confirm(self, peer: int) -> bool:
         """Stop waiting for a child that has replied or gone down. Return whether that confirms a returning child."""
@@ -357,7 +359,7 @@ class MembershipMonitor:
         root = attrs.evolve(root, identity=self._order_on(child).in_spec_order(root.identity))
         self._seen_uuid |= root.identity is not None and root.identity.own != NO_ID
         again = self.generations.learn(member, root, sent_at)
-        for each in sorted(again & {child, *self._members.identities, *self._in_flight}):
+        for each in sorted(again & {child, *self._members.identities, *self.unanswered}):
             self.probe(each)
         if child not in again and member.connected:  # those probes run synchronously, and it may have gone down
             self._learn(member, root, xdata)
@@ -393,9 +395,11 @@ class MembershipMonitor:
             self._afr.graph.node_changed()
 
     def _learn_superblock(self, member: Member, root: Superblock) -> bool:
-        """Record a child's superblock. Return whether its identity is new, or could not be stored."""
+        """Record a child's superblock. Return whether its lists are new, or its identity could not be stored."""
         channel, identity = self._channels[member.index], root.identity
         news = member.superblock is None or member.identity != identity
+        if self._afr.strict_writes and member.superblock is not None:
+            news |= fingerprint(member.superblock) != fingerprint(root)
         if member.is_rejected(*FAULTS):
             member.fire(Event.RECHECK)
         member.superblock = root
@@ -406,7 +410,7 @@ class MembershipMonitor:
         if news and identity not in (None, written):
             self._probe_blank_children()
         if news:
-            self._converse(self._register_replicas(member.index, identity))
+            self._converse(self._register_replicas(member.index, root))
         return news
 
     def _probe_blank_children(self) -> None:
@@ -415,7 +419,7 @@ class MembershipMonitor:
         That client may have initialized the others too, after they replied.
         """
         for child in [each for each, identity in self._members.identities.items() if identity is None]:
-            if child not in self._in_flight:
+            if child not in self.unanswered:
                 self._members[child].superblock = None
                 self.probe(child)
 
@@ -443,9 +447,12 @@ class MembershipMonitor:
             replicas.keys = attrs.evolve(replicas.keys, contested=contested)
             replicas.epoch += 1
 
-    def _register_replicas(self, child: int, identity: Identity | None) -> Conversation:
-        """Register the replicas that this client knows with the child's server."""
-        for key in registration_keys(self._afr, child, identity):
+    def _register_replicas(self, child: int, root: Superblock) -> Conversation:
+        """Register the replicas that this client knows with the child's server, and the lists that it has applied."""
+        keys = [*registration_keys(self._afr, child, root.identity)]
+        if keys and self._afr.strict_writes:
+            keys[-1] += " " + fingerprint(root)
+        for key in keys:
             try:
                 yield self._afr.children[child].getxattr(Call(pid=INTERNAL_PID), ROOT_LOC, key)
             except Exception as error:  # an older server refuses, which is harmless
@@ -482,6 +489,8 @@ class MembershipMonitor:
             admission = without_restored(without_unconverted(admission, members), members)
         self._first_use, self._next_write = admission.first_use, admission.write
         members.apply(admission)
+        if afr.strict_writes and admission.admitted:
+            self._find_outsiders(admission.admitted)
         if admission.write is None or members.active != admission.admitted:  # a new mirror is not reported as down
             self._update(better)
         if self._has_idle_member and not self._retrying:
@@ -503,6 +512,10 @@ class MembershipMonitor:
         for child in admission.admitted:
             self._channels[child].was_admitted = True
         return admission
+
+    def _find_outsiders(self, roots: frozenset[int]) -> None:
+        replicas = self._afr.replicas
+        replicas.outsiders = self._members.where(lambda each: is_outside(replicas.standings(each.index, roots)))
 
     def _waits_for_others(self) -> bool:
         """Return whether admission at startup must still wait for more children to reply.
@@ -834,7 +847,7 @@ class MembershipMonitor:
             return
         for child in sorted(replicas.up):
             member_list = self._order_on(child).in_stored_order(replicas.keys.pending)
-            if self._channels[child].member_list != member_list:
+            if self._channels[child].member_list != member_list and not self._order_on(child).unconfigured:
                 with best_effort(log):
                     await replicas.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
                     self._channels[child].member_list = member_list

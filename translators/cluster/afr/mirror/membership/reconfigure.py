@@ -7,16 +7,18 @@ the process is killed partway, the command must be run again.
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Translator, fail
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.graph.transparency import look_through
+from volgraph.translators.common.cluster import synced
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
@@ -31,6 +33,8 @@ from .admission import agreeing, is_on_no_list
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
 from .monitor import MembershipMonitor
 from .resync import ResyncMarkers
+
+log = get_logger("afr")
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
@@ -160,7 +164,7 @@ async def count_files(afr: ReplicaSet, child: int) -> int | None:
     return min(count, COUNTED_MAX + 1) if names else None
 
 
-# --- accepting a replica ----------------------------------------------------------------------------------------------
+# --- accepting and removing a replica ---------------------------------------------------------------------------------
 
 
 def has_position(afr: ReplicaSet, child: int) -> bool:
@@ -230,6 +234,7 @@ async def write_lists(
     rolled_back: bool,
     tombstones: Tombstones,
     former: Mapping[bytes, int],
+    require_lock: Callable[[], None],
 ) -> None:
     """Add the child to the member lists on every root, its own last.
 
@@ -251,6 +256,7 @@ async def write_lists(
     own_fields: dict[str, Any] = {"generations": numbers, "solo_runs": {}}
     leaving = {} if rolled_back else {**former, before: generations.recorded(child)}
     for each in (*sorted(others), child):
+        require_lock()
         await afr.replicas.root(each).store(
             **with_tombstones(tombstones, leaving),
             identity=Identity(ids[each], tuple(ids.values())),
@@ -259,6 +265,41 @@ async def write_lists(
             **(own_fields if each == child else {}),
             sync=True,
         )
+
+
+async def remove_from_lists(
+    afr: ReplicaSet, monitor: MembershipMonitor, replica: int, others: Collection[int], require_lock: Callable[[], None]
+) -> None:
+    """Remove the replica from the UUID and key lists on all roots.
+
+    Later replicas move up one position and keep their generation numbers. Another client may have the mirror open, and
+    would mistake lower numbers for a rollback.
+    """
+    tombstones = await tombstones_on(afr, others)
+    for child in others:
+        identity = superblock_of(afr.replicas.members[child]).identity
+        if identity is None:
+            continue
+        root, before = afr.replicas.root(child), monitor.positions_on(child)
+        left = [each for each in monitor.members_on(child) if each != replica]
+        numbers = (await root.load("generations", positions=before)).generations
+        require_lock()
+        await root.store(
+            **with_tombstones(tombstones, {identity.at(replica): monitor.generations.recorded(replica)}),
+            identity=Identity(identity.own, tuple(map(identity.at, left))),
+            members=[afr.replicas.keys.pending[each] for each in left],
+            generations={
+                position: numbers.get(before[each], 0)
+                for position, each in enumerate(left)
+                if position != before[each] and numbers.keys() & {position, before[each]}
+            },
+        )
+        for position in sorted(numbers.keys() - range(len(left))):
+            with ignoring(log, errno.ENODATA):  # another client may have removed it first
+                await root.erase("generations", position)
+        await synced(root.node)
+    for child in others:
+        monitor.probe(child)
 
 
 async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: Collection[int]) -> None:
