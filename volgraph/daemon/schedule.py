@@ -2,21 +2,23 @@
 
 A scrub is a throttled byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently. It may
 take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the same schedule.
+Several processes may have that schedule: the one that gets the `ScrubLease` scrubs for all.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 from collections.abc import Callable
 
 import anyio
 
-from volgraph.graph import Graph, State, Translator
+from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, HealListener, SelfHealing, members_of, mirrors_in
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 
 from .events import log_event
 
@@ -27,7 +29,10 @@ log = get_logger()
 SLEEP_SECONDS = 3600.0
 """The longest sleep before the date is checked again, in case the clock was changed."""
 SCRUB_RETRY_SECONDS = 60.0
-"""The pause after an error."""
+"""The pause after an error, and while another process scrubs."""
+LEASE_DOMAIN = "volgraph-scrub-1"
+LEASE_SECONDS = 120
+"""How long a silent process keeps others from scrubbing. Those whose clocks differ by more may scrub concurrently."""
 
 
 def log_scrub(mirror: str, report: HealReport) -> None:
@@ -38,6 +43,54 @@ def log_scrub(mirror: str, report: HealReport) -> None:
 
 def log_failed_scrub(mirror: str, error: OSError) -> None:
     log.warning("%s: the scrub failed and will be retried: %s", mirror, error)
+
+
+@define(eq=False)
+class ScrubLease:
+    """The right to run a mirror's scheduled scrub. It only saves work: concurrent scrubs are safe.
+
+    It is a lock on the root of the first replica, since a scrub needs all of them. The byte range is the next
+    `LEASE_SECONDS` of wall time, so the lock of a suspended process stops conflicting.
+    """
+
+    _replica: Translator
+    _call: Call
+    _start: int | None = field(init=False, default=None)
+
+    async def renew(self) -> bool:
+        """Take or extend the lease. Return False only if another process has it: no error may prevent a scrub."""
+        start = self._replica.seams.clock.time_ns() // 10**9
+        if start == self._start or not any(node.remote for node in children_first(self._replica)):
+            return True  # a local brick has only one process
+        try:
+            await self._set(LockType.WRITE, start)
+        except OSError as error:
+            log_ignored(log, error)
+            return error.errno != errno.EAGAIN
+        self.release()
+        self._start = start
+        return True
+
+    async def hold(self) -> None:
+        """Keep renewing the lease. Return if another process has taken it."""
+        while await self.renew():
+            await self._replica.seams.clock.sleep(LEASE_SECONDS / 4)
+
+    def release(self) -> None:
+        """Unlock without waiting for the reply."""
+
+        async def unlock(start: int) -> None:
+            with best_effort(log):
+                await self._set(LockType.UNLOCK, start)
+
+        if self._start is not None:
+            self._replica.graph.tasks.start_daemon(unlock(self._start))
+            self._start = None
+
+    async def _set(self, type: LockType, start: int) -> None:
+        await self._replica.inodelk(
+            self._call, LEASE_DOMAIN, ROOT_LOC, LockCommand.SET, Flock(type, start, LEASE_SECONDS)
+        )
 
 
 @define(eq=False)
@@ -73,16 +126,25 @@ class ScrubSchedule:
     async def _compare(self) -> None:
         """Scrub until done, or until a replica goes offline. The next scrub starts with what is left."""
         report: HealReport | None = None
-        async with anyio.create_task_group() as tasks:
+        lease = ScrubLease(self.node.children[0], Call(lk_owner=self.node.seams.random.randbytes(16)))
 
-            async def compare() -> None:
-                nonlocal report
-                try:
+        async def hold() -> None:
+            await lease.hold()
+            tasks.cancel_scope.cancel()
+
+        async def compare() -> None:
+            nonlocal report
+            try:
+                if await lease.renew() and await self._seconds_left() <= 0:  # the last holder may have just finished
+                    tasks.start_soon(hold)
                     report = await self.mirror.heal(HealRequest(verify=True, rate=self.rate, background=True))
-                except OSError as error:
-                    log_failed_scrub(self.node.name, error)
-                tasks.cancel_scope.cancel()
+            except OSError as error:
+                log_failed_scrub(self.node.name, error)
+            finally:
+                lease.release()
+            tasks.cancel_scope.cancel()
 
+        async with anyio.create_task_group() as tasks:
             tasks.start_soon(compare)
             await self._wait_all_active(False)
             tasks.cancel_scope.cancel()

@@ -5,19 +5,23 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import partial
 
 import anyio
 import attrs
 import pytest
 
-from tests.support.daemon.kept_mirror import PLAN, ServedMirror, served_mirror
+from tests.support.daemon.kept_mirror import PLAN, ServedMirror, mirror_client, served_mirror
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
+from volgraph.daemon import schedule
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr.mirror.admin import AfrAdmin
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 
@@ -80,6 +84,68 @@ def test_scheduled_scrub_waits_for_offline_replica(caplog: pytest.LogCaptureFixt
             assert site.equal
 
     assert event_kinds(caplog, act, RECOMMENDED) == ["back", "healed", "lost", "verified"]
+
+
+LEASE = 4
+
+
+@pytest.fixture
+def slow_scrubs(monkeypatch: pytest.MonkeyPatch) -> list[Afr]:
+    """Make a scrub outlast two leases. Return the mirrors on which one has begun."""
+    begun, heal = list[Afr](), AfrAdmin.heal
+
+    async def slow_heal(admin: AfrAdmin, request: HealRequest) -> HealReport:
+        begun.append(admin.afr)
+        await anyio.sleep(2.5 * LEASE)
+        return await heal(admin, request)
+
+    monkeypatch.setattr(AfrAdmin, "heal", slow_heal)
+    monkeypatch.setattr(schedule, "LEASE_SECONDS", LEASE)
+    monkeypatch.setattr(schedule, "SCRUB_RETRY_SECONDS", 1)
+    return begun
+
+
+@pytest.mark.parametrize("kind", [DEFAULT, RECOMMENDED], ids=["default", "recommended"])
+def test_keepers_share_one_scrub_per_period(
+    caplog: pytest.LogCaptureFixture, slow_scrubs: list[Afr], kind: MirrorKind
+) -> None:
+    async def act(site: ServedMirror) -> None:
+        async with AsyncExitStack() as stack:
+            for name in ("one", "two", "three"):
+                plan = attrs.evolve(PLAN, verify_every=5 * LEASE)
+                await stack.enter_async_context(mirror_client(site.network, kind, name, plan))
+            await anyio.sleep(13 * LEASE)
+
+    assert event_kinds(caplog, act, kind) == ["verified", "verified"]
+    assert len(slow_scrubs) == 2
+
+
+def test_keeper_takes_over_scrub_of_stopped_keeper(caplog: pytest.LogCaptureFixture, slow_scrubs: list[Afr]) -> None:
+    async def act(site: ServedMirror) -> None:
+        async def keep_briefly() -> None:
+            async with site.keeper(PLANNED):
+                await anyio.sleep(2 * LEASE)
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(keep_briefly)
+            await anyio.sleep(1)
+            async with mirror_client(site.network, RECOMMENDED, "other", PLANNED):
+                await anyio.sleep(LEASE)
+                assert len(slow_scrubs) == 1
+                await anyio.sleep(5 * LEASE)
+
+    assert event_kinds(caplog, act, RECOMMENDED) == ["verified"]
+
+
+def test_lease_of_suspended_keeper_expires(caplog: pytest.LogCaptureFixture, slow_scrubs: list[Afr]) -> None:
+    async def act(site: ServedMirror) -> None:
+        assert await schedule.ScrubLease(site.user.a, Call(lk_owner=b"suspended")).renew()
+        async with site.keeper(PLANNED):
+            await anyio.sleep(LEASE / 2)
+            assert not slow_scrubs
+            await anyio.sleep(4 * LEASE)
+
+    assert event_kinds(caplog, act, RECOMMENDED) == ["verified"]
 
 
 class SlowThrottle(Throttle):
