@@ -2,6 +2,7 @@
 
 problems    `Problem` and `Remedy`: what a node reports about itself
 text        the one place where problems and remedies become text; errors that carry remedies
+units       remedies that name the systemd units of a deployment
 diagnosis   collecting the problems of running nodes
 tree        the status of a node and all below it, as data, text and JSON
 probe       building that tree from a running graph

@@ -21,6 +21,7 @@ from .._attrs import frozen
 from ..following import Lag
 from ..linking.redaction import redacted
 from .problems import SPEC, Problem, Remedy
+from .units import with_units
 
 # --- numbers and times ------------------------------------------------------------------------------------------------
 
@@ -107,6 +108,7 @@ class SpecWords:
 
     def resolve(self, remedy: Remedy) -> Remedy:
         """Return a remedy without placeholders."""
+        remedy = with_units(remedy, self.name)
         return Remedy(self.fill(remedy.purpose), self.expand(remedy.argv), remedy.host, remedy.urgent)
 
     def resolve_problem(self, problem: Problem) -> Problem:
@@ -188,6 +190,7 @@ def _encoded(text: str) -> bytes:
 
 def advice(remedy: Remedy, spec: SpecWords = UNNAMED) -> str:
     """Word a remedy: `if it is new, run: volgraph accept mirror.vol b`."""
+    remedy = with_units(remedy, spec.name)
     parts = [spec.fill(remedy.purpose)]
     if remedy.argv:
         parts.append(f"run{f' on {remedy.host}' if remedy.host else ''}: {spec.line(remedy.argv, bool(remedy.host))}")

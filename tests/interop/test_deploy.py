@@ -20,6 +20,7 @@ import pytest
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
 from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.translators.cluster.afr import recommended_options
 
 HOME, BRICK, POINT = "/etc/volgraph/data", "/srv/data", "/mnt/data"
 SPEC = f"{HOME}/data.vol"
@@ -254,6 +255,26 @@ def test_mount_and_bricks_deny_access_to_other_users(app):
     assert "Permission denied" in done.stderr
 
 
+def test_application_in_group_opens_volume_beside_mount_also_after_renewal(network, app):
+    def application(text, groups):
+        program = f"import volgraph\nwith volgraph.open_sync('{SPEC}') as vol: vol.write_text('/group/f', '{text}')"
+        return app.run(python(program), user=ANNA, groups=groups, check=False)
+
+    app.run(f"echo storage:x:{STAFF}: >>/etc/group; install -d -o {ANNA} {POINT}/group")
+    assert "PermissionError" in application("early", [STAFF]).stderr
+    try:
+        network.administer(guide("--group"))
+        network.administer("volgraph renew cluster; sh cluster/client/install.sh root@app")
+        done = application("written", [STAFF])
+        assert (done.returncode, done.stderr) == (0, "")
+        assert app.output(f"cat {POINT}/group/f; stat -c ' %u' {POINT}/group/f") == f"written {ANNA}"
+        assert app.run(f"volgraph check {SPEC}; volgraph status {SPEC}", user=ANNA, groups=[STAFF]).stderr == ""
+        assert "PermissionError" in application("outsider", []).stderr
+    finally:
+        network.administer("sh cluster/client/install.sh --group root root@app")
+    assert "PermissionError" in application("revoked", [STAFF]).stderr
+
+
 @pytest.mark.nightly
 def test_unit_serves_xattr_brick_that_unrestricted_server_has_written(servers, app):
     server = servers[2]
@@ -293,8 +314,11 @@ with open(f"{{top}}/log", "ab", buffering=0) as log:
 
 
 @contextmanager
-def writing(app, name):
-    """Run a writer that must see no error and lose nothing. Yield a function that waits for it to make progress."""
+def writing(app, name, servers=None):
+    """Run a writer that must see no error and lose nothing. Yield a function that waits for it to make progress.
+
+    `servers` are those that have a replica in the end, by default all.
+    """
     output, errors, status = (app.path(f"/root/{name}.{suffix}") for suffix in ("out", "err", "status"))
     output.touch()
     writer = f"{python(WRITER)} {name} >{output.name} 2>{errors.name}"
@@ -313,9 +337,9 @@ def writing(app, name):
         app.run("touch /run/stop")
     assert wait_until(lambda: status.exists() and status.read_text()) == "0\n", errors.read_text()
     wait_until_healthy(app)
-    for server in app.network.hosts[:-1]:
-        assert stored(server, f"{name}/log").read_text() == output.read_text()
-        assert stored(server, f"{name}/last").read_text() == output.read_text().split()[-1]
+    for host, top in [(app, POINT), *((server, BRICK) for server in servers or app.network.hosts[:-1])]:
+        assert host.run(f"cat {top}/{name}/log").stdout == output.read_text()
+        assert host.run(f"cat {top}/{name}/last").stdout == output.read_text().split()[-1]
 
 
 @pytest.mark.nightly
@@ -335,6 +359,17 @@ def test_writer_sees_no_error_while_one_server_is_killed_and_then_all_restart(se
             server.run(f"systemctl start {serve_unit(server)}")
         wait_for_progress()
         servers[2].run(f"systemctl start {serve_unit(servers[2])}")
+
+
+@pytest.mark.nightly
+def test_hint_starts_stopped_server(servers, app):
+    servers[1].run(f"systemctl stop {serve_unit(servers[1])}")
+    for name in (SPEC, POINT):
+        app.wait_for(f"volgraph status {name} | grep -q 'run on srv2'")
+        (hint,) = re.findall(r"run on srv2: (.*)", app.output(f"volgraph status {name}"))
+        assert hint == f"systemctl start {serve_unit(servers[1])}"
+    servers[1].run(hint)
+    wait_until_healthy(app)
 
 
 @pytest.mark.nightly
@@ -437,7 +472,7 @@ def test_replaced_disk_is_refilled_by_guide_commands(network, servers, app, is_r
             assert server.run(f"volgraph {command} {HOME}/data.{server.name}.vol", check=False).returncode == 1
         assert server.run(f"systemctl start {serve_unit(server)}", check=False).returncode
     assert os.listdir(server.path(BRICK)) == []
-    network.administer(guide("--new-disk"))
+    network.administer(guide("--new-disk root@srv2"))
     wait_until_healthy(app)
     assert stored(server, "replaced").read_text() == "kept\n"
 
@@ -469,6 +504,115 @@ def test_stale_one_of_two_servers_waits_for_its_peer(pair):
     wait_until_healthy(app)
 
 
+# --- changing a deployment --------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def own_cluster(count=3):
+    """Yield hosts on which the guide's directory is written, but not installed."""
+    with booted(*(f"srv{number + 1}" for number in range(count)), "app") as network, checked_journals(network):
+        network.administer(guide("init --deploy").splitlines()[0])
+        yield network
+
+
+def follow(network, commands):
+    for command in commands:
+        network.administer(command)
+
+
+def install_cluster(network):
+    follow(network, guide("init --deploy").splitlines()[1:])
+    wait_until_active(network.hosts[-1], MOUNT)
+
+
+def replicas_in(host):
+    return re.search(r"subvolumes (.*)", host.path(SPEC).read_text())[1].split()
+
+
+@pytest.mark.nightly
+def test_three_servers_become_five_and_three_again_beside_writer():
+    grow, shrink = guide("--grow").splitlines(), guide("--shrink").splitlines()
+    assert len(grow) == len(shrink) == 10
+    assert not re.search(r"[;&|]|\bfor\b", "\n".join(grow + shrink))  # each line is one command
+    with own_cluster(5) as network:
+        *servers, app = network.hosts
+        install_cluster(network)
+        app.run(f"head -c 3000000 /dev/urandom >/root/before; cp /root/before {POINT}")
+        units = [(app, MOUNT), *((server, unit) for server in servers[1:3] for unit in (serve_unit(server), KEEPER))]
+        pids = [main_pid(host, unit) for host, unit in units]
+
+        with writing(app, "resized", servers[1:4]) as wait_for_progress:
+            for command in grow:
+                network.administer(command)
+                wait_for_progress()
+            wait_until_healthy(app)
+            for server in servers:
+                assert replicas_in(server) == replicas_in(app) == [each.name for each in servers]
+                assert stored(server, "before").read_bytes() == app.path("/root/before").read_bytes()
+            for verb in ("stop", "start"):  # five tolerate two outages
+                for server in (servers[0], servers[4]):
+                    server.run(f"systemctl {verb} {serve_unit(server)}")
+                wait_for_progress()
+            wait_until_healthy(app)
+
+            network.administer(shrink[0])
+            network.administer(f"! {shrink[-1]}")  # too early: the spec omits members
+            assert len(replicas_in(app)) == 5
+            network.administer(f"! {shrink[-1]} --no-start")  # unchecked, so the reload refuses it
+            assert len(replicas_in(app)) == 5
+            for command in shrink:
+                network.administer(command)
+                wait_for_progress()
+            assert [main_pid(host, unit) for host, unit in units] == pids
+
+        remaining = [*servers[1:4], app]
+        assert [replicas_in(host) for host in remaining] == [["srv2", "srv3", "srv4"]] * 4
+        for host in network.hosts:
+            host.shut_down()
+        for host in remaining:
+            host.boot()
+        wait_until_active(app, MOUNT)
+        app.run(f"cmp /root/before {POINT}/before; cmp /root/resized.out {POINT}/resized/log")
+        assert "0 healed, 0 pending, 0 in conflict, 0 failed" in app.output(f"volgraph scrub --wait 60 {SPEC}")
+
+
+@pytest.mark.nightly
+def test_default_mirror_is_converted_by_guide_commands():
+    with own_cluster() as network:
+        app = network.hosts[-1]
+        for path in network.directory.glob("cluster/**/data.vol"):
+            path.write_text(
+                re.sub(rf"  option ({'|'.join(recommended_options(over_servers=True))}) .*\n", "", path.read_text())
+            )
+        install_cluster(network)
+        app.run(f"echo old >{POINT}/f")
+
+        follow(network, guide("volgraph convert").splitlines())
+        wait_until_active(app, MOUNT)
+        assert app.output(f"echo new >>{POINT}/f; cat {POINT}/f").split() == ["old", "new"]
+        wait_until_healthy(app)
+        app.run(f"cd {HOME}; sed /strict-writes/d data.vol >default.vol")
+        assert app.run(f"volgraph ls {HOME}/default.vol:/", check=False).returncode
+
+
+@pytest.mark.nightly
+def test_larger_disks_in_turn_add_capacity_beside_writer():
+    swap_disk = f"swap_disk() {{ ssh root@$1 'umount {BRICK} && mount -t tmpfs -o size=96m,mode=755 new {BRICK}'; }}\n"
+    large = f"head -c 48M /dev/zero | tr '\\0' x >{POINT}/large"
+    with own_cluster() as network:
+        *servers, app = network.hosts
+        for server in servers:
+            server.run(f"mkdir {BRICK}; mount -t tmpfs -o size=32m,mode=755 old {BRICK}")
+        install_cluster(network)
+        sizes = []
+        with writing(app, "enlarged"):
+            for server in servers:
+                sizes.append(int(app.output(f"df -m --output=size {POINT}").split()[-1]))
+                network.administer(swap_disk + guide("swap_disk").replace("srv1 srv2 srv3", server.name))
+        assert [*sizes, int(app.output(f"df -m --output=size {POINT}").split()[-1])] == [32, 32, 32, 96]
+        app.run(f"{large}; sync {POINT}/large")
+
+
 # --- TLS --------------------------------------------------------------------------------------------------------------
 
 
@@ -490,7 +634,7 @@ def test_renewed_certificates_are_presented_without_restart(network, servers, ap
     old = {presented_certificate(app, server) for server in servers}
     old_client = app.path(f"{HOME}/client.pem").read_text()
     with writing(app, "renewed"):
-        network.administer(guide("volgraph renew"))
+        network.administer(guide("volgraph renew cluster\n"))
     for server in servers:
         issued = network.directory / f"cluster/servers/{server.name}/server-{server.name}.pem"
         new = ssl.PEM_cert_to_DER_cert(issued.read_text())

@@ -1,5 +1,7 @@
 """`init --deploy`, `renew` and the install scripts, with stubs for systemd. The interop tier runs the units."""
 
+import errno
+import itertools
 import os
 import shlex
 import shutil
@@ -15,7 +17,8 @@ from cryptography import x509
 
 import volgraph
 from tests.support.commands import VOLGRAPH, command, shell_environment
-from tests.support.init import fill, refused, snapshot, succeeds
+from tests.support.docs import code_blocks
+from tests.support.init import fill, refused, remote, snapshot, succeeds
 from tests.support.paths import ROOT
 from volgraph.cli.deploy import layout, units
 from volgraph.translators.cluster.afr import recommended_options
@@ -242,14 +245,178 @@ def test_added_server_matches_its_client_volume_and_is_never_overwritten():
     assert snapshot() == before
 
 
+# --- resizing ---------------------------------------------------------------------------------------------------------
+
+GROW, SHRINK = ("renew", "D", "--grow", "d:/srv/x", "e:/srv/x"), ("renew", "D", "--shrink", "a", "e")
+
+
+def replicas(spec):
+    return "".join(word.text for word in volgraph.load(spec).volumes["mirror"].subvolumes)
+
+
+def unchanged_by(*words):
+    before, done = snapshot(), command(*words)
+    assert (done.stdout, snapshot()) == ("", before)
+    return done.returncode
+
+
+def test_guide_has_the_steps_that_renew_prints():
+    deploy(*(f"srv{number}:/srv/data" for number in (1, 2, 3)), directory="cluster")
+    for flag in ("--grow", "--shrink"):
+        (block,) = (text for _, text in code_blocks("docs/guide/deploy.md") if flag in text)
+        first, *steps = block.splitlines()
+        printed = succeeds(*first.split()[1:]).replace("CLIENT", "app").splitlines()
+        assert [line.strip() for line in printed if line.startswith(" ")] == steps
+
+
+@pytest.mark.parametrize("spec", ["data.vol", "data.yaml"])
+def test_resizing_keeps_the_edits_of_each_copy(spec):
+    deploy(*THREE, "--trash", spec=spec)
+    option = "  option ping-timeout 7\n" if spec.endswith(".vol") else "      ping-timeout: 7\n"
+    for path in Path("D").rglob(spec):
+        lines = path.read_text().splitlines(keepends=True)
+        path.write_text("".join(line + option * ("username" in line) for line in lines) + f"# {path.parent.name}\n")
+    before = snapshot()
+    succeeds(*GROW)
+
+    assert holders(spec) == holders("server-units") == [*"abc", "client", *"de"]
+    assert {replicas(path) for path in Path("D").rglob(spec)} == {"abcde"}
+    assert options("e", f"D/client/{spec}")["ping-timeout"] == "7"
+    assert options("e", f"D/servers/a/{spec}")["password"] in options("server", "D/servers/e/data.e.vol").values()
+    assert handshake("D/servers/e/server-e.pem", "D/servers/d/client.pem", "e")
+    keepers = [path.read_text() for path in Path("D").rglob("*-keep.service")]
+    assert [("--verify-every" in text, "serve-e" in text) for text in keepers] == [(True, True)] * 5
+    assert not any(path.stat().st_mode & 0o077 for path in Path().rglob("*"))
+
+    succeeds("renew", "D", "--shrink", "d", "e")
+    assert {path: data for path, data in snapshot().items() if "removed" not in path.parts} == before
+
+
+@pytest.mark.parametrize(
+    ("spec", "old", "new", "keeps_comments"),
+    [
+        ("data.vol", "subvolumes a b c", 'subvolumes "a"  b "c" # three', True),
+        ("data.vol", "\n", "\r\n", True),
+        ("data.yaml", "subvolumes: [a, b, c]", "subvolumes:\n    - a\n    - b\n    - c", True),
+        ("data.yaml", "  ", "    ", True),
+        ("data.yaml", "[a, b, c]", "[\n      a,\n      b,\n      c,\n    ]", True),
+        ("data.yaml", "ca-list: ca.pem\n", 'ca-list: "ca.\\\n        pem"\n', False),
+    ],
+)
+def test_resizing_handles_other_layouts_of_a_spec(spec, old, new, keeps_comments):
+    deploy(*THREE, spec=spec)
+    path = Path("D/servers/b", spec)
+    assert old in path.read_text()
+    path.write_text("# mine\n" + path.read_text().replace(old, new))
+
+    assert ("comments" in command(*GROW).stderr) != keeps_comments
+    succeeds(*SHRINK)
+    assert (replicas(path), volgraph.load(path)) == ("bcd", volgraph.load(f"D/client/{spec}"))
+    assert path.read_text().startswith("# mine") == keeps_comments
+
+
+@pytest.mark.parametrize("words", [GROW, SHRINK], ids=["grow", "shrink"])
+@pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.nightly)])
+def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch):
+    deploy(*THREE)
+    if words == SHRINK:
+        succeeds(*GROW)
+    shutil.copytree("D", "start")
+    steps, names = succeeds(*words), sorted(Path("D").rglob("*"))
+
+    def fail_after(count, calls, real):
+        def call(*paths):
+            if next(calls) == count:
+                raise OSError(errno.EIO, "interrupted")
+            real(*paths)
+
+        return call
+
+    for count in itertools.count(0, step):
+        shutil.rmtree("D")
+        shutil.copytree("start", "D")
+        with monkeypatch.context() as patch:
+            calls = itertools.count()
+            for name in ("replace", "rename"):
+                patch.setattr(os, name, fail_after(count, calls, getattr(os, name)))
+            was_interrupted = command(*words).returncode
+        assert (succeeds(*words), sorted(Path("D").rglob("*"))) == (steps, names)
+        copies = [Path("D/client/data.vol"), *Path("D/servers").rglob("data.vol")]
+        assert len({path.read_text() for path in copies}) == 1
+        assert options("d")["password"] in options("server", "D/servers/d/data.d.vol").values()
+        if not was_interrupted:
+            break
+    assert count > 9
+
+
+@pytest.mark.parametrize(
+    ("members", "words", "status"),
+    [
+        (THREE, ("--grow", "d:/x", "e:/x", "f:/x"), 2),
+        (THREE, ("--grow", "d:/x", "d:/y"), 2),
+        *((THREE, ("--grow", "d:/x", word), 2) for word in ("here", "e:/mnt/data/x", "localhost:/x", "e:/a\tb")),
+        (THREE, ("--grow", "d:/x", "a:/other"), 1),
+        (THREE, ("--shrink", "a"), 2),
+        ((*THREE, "d:/x"), ("--shrink", "../servers/a"), 2),
+        (tuple(f"{host}:/x" for host in "abcdef"), ("--shrink", *"abc"), 2),
+        (("a:/one", "a:/two", "b:/three", "c:/four"), ("--shrink", "one"), 1),
+        (THREE[:2], ("--shrink", "a"), 1),
+        ((*THREE, "d:/x", "--tree"), ("--grow", "e:/x"), 1),
+        ((*THREE, "d:/x", "e:/x", "--tree", "--recommended"), ("--shrink", "b"), 1),
+        ((*THREE, "here"), ("--grow", "e:/x"), 1),
+    ],
+)
+def test_refused_resize_changes_nothing(members, words, status):
+    deploy(*members)
+    assert unchanged_by("renew", "D", *words) == status
+
+
+@pytest.mark.parametrize("name", ["install.sh", "data.vol"])
+def test_damaged_directory_is_not_resized_but_its_certificates_are_renewed(name):
+    deploy(*THREE)
+    Path("D/servers/c", name).write_text("'")
+    old = Path("D/client/client.pem").read_text()
+
+    assert unchanged_by(*GROW)
+    succeeds("renew", "D")
+    assert Path("D/client/client.pem").read_text() != old
+
+
+def test_added_server_gets_a_keeper_once_it_is_a_replica():
+    deploy(*THREE)
+    for host in "de":
+        succeeds("renew", "D", "--add", f"{host}:/srv/x")
+    for path in Path("D").rglob("data.vol"):
+        path.write_text(path.read_text().replace("a:24007", "d:24007"))
+
+    succeeds("renew", "D")
+    assert holders("*-keep.service") == [*"abcd"]
+    succeeds("renew", "D", "--grow", "e:/srv/x")
+    assert (holders("*-keep.service"), replicas("D/servers/e/data.vol")) == ([*"abcde"], "abce")
+
+
+def test_hints_name_the_units_only_beside_their_list():
+    deploy(*(each.replace("127.0.0.1", f"127.0.0.{n}") for n, each in enumerate(remote(*"abc"), 1)))
+
+    def hints(*words):
+        done = command(*words, "--wait", "0.2")
+        return done.stdout + done.stderr
+
+    for text in (hints("status", "D/client/data.vol"), hints("ls", "D/servers/127.0.0.1/data.vol:/")):
+        assert "127.0.0.2: systemctl start volgraph-data-serve-b\n" in text
+        assert "volgraph serve" not in text
+    os.unlink("D/client/server-units")
+    assert "volgraph serve SPEC" in hints("status", "D/client/data.vol")
+
+
 # --- install scripts --------------------------------------------------------------------------------------------------
 
 STUBS = {
     "systemctl": 'cd "$DESTDIR"; case "$1 $2" in *is-active) test -e "$3";; stop*) rm -f "$2";;'
-    ' re*) : >"$2"; echo "$1 $2" >>calls;; esac',
+    ' re*) : >"$2"; echo "$1 $2" >>calls; [ $1 != reload ] || ! grep -q refused etc/volgraph/data/data.vol;; esac',
     "systemd-escape": "echo disk.mount",
     "chattr": 'pwd >"$DESTDIR/immutable"; chmod 700 "$(pwd)"',
-    "volgraph": '[ "$1" != stat ] || mkdir "$BRICK/.glusterfs"',
+    "volgraph": 'case $1 in stat) mkdir "$BRICK/.glusterfs";; status) [ ! -e "$DESTDIR/down" ];; esac',
     "ssh": 'cd /; echo "$1" >"$DESTDIR/host"; sh -c "$2"',
     "getent": 'case $2 in a) echo "192.0.2.1 STREAM a";; *[.:]*) echo "$2 STREAM";; *) exit 2;; esac',
     "ip": 'case $3 in *1) echo "local $3 dev lo";; *) echo "$3 dev eth0";; esac',
@@ -311,6 +478,73 @@ def test_install_never_overwrites_an_edited_spec(install, members):
 
     assert install() == (1, [])
     assert (ETC / "data.vol").read_text().endswith("# first\n# on the host\n")
+
+
+def test_no_start_only_reloads_what_is_running(install, members):
+    deploy(*members)
+    assert install("--no-start", "admin@a") == (0, [])
+    assert (ETC / "data.vol").exists()
+    install()
+    Path("root", KEEP).unlink()
+
+    assert install("--no-start") == (0, [f"reload {SERVE}"])
+    assert install() == (0, [f"reload {SERVE}", f"restart {KEEP}"])
+
+
+def test_spec_that_a_reload_refuses_is_taken_back(install, members):
+    deploy(*members)
+    install()
+    old = (ETC / "data.vol").read_text()
+    append("D/servers/a/data.vol", "# refused\n")
+
+    for _ in range(2):
+        assert install() == (1, [f"reload {SERVE}", f"reload {KEEP}", f"reload {KEEP}"])
+        assert (ETC / "data.vol").read_text() == old
+
+
+def test_other_servers_are_installed_only_if_the_volume_opens_with_them(install, members, capfd):
+    deploy(*members)
+    install()
+    succeeds(*GROW)
+    Path("root/down").touch()
+    assert (install(), replicas(ETC / "data.vol")) == ((1, []), "abc")
+    Path("root/down").unlink()
+
+    assert (install(), replicas(ETC / "data.vol")) == ((0, [f"reload {SERVE}", f"reload {KEEP}"]), "abcde")
+    assert "try-restart" not in capfd.readouterr().err
+
+
+def test_group_reads_only_the_files_of_clients_until_it_is_revoked(install, members):
+    group = 4242 if os.geteuid() == 0 else os.getegid()
+
+    def shared():
+        found = {os.path.relpath(path, ETC): path.lstat() for path in (ETC, *ETC.rglob("*")) if not path.is_symlink()}
+        return {name: (each.st_mode & 0o077, each.st_gid) for name, each in found.items() if each.st_mode & 0o077}
+
+    deploy(*members)
+    install()
+    append(ETC / "data.vol", "# on the host\n")
+    names = ("data.vol", "ca.pem", "client.pem", "client.key", "server-units")
+    expected = {".": (0o050, group)} | dict.fromkeys(names, (0o040, group))
+
+    assert (install("--group", str(group), "admin@a")[0], shared()) == (0, expected)
+    succeeds("renew", "D")
+    assert (install()[0], shared()) == (0, expected)
+    assert "secret" not in command("check", str(ETC / "data.vol")).stderr
+    for words in (("--group", "0"), ()):
+        assert (install(*words)[0], shared()) == (0, {})
+
+
+@pytest.mark.parametrize(("words", "status"), [((), 2), (("--no-start",), 2), ((ODD, "admin@a"), 1), (("9" * 30,), 1)])
+def test_missing_or_unknown_group_installs_nothing(install, members, words, status):
+    deploy(*members)
+    assert (install("--group", *words), ETC.exists()) == ((status, []), False)
+
+
+def test_group_is_refused_where_it_could_not_open_the_volume(install, members, tmp_path):
+    deploy(*members, "here", "--mount", f"{tmp_path}/mnt")
+    for directory in ("D/client", "D/servers/a"):
+        assert (install("--group", "4242", directory=directory), ETC.exists()) == ((1, []), False)
 
 
 def test_install_refuses_to_replace_another_deployment(install, members):

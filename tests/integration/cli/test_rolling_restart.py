@@ -303,7 +303,7 @@ def test_split_brain_fails_without_waiting_for_the_timeout(local_spec, tmp_path)
 
 @pytest.mark.nightly
 def test_documented_restart_recipe_stops_at_first_failure(local_spec, tmp_path):
-    (recipe,) = (text for _, text in code_blocks("docs/guide/deploy.md") if "--until-healthy" in text)
+    (recipe,) = (text for _, text in code_blocks("docs/guide/deploy.md") if "restart $server" in text)
     restart = "restart() { echo $1 >>restarted; [ $1 = srv1 ] || rm client.vol; }\n"
     done = subprocess.run(["sh", "-c", restart + recipe], cwd=tmp_path, env=shell_environment(), timeout=HANG_SECONDS)
     assert (done.returncode, (tmp_path / "restarted").read_text().split()) == (1, ["srv1", "srv2"])

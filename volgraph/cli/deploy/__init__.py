@@ -6,6 +6,8 @@
     units       the systemd units
     install.sh  the script that installs one directory
     renew       the command that issues certificates later
+    resize      adding and removing servers in a directory that exists
+    replicas    editing the replicas in the text of a spec
 
 No host has to be first. The first client that reaches every brick creates the mirror, as always. That cannot happen
 again on unmounted disks, because only the install script formats a brick, and no server starts without one.

@@ -6,13 +6,15 @@ set -eu
 
 usage() {
     cat <<END
-usage: install.sh [--existing | --new-disk] [[USER@]HOST]
+usage: install.sh [--existing | --new-disk] [--no-start] [--group GROUP] [[USER@]HOST]
 
 Install this directory in $home, and start its units: here, or on HOST through ssh.
 Run it again to load renewed certificates or an edited spec.
 
-  --existing  take brick directories that have files, and start no keeper or mount yet
-  --new-disk  format the empty directories of bricks whose disks were replaced
+  --existing     take brick directories that have files, and start no keeper or mount yet
+  --new-disk     format the empty directories of bricks whose disks were replaced
+  --no-start     start no unit, and only reload those that are running
+  --group GROUP  let GROUP read the clients' spec and secrets, until --group root is given
 
 VOLGRAPH names the volgraph executable. DESTDIR is a prefix for /etc.
 END
@@ -40,7 +42,8 @@ has_files() {
 install_remotely() {
     script='d=$(mktemp -d) || exit; trap "rm -rf \"$d\"" EXIT; tar -xmof - -C "$d" || exit'
     script="$script"'; [ "$(id -u)" = 0 ] || set -- sudo; "$@" env'
-    script="$script VOLGRAPH=$(quote "${VOLGRAPH:-}") sh \"\$d/install.sh\" $option"
+    script="$script VOLGRAPH=$(quote "${VOLGRAPH:-}") sh \"\$d/install.sh\" $option $no_start"
+    [ -z "$group" ] || script="$script --group $(quote "$group")"
     tar -cf - install.sh $files | ssh "$host" "sh -c $(quote "$script")"
 }
 
@@ -108,12 +111,31 @@ check_files() {
     "$volgraph" check $specs >/dev/null || fail "nothing was installed"
 }
 
-put() { # MODE SOURCE TARGET
+note_local_brick() { [ -n "$4" ] || has_local_brick=true; }
+
+servers_in() { grep remote-host "$1" || true; }
+
+check_new_servers() { # a spec that omits a member, or lists too many others, would not be served after a reboot
+    [ -z "$no_start" ] && [ "$option" != --existing ] && ! $has_local_brick || return 0
+    [ -n "$clients" ] && [ -e "$etc/$spec" ] && ! is_edited "$spec" || return 0
+    [ "$(servers_in "$spec")" != "$(servers_in "$etc/$spec")" ] || return 0
+    "$volgraph" status --wait 20 "./$spec" >/dev/null && return
+    "$volgraph" status "./$spec" >&2 && return
+    fail "the volume does not open with the servers in the new $spec, so nothing was installed" \
+        "first start the servers that it lists, and forget those that it omits"
+}
+
+put() { # MODE SOURCE TARGET [GID]
     cmp -s "$2" "$3" && return
     cat "$2" >"$3.installing"
+    [ -z "${4:-}" ] || chgrp "+$4" "$3.installing"
     chmod "$1" "$3.installing"
     sync "$3.installing"
     mv -f "$3.installing" "$3"
+}
+
+needs_restart() { # UNIT; systemd applies its dependencies without one
+    [ -e "$system/$1" ] && [ "$(sed '1,/^\[Service]/d' "$1")" != "$(sed '1,/^\[Service]/d' "$system/$1")" ]
 }
 
 install_files() {
@@ -124,14 +146,61 @@ install_files() {
         fi
         case $file in
         *.service)
-            [ ! -e "$target" ] || cmp -s "$file" "$target" || warn "$file has changed, which needs a restart"
+            ! needs_restart "$file" || warn "$file has changed; to apply that, run: systemctl try-restart $file"
             put 644 "$file" "$target"
             ;;
-        *) put 600 "$file" "$target" ;;
+        *)
+            if [ "$file" = "$spec" ] && [ -e "$target" ] && ! cmp -s "$file" "$target"; then
+                put 600 "$target" "$state/previous-spec"
+                has_new_spec=true
+            fi
+            put_private "$file" "$file"
+            ;;
         esac
         put 600 "$file" "$state/$file"
     done
     ln -sfn "$volgraph" "$etc/volgraph"
+}
+
+restore_spec() {
+    put_private "$state/previous-spec" "$spec"
+    put 600 "$state/previous-spec" "$state/$spec"
+    sync "$state" "$etc"
+}
+
+# --- the group that may read the clients' files: $state has its ID, which is 0 for none
+
+find_group() {
+    case $group in
+    '') [ ! -s "$state/group" ] || gid=$(cat "$state/group") ;;
+    *[!0-9]*) gid=$(getent group "$group" | cut -d : -f 3) ;;
+    *) gid=$group ;;
+    esac
+    [ -n "$gid" ] && [ ${#gid} -le 10 ] && [ "$gid" -lt 4294967295 ] ||
+        fail "this host has no group $group" "to create it, run: groupadd $(quote "$group")"
+    [ -n "$group" ] && [ "$gid" -ne 0 ] || return 0
+    [ -n "$clients" ] || fail "--group needs the clients' spec, which this server does not have"
+    ! $has_local_brick || fail "only root can open the local brick in $spec" "let other users work in $mount_point"
+}
+
+is_for_clients() {
+    case $1 in "$spec" | ca.pem | client.pem | client.key | server-units) ;; *) false ;; esac
+}
+
+put_private() { # SOURCE NAME
+    if [ "$gid" -ne 0 ] && is_for_clients "$2"; then put 640 "$1" "$etc/$2" "$gid"; else put 600 "$1" "$etc/$2"; fi
+}
+
+apply_group() { # also to the files that are unchanged, or were edited on this host
+    [ -n "$group" ] || [ "$gid" -ne 0 ] || { chmod 700 "$etc" && return; }
+    say "$gid" >"$state/group"
+    if [ "$gid" -ne 0 ]; then access=g=rX; else access=g=; fi
+    for path in "$etc" "$etc"/*; do
+        if [ "$path" = "$etc" ] || is_for_clients "${path##*/}"; then
+            [ "$gid" -eq 0 ] || chgrp "+$gid" "$path"
+            chmod "$access,o=" "$path"
+        fi
+    done
 }
 
 # --- bricks: each is formatted once, so that a later run cannot take an unmounted disk for a new one
@@ -223,6 +292,9 @@ start() { # UNIT [--no-block]
     systemctl --quiet enable "$1"
     if systemctl --quiet is-active "$1"; then
         systemctl reload "$1" && say "reloaded $1" && return
+        is_refused=true
+    elif [ -n "$no_start" ]; then
+        say "did not start $1" && return
     else
         systemctl restart "$@" && say "started $1${2:+ in the background}" && return
     fi
@@ -230,11 +302,23 @@ start() { # UNIT [--no-block]
     status=1
 }
 
+start_clients() {
+    is_refused=false
+    for unit in $clients; do start "$unit" --no-block; done
+    $is_refused && $has_new_spec || return 0
+    restore_spec
+    for unit in $clients; do # another process may have taken the new spec
+        ! systemctl --quiet is-active "$unit" || systemctl reload "$unit" || true
+    done
+    fail "the new $spec was refused, so the previous one is installed again" \
+        "if the change needs a conversion, stop the keepers and mounts, and add --no-start"
+}
+
 start_units() {
     systemctl daemon-reload
     for unit in $servers; do start "$unit"; done
     if [ "$option" != --existing ]; then
-        for unit in $clients; do start "$unit" --no-block; done
+        start_clients
         return
     fi
     for unit in $clients; do systemctl --quiet disable --now "$unit"; done
@@ -242,9 +326,13 @@ start_units() {
     say "hint: then run install.sh again without --existing"
 }
 
-option='' host='' status=0
-for word; do
+option='' no_start='' group='' host='' status=0
+while [ $# -gt 0 ]; do
+    word=$1
+    shift
     case $word in
+    --no-start) no_start=$word ;;
+    --group) case ${1:-} in '' | -*) false ;; *) group=$1 && shift ;; esac ;;
     -h | --help) usage && exit ;;
     --existing | --new-disk) [ -z "$option" ] && option=$word ;;
     '' | -*) false ;;
@@ -259,20 +347,23 @@ if [ -n "$host" ]; then
 fi
 
 etc=${DESTDIR:-}$home system=${DESTDIR:-}/etc/systemd/system
-state=$etc/.installed state_format=1
+state=$etc/.installed state_format=1 gid=0 has_local_brick=false has_new_spec=false
 [ -w "${DESTDIR:-/etc}" ] || fail "only root can install units" "use sudo, or add root@HOST to install there"
 for tool in systemctl findmnt cmp openssl; do command -v $tool >/dev/null || fail "this host has no $tool"; done
 find_volgraph
 [ -z "$server" ] || check_host
 check_files
 each_brick check_brick
+each_brick note_local_brick
+find_group
 [ -z "$mount_point" ] || check_mount_point
+check_new_servers
 
 umask 022
 mkdir -p "$system" "${etc%/*}"
 umask 077
 mkdir -p "$state"
-chmod 700 "$etc"
+apply_group
 say $state_format >"$state/format"
 install_files
 each_brick prepare_brick

@@ -1,14 +1,15 @@
-"""The files of a deployment: `authority/`, `servers/HOST/` for each server, and `client/`."""
+"""The files of a deployment: `authority/`, `servers/HOST/` for each server, `client/`, and later `removed/NAME/`."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import shlex
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from importlib import resources
 from importlib.util import find_spec
@@ -17,9 +18,10 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph._attrs import define, field
 from volgraph.graph.host import IS_WINDOWS
-from volgraph.graph.runtime.local_files import privacy_warning, sync_file
+from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import sh_quoted
+from volgraph.graph.status.units import UNITS_FILE
 from volgraph.text import quoted
 
 from ..common import UsageError, report
@@ -30,7 +32,8 @@ from .plan import AUTHORITY, CLIENT, Plan, bricks_in, host_name, host_of, served
 if TYPE_CHECKING:
     from .authority import Authority
 
-AUTHORITY_DIRECTORY, SERVERS, SCRIPT = "authority", "servers", "install.sh"
+AUTHORITY_DIRECTORY, SERVERS, REMOVED, SCRIPT = "authority", "servers", "removed", "install.sh"
+CREDENTIALS = (f"{AUTHORITY}.pem", f"{CLIENT}.key", f"{CLIENT}.pem")
 CERTIFICATE_DAYS = 730
 FORMAT_FILE, FORMAT = "format", b"1\n"
 """The version of this layout."""
@@ -41,6 +44,14 @@ def require_cryptography() -> None:
         raise UsageError(
             "certificates need the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
         )
+
+
+@contextmanager
+def parsing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise refusal(errno.EINVAL, f"{path} is not usable: {error}", Remedy("restore it from a backup")) from None
 
 
 @define
@@ -54,12 +65,53 @@ class Bundle:
     files: dict[str, bytes] = field(factory=dict)
     mount: str = ""
     is_tree: bool = False
-    _host: str = ""
+    host: str = ""
     _specs: list[str] = field(factory=list)
     _bricks: list[tuple[str, str, str, str]] = field(factory=list)
     """The arguments that the script's `each_brick` passes."""
-    _servers: list[str] = field(factory=list)
-    _clients: list[str] = field(factory=list)
+    servers: list[str] = field(factory=list)
+    clients: list[str] = field(factory=list)
+    """The units of its keeper and its mount, as `servers` has those of its servers."""
+
+    @classmethod
+    def read(cls, directory: Path) -> Bundle:
+        """Read a directory back, by the settings in its script. They are the same in every release of `FORMAT`."""
+        with parsing(directory / SCRIPT):
+            script = (directory / SCRIPT).read_text("utf-8")
+            if (found := re.search(r"(?ms)^(home=.*?)^each_brick\(\) [^\n]*\n(.*?)^}$", script)) is None:
+                raise ValueError("it has no settings")
+            settings = dict(word.split("=", 1) for word in shlex.split(found[1], comments=True))
+            calls = [shlex.split(line)[1:] for line in found[2].splitlines() if line.strip() != ":"]
+            try:
+                return cls(
+                    settings["home"].rpartition("/")[2],
+                    settings["spec"],
+                    settings["is_new"] == "true",
+                    {name: (directory / name).read_bytes() for name in settings["files"].split()},
+                    settings["mount_point"],
+                    settings["is_tree"] == "true",
+                    settings["server"],
+                    settings["specs"].split(),
+                    [(path, name, spec, unit) for path, name, spec, unit in calls],
+                    settings["servers"].split(),
+                    settings["clients"].split(),
+                )
+            except KeyError as error:
+                raise ValueError(f"it lacks the setting {error}") from None
+
+    def write(self, directory: Path) -> bool:
+        """Replace the files that differ, and last the script that lists them. Return whether there were any."""
+        contents = {directory / name: data for name, data in self.contents().items()}
+        changed = {path: data for path, data in contents.items() if not path.exists() or path.read_bytes() != data}
+        for path, data in changed.items():
+            replace_file(path, data)
+            sync_directory(directory)
+        return bool(changed)
+
+    @property
+    def directories(self) -> list[str]:
+        """The directories of its bricks."""
+        return [directory for directory, *_ in self._bricks]
 
     def add_spec(self, file: SpecFile, unit: str = "") -> None:
         name = os.path.basename(file.path)
@@ -72,7 +124,7 @@ class Bundle:
         from .authority import new_key
 
         host, key = served_by(files[0]).host, new_key()
-        self._host = host.strip("[]")
+        self.host = host.strip("[]")
         self.files[f"{AUTHORITY}.pem"] = authority.certificate
         self.files[f"{server_stem(host)}.key"] = key
         self.files[f"{server_stem(host)}.pem"] = authority.for_server(host, key, days)
@@ -82,24 +134,40 @@ class Bundle:
             unit, bricks = _serve_unit_name(self.volume, file), [*bricks_in(file).values()]
             text = units.serve_unit(self.volume, os.path.basename(file.path), bricks, served_by(file).port)
             self.files[unit] = text.encode()
-            self._servers.append(unit)
+            self.servers.append(unit)
             self.add_spec(file, unit)
 
     def add_client(self, role: str, text: str) -> None:
         """Add the unit of a keeper or a mount."""
         unit = f"volgraph-{self.volume}-{role}.service"
         self.files[unit] = text.encode()
-        self._clients.append(unit)
+        self.clients.append(unit)
+
+    def add_keeper(self, client: Bundle) -> None:
+        """Add a keeper to a server's directory, with the spec and credentials of the clients."""
+        self.files |= {name: client.files[name] for name in (*CREDENTIALS, self.spec)}
+        self._specs.append(self.spec)
+        self.add_client("keep", units.keep_unit(self.volume, self.spec, []))
+
+    def name_servers(self, servers: Sequence[Bundle]) -> None:
+        """Record the units of all servers, for the hints of clients and for the order in which units stop."""
+        found = sorted((each.host, unit) for each in servers for unit in each.servers)
+        if CREDENTIALS[-1] in self.files:
+            lines = (f"{host} {unit.removesuffix('.service')}\n" for host, unit in found)
+            self.files[UNITS_FILE] = "".join(lines).encode()
+        for name in self.clients:
+            text = units.updated(self.files[name].decode(errors="surrogateescape"), [unit for _, unit in found])
+            self.files[name] = text.encode(errors="surrogateescape")
 
     def contents(self) -> dict[str, bytes]:
         variables = {
             "home": units.home(self.volume),
             "spec": self.spec,
-            "server": self._host,
+            "server": self.host,
             "files": " ".join(self.files),
             "specs": " ".join(self._specs),
-            "servers": " ".join(self._servers),
-            "clients": " ".join(self._clients),
+            "servers": " ".join(self.servers),
+            "clients": " ".join(self.clients),
             "mount_point": self.mount,
             "is_new": str(self.is_new).lower(),
             "is_tree": str(self.is_tree).lower(),
@@ -130,25 +198,25 @@ def _directories(plan: Plan) -> Iterator[tuple[str, dict[str, bytes]]]:
         f"{CLIENT}.key": key,
         f"{CLIENT}.pem": authority.for_client(CLIENT, key, CERTIFICATE_DAYS),
     }
-    volume, main, servers, keepers = plan.volume, plan.specs.main, plan.specs.servers, plan.keepers
-    spec, after = os.path.basename(main.path), [_serve_unit_name(volume, file) for file in servers]
-    is_tree = any(file.has_mirror for file in servers)
+    volume, main, keepers = plan.volume, plan.specs.main, plan.keepers
+    spec, is_tree = os.path.basename(main.path), any(file.has_mirror for file in plan.specs.servers)
+    client = Bundle(volume, spec, plan.is_new, dict(credentials), plan.mount, is_tree)
+    client.add_spec(main)
+    client.add_client("mount", units.mount_unit(volume, spec, [], plan.mount))
+    if not keepers:
+        client.add_client("keep", units.keep_unit(volume, spec, []))
+    servers = dict[str, Bundle]()
     for host in _hosts(plan):
-        bundle = Bundle(volume, spec, plan.is_new, is_tree=is_tree)
-        files = [file for file in servers if served_by(file).host == host]
+        bundle = servers[f"{SERVERS}/{host_name(host)}"] = Bundle(volume, spec, plan.is_new, is_tree=is_tree)
+        files = [file for file in plan.specs.servers if served_by(file).host == host]
         bundle.add_servers(files, authority, CERTIFICATE_DAYS)
-        if host in keepers or any(file.of_type("protocol/client") for file in files):
+        if any(file.of_type("protocol/client") for file in files):
             bundle.files |= credentials
         if host in keepers:
-            bundle.add_spec(main)
-            bundle.add_client("keep", units.keep_unit(volume, spec, after, scrubs=host == keepers[0]))
-        yield f"{SERVERS}/{host_name(host)}", bundle.contents()
-    bundle = Bundle(volume, spec, plan.is_new, credentials, plan.mount, is_tree)
-    bundle.add_spec(main)
-    bundle.add_client("mount", units.mount_unit(volume, spec, after, plan.mount))
-    if not keepers:
-        bundle.add_client("keep", units.keep_unit(volume, spec, after, scrubs=True))
-    yield CLIENT, bundle.contents()
+            bundle.add_keeper(client)
+    for place, bundle in {**servers, CLIENT: client}.items():
+        bundle.name_servers([*servers.values()])
+        yield place, bundle.contents()
 
 
 def check_new_directory(path: str) -> None:
@@ -193,7 +261,7 @@ def write_deployment(plan: Plan, directory: str) -> None:
         f"TLS on both sides, with certificates until {expiry(CERTIFICATE_DAYS)}; `volgraph renew` extends them",
         *plan.choices,
         "servers run as root with reduced capabilities, and do not start without their disk",
-        f"a keeper heals from {', '.join(plan.keepers) or 'the client'}, with a scrub every {units.SCRUB_INTERVAL}",
+        f"a keeper heals from {', '.join(plan.keepers) or 'the client'}, with one scrub every {units.SCRUB_INTERVAL}",
         f"clients mount the volume at {plan.mount}, for all users",
     ]
     print(f"wrote {quoted(directory)}, with these choices:", *choices, sep="\n  - ", flush=True)

@@ -1,39 +1,37 @@
-"""renew: issue new certificates for a deployment, or the directory of a further server."""
+"""renew: issue new certificates for a deployment, or change its servers."""
 
 from __future__ import annotations
 
 import argparse
 import errno
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import attrs
-
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Remedy, refusal
 from volgraph.text import quoted
-from volgraph.volspec import load
+from volgraph.volspec import SpecError
 
-from ..common import UsageError, add_command
-from ..init_specs import Specs, parse_member, with_names, with_ports
+from ..common import UsageError, add_command, report
 from .layout import (
     AUTHORITY_DIRECTORY,
     CERTIFICATE_DAYS,
     FORMAT,
     FORMAT_FILE,
     SERVERS,
-    Bundle,
-    create_directory,
     expiry,
     install_commands,
+    parsing,
     replace_file,
     require_cryptography,
 )
-from .plan import AUTHORITY, CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, host_of, server_stem, volume_name
+from .plan import AUTHORITY, CLIENT, host_name, host_of, server_stem
+from .resize import Deployment, already_a_server, create_server_directory, grow, new_server, served_member, shrink
 
 if TYPE_CHECKING:
     from .authority import Authority
+
+log = get_logger()
 
 DAYS_MAX = 3650
 
@@ -43,7 +41,8 @@ def register(commands: Any) -> None:
         commands,
         "renew",
         "Then run each install script again, which loads them without a restart. The old certificates stay valid until"
-        " they expire, so the order does not matter.",
+        " they expire, so the order does not matter. With --grow or --shrink, change the servers instead, and print"
+        " the steps that apply this to the hosts. If that is interrupted, repeat it.",
     )
     parser.add_argument("directory", metavar="DIR", help="a directory that `init --deploy` has written")
     parser.add_argument(
@@ -53,10 +52,21 @@ def register(commands: Any) -> None:
         metavar="N",
         help=f"how long the certificates are valid (default {CERTIFICATE_DAYS})",
     )
-    parser.add_argument(
+    change = parser.add_mutually_exclusive_group()
+    change.add_argument(
+        "--grow",
+        nargs="+",
+        action="extend",
+        metavar="MEMBER",
+        help="add replicas on new servers, each written as HOST[:PORT]:/DIR",
+    )
+    change.add_argument(
+        "--shrink", nargs="+", action="extend", metavar="NAME", help="remove these replicas, and their servers"
+    )
+    change.add_argument(
         "--add",
         metavar="MEMBER",
-        help="only write the directory of a new server, HOST[:PORT]:/DIR, with its certificate",
+        help="only write the directory of a new server, HOST[:PORT]:/DIR, such as one that replaces another",
     )
     parser.set_defaults(run=renew)
 
@@ -67,19 +77,15 @@ def renew(args: argparse.Namespace) -> int:
     require_cryptography()
     root = Path(args.directory)
     authority = _authority_of(root)
-    if args.add is None:
-        _renew_all(root, authority, args.days)
-    else:
+    if args.grow:
+        grow(root, args.grow, authority, args.days)
+    elif args.shrink:
+        shrink(root, args.shrink)
+    elif args.add is not None:
         _add_server(root, authority, args.days, args.add)
+    else:
+        _renew_all(root, authority, args.days)
     return 0
-
-
-@contextmanager
-def _parsing(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except ValueError as error:
-        raise refusal(errno.EINVAL, f"{path} is not usable: {error}", Remedy("restore it from a backup")) from None
 
 
 def _authority_of(root: Path) -> Authority:
@@ -90,7 +96,7 @@ def _authority_of(root: Path) -> Authority:
         raise refusal(errno.ENOENT, f"{key} is missing", Remedy("name the directory that `init --deploy` has written"))
     if (root / FORMAT_FILE).read_bytes().strip() != FORMAT.strip():
         raise refusal(errno.EINVAL, f"{root} has an unknown format", Remedy("use the release that has written it"))
-    with _parsing(key.parent):
+    with parsing(key.parent):
         return Authority(key.with_suffix(".pem").read_bytes(), key.read_bytes())
 
 
@@ -101,40 +107,39 @@ def _renew_all(root: Path, authority: Authority, days: int) -> None:
     hosts = {each / f"{server_stem(each.name)}.pem": host_of(each.name) for each in servers}
     for path in (client, *hosts):
         key = path.with_suffix(".key").read_bytes()
-        with _parsing(path):
+        with parsing(path):
             renewed[path] = authority.renewed(path.read_bytes(), key, hosts.get(path), days)
     renewed |= dict.fromkeys(root.glob(f"{SERVERS}/*/{client.name}"), renewed[client])
     for path, certificate in renewed.items():
         replace_file(path, certificate)
+    _update_scripts(root)
     print(f"renewed the certificates until {expiry(days)}\n\nTo load them, run these in any order:")
     print(*install_commands(root, (each.name for each in servers)), sep="\n")
 
 
+def _update_scripts(root: Path) -> None:
+    """Bring the scripts and units up to date. No failure of this may hold up the certificates."""
+    try:
+        deployment = Deployment.read(root)
+        with ignoring(log, errno.EINVAL):  # it is no plain mirror of servers
+            deployment.add_keepers()
+        if deployment.write():
+            print("updated the install scripts and the units")
+    except (OSError, SpecError, UsageError) as error:
+        report(f"warning: the install scripts and the units are not updated: {error}")
+
+
 def _add_server(root: Path, authority: Authority, days: int, text: str) -> None:
     """Write a server's directory, and a volume for the clients' spec. The operator decides where that goes."""
-    (member,) = with_ports(with_names([parse_member(text)]))
-    if not member.host:
-        raise UsageError(f"{quoted(text)} is not on a server", "write HOST[:PORT]:/DIR")
-    check_path(member.directory)
+    member = served_member(text)
     directory = root / SERVERS / host_name(member.host)
     if directory.exists():
-        replace = Remedy("to replace its disk or its machine, run its install script with --new-disk")
-        raise refusal(errno.EEXIST, f"{member.host} is already a server of this deployment", replace)
-    found = [each for each in (root / CLIENT).iterdir() if each.suffix in SPEC_SUFFIXES]
-    if len(found) != 1:
-        raise refusal(errno.EINVAL, f"{root / CLIENT} must contain exactly one spec")
-    spec, specs = found[0], Specs(found[0].name)
-    taken = load(spec).volumes
-    while member.name in taken or any(root.glob(f"{SERVERS}/*/{specs.server_file(member).path}")):
-        member = attrs.evolve(member, name=f"{member.name}-new")
-    specs.attach(specs.main, member)
-    for file in (specs.main, *specs.servers):
-        add_tls(file)
-    specs.main.about = f"Add this volume to {spec.name}. To replace a server, give it the name of that server's volume."
-    bundle, addition = Bundle(volume_name(spec.name), spec.name, is_new=True), "for-clients.txt"
-    bundle.add_servers(specs.servers, authority, days)
-    create_directory(directory, bundle.contents() | {addition: specs.main.text().encode()})
+        raise already_a_server(member)
+    bundle, specs = new_server(root, member, authority, days)
+    spec, addition = bundle.spec, "for-clients.txt"
+    specs.main.about = f"Add this volume to {spec}. To replace a server, give it the name of that server's volume."
+    create_server_directory(root, directory.name, bundle.contents() | {addition: specs.main.text().encode()})
     print(f"wrote {quoted(str(directory))}\n\nStart the server:")
     print(*install_commands(root, [directory.name], client=False), sep="\n")
-    print(f"\nThen put the volume in {quoted(str(directory / addition))} into every copy of {spec.name},")
-    print("install those, and run `volgraph accept`. A mirror with strict-writes must be converted before it can grow.")
+    print(f"\nTo replace a server, put the volume in {quoted(str(directory / addition))} into every copy of {spec},")
+    print("install those, and run `volgraph accept`. To add a replica instead, repeat this command with --grow.")

@@ -21,6 +21,8 @@ CONFINEMENT = (
 )
 PRIVILEGED_PORTS = range(1024)
 SCRUB_INTERVAL = "30d"
+SCRUB = ("--verify-every", SCRUB_INTERVAL)
+STOPS_BEFORE = "# Stop before any of these that run on this host."
 
 
 def home(volume: str) -> str:
@@ -39,9 +41,9 @@ def serve_unit(volume: str, spec: str, bricks: Sequence[str], port: int) -> str:
     return _unit(volume, f"server of {spec}", [f"RequiresMountsFor={_word(brick)}" for brick in bricks], service)
 
 
-def keep_unit(volume: str, spec: str, after: Sequence[str], scrubs: bool) -> str:
-    path, scrub = posixpath.join(home(volume), spec), ["--verify-every", SCRUB_INTERVAL] * scrubs
-    service = [*_commands(volume, ["keep", *scrub, path], path), "Restart=always", *CONFINEMENT]
+def keep_unit(volume: str, spec: str, after: Sequence[str]) -> str:
+    path = posixpath.join(home(volume), spec)
+    service = [*_commands(volume, ["keep", *SCRUB, path], path), "Restart=always", *CONFINEMENT]
     return _unit(volume, f"keeper of {volume}", _stops_before(after), service)
 
 
@@ -60,8 +62,17 @@ def mount_unit(volume: str, spec: str, after: Sequence[str], directory: str) -> 
     return _unit(volume, f"mount of {volume}", dependencies, service)
 
 
+def updated(text: str, after: Sequence[str]) -> str:
+    """Give the unit of a keeper or a mount the present servers, and a scrub to a keeper without options.
+
+    Everything else stays as the operator may have edited it.
+    """
+    text = re.sub(rf"{re.escape(STOPS_BEFORE)}\nAfter=.*", "\n".join(_stops_before(after)), text)
+    return re.sub(r"(?m)^(ExecStart=\S+ keep) (\S+)$", rf"\1 {' '.join(SCRUB)} \2", text)
+
+
 def _stops_before(units: Sequence[str]) -> list[str]:
-    return ["# Stop before any of these that run on this host.", f"After={' '.join(units)}"]
+    return [STOPS_BEFORE, f"After={' '.join(units)}"]
 
 
 def _commands(volume: str, start: Sequence[str], reloaded: str) -> list[str]:
