@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import command
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
 from tests.support.waiting import HANG_SECONDS, wait_until
@@ -243,8 +244,8 @@ def test_mount_and_bricks_deny_access_to_other_users(app):
     app.run(f"install -d -o {ANNA} {POINT}/anna")
     app.run(f"cd {POINT}/anna; echo public >public; umask 077; echo private >private", user=ANNA)
     assert app.output(f"cat {POINT}/anna/private", user=ANNA) == "private"
-    for command in ("cat private", "touch new", "rm -f public", "truncate -s 0 public"):
-        assert "Permission denied" in app.run(f"cd {POINT}/anna; {command}", user=BEN, check=False).stderr
+    for line in ("cat private", "touch new", "rm -f public", "truncate -s 0 public"):
+        assert "Permission denied" in app.run(f"cd {POINT}/anna; {line}", user=BEN, check=False).stderr
 
     # Without a mount, no kernel checks the call before the bricks do.
     app.run(f"cp -a {HOME} /home/ben; chown -hR {BEN} /home/ben")
@@ -468,8 +469,8 @@ def test_replaced_disk_is_refilled_by_guide_commands(network, servers, app, is_r
         server.run(f"find {BRICK} -mindepth 1 -delete")
     else:
         server.run(f"systemctl stop {serve_unit(server)}; rm -r {BRICK}; mkdir {BRICK}")
-        for command in ("status", "serve"):
-            assert server.run(f"volgraph {command} {HOME}/data.{server.name}.vol", check=False).returncode == 1
+        for verb in ("status", "serve"):
+            assert server.run(f"volgraph {verb} {HOME}/data.{server.name}.vol", check=False).returncode == 1
         assert server.run(f"systemctl start {serve_unit(server)}", check=False).returncode
     assert os.listdir(server.path(BRICK)) == []
     network.administer(guide("--new-disk root@srv2"))
@@ -509,15 +510,22 @@ def test_stale_one_of_two_servers_waits_for_its_peer(pair):
 
 @contextmanager
 def own_cluster(count=3):
-    """Yield hosts on which the guide's directory is written, but not installed."""
+    """Yield servers and a client, on which nothing is installed yet."""
     with booted(*(f"srv{number + 1}" for number in range(count)), "app") as network, checked_journals(network):
-        network.administer(guide("init --deploy").splitlines()[0])
         yield network
 
 
 def follow(network, commands):
-    for command in commands:
-        network.administer(command)
+    for line in commands:
+        network.administer(line)
+
+
+def create_cluster(network, release=None):
+    create = guide("init --deploy").splitlines()[0]
+    if release is None:
+        network.administer(create)
+    else:
+        release.command(*(network.directory / word if word == "cluster" else word for word in create.split()[1:]))
 
 
 def install_cluster(network):
@@ -530,20 +538,22 @@ def replicas_in(host):
 
 
 @pytest.mark.nightly
-def test_three_servers_become_five_and_three_again_beside_writer():
+@pytest.mark.parametrize("written_by", [None, pytest.param("0.4.0", marks=pytest.mark.soak)])
+def test_three_servers_become_five_and_three_again_beside_writer(releases, written_by):
     grow, shrink = guide("--grow").splitlines(), guide("--shrink").splitlines()
     assert len(grow) == len(shrink) == 10
     assert not re.search(r"[;&|]|\bfor\b", "\n".join(grow + shrink))  # each line is one command
     with own_cluster(5) as network:
         *servers, app = network.hosts
+        create_cluster(network, written_by and releases(written_by))
         install_cluster(network)
         app.run(f"head -c 3000000 /dev/urandom >/root/before; cp /root/before {POINT}")
         units = [(app, MOUNT), *((server, unit) for server in servers[1:3] for unit in (serve_unit(server), KEEPER))]
         pids = [main_pid(host, unit) for host, unit in units]
 
         with writing(app, "resized", servers[1:4]) as wait_for_progress:
-            for command in grow:
-                network.administer(command)
+            for line in grow:
+                network.administer(line)
                 wait_for_progress()
             wait_until_healthy(app)
             for server in servers:
@@ -560,8 +570,8 @@ def test_three_servers_become_five_and_three_again_beside_writer():
             assert len(replicas_in(app)) == 5
             network.administer(f"! {shrink[-1]} --no-start")  # unchecked, so the reload refuses it
             assert len(replicas_in(app)) == 5
-            for command in shrink:
-                network.administer(command)
+            for line in shrink:
+                network.administer(line)
                 wait_for_progress()
             assert [main_pid(host, unit) for host, unit in units] == pids
 
@@ -576,10 +586,43 @@ def test_three_servers_become_five_and_three_again_beside_writer():
         assert "0 healed, 0 pending, 0 in conflict, 0 failed" in app.output(f"volgraph scrub --wait 60 {SPEC}")
 
 
+def test_released_directory_gets_the_present_scripts_and_units(releases, tmp_path):
+    def files_after(write, directory, *words):
+        write("init", "--deploy", str(directory), "data.vol", "a:/x", "b:/x", "c:/x")
+        assert command("renew", str(directory), *words).returncode == 0
+        texts = {path.relative_to(directory): path.read_text() for path in directory.rglob("*") if path.is_file()}
+        return {name: re.sub(r"(?s)password \w+|-----BEGIN.*", "", text) for name, text in texts.items()}
+
+    for number, words in enumerate([(), ("--grow", "d:/x")]):
+        released = files_after(releases("0.4.0").command, tmp_path / f"released{number}", *words)
+        present = files_after(command, tmp_path / f"present{number}", *words)
+        assert released == present
+
+
+@pytest.mark.nightly
+def test_strict_tree_is_deployed_and_survives_loss_of_a_site():
+    with own_cluster(5) as network:
+        *servers, app = network.hosts
+        members = " ".join(f"{server.name}:{BRICK}" for server in servers)
+        network.administer(f"volgraph init --deploy cluster --tree --recommended data.vol {members}")
+        follow(network, [f"sh cluster/servers/{each.name}/install.sh root@{each.name}" for each in servers])
+        network.administer("sh cluster/client/install.sh root@app")
+        wait_until_active(app, MOUNT)
+        assert set(re.findall(r"remote-host (\w+)", app.path(SPEC).read_text())) == {"srv1", "srv3", "srv5"}
+        assert captured_secrets(network, SPEC) == (0, False)
+        wait_until_healthy(app)
+        with writing(app, "tree") as wait_for_progress:
+            for verb in ("stop", "start"):
+                for server in servers[:2]:
+                    server.run(f"systemctl {verb} {serve_unit(server)}")
+                wait_for_progress()
+
+
 @pytest.mark.nightly
 def test_default_mirror_is_converted_by_guide_commands():
     with own_cluster() as network:
         app = network.hosts[-1]
+        create_cluster(network)
         for path in network.directory.glob("cluster/**/data.vol"):
             path.write_text(
                 re.sub(rf"  option ({'|'.join(recommended_options(over_servers=True))}) .*\n", "", path.read_text())
@@ -603,6 +646,7 @@ def test_larger_disks_in_turn_add_capacity_beside_writer():
         *servers, app = network.hosts
         for server in servers:
             server.run(f"mkdir {BRICK}; mount -t tmpfs -o size=32m,mode=755 old {BRICK}")
+        create_cluster(network)
         install_cluster(network)
         sizes = []
         with writing(app, "enlarged"):

@@ -24,6 +24,7 @@ from volgraph.cli.deploy import layout, units
 from volgraph.translators.cluster.afr import recommended_options
 
 THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
+STRICT_TREE = ("d:/x", "e:/x", "--tree", "--recommended")
 ODD = "x y%n$HOME${z}'\"\\n`id`#"
 ETC = Path("root/etc/volgraph/data")
 
@@ -56,6 +57,7 @@ def holders(pattern):
         (THREE, set(recommended_options(over_servers=True)), [*"abc"], False),
         ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer"}, [*"ab"], True),
         ((*THREE, "d:/x", "--tree"), set(), [*"abcd"], True),
+        ((*THREE, *STRICT_TREE), set(recommended_options(over_servers=True)), [*"abcde"], False),
         ((*THREE, "here"), set(), ["client"], False),
         ((*THREE, "here", "--strict"), {"strict-writes"}, ["client"], False),
     ],
@@ -122,7 +124,7 @@ def test_missing_cryptography_names_the_extra(monkeypatch):
     assert ".[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
-@pytest.mark.parametrize("shape", [(), ("--strict",), ("--recommended",), ("--pool",), ("d:/x", "--tree")])
+@pytest.mark.parametrize("shape", [(), ("--strict",), ("--recommended",), ("--pool",), ("d:/x", "--tree"), STRICT_TREE])
 def test_existing_volume_keeps_its_names_and_options(shape):
     succeeds("init", "data.vol", *THREE, *shape)
     deploy()
@@ -362,7 +364,7 @@ def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch
         (("a:/one", "a:/two", "b:/three", "c:/four"), ("--shrink", "one"), 1),
         (THREE[:2], ("--shrink", "a"), 1),
         ((*THREE, "d:/x", "--tree"), ("--grow", "e:/x"), 1),
-        ((*THREE, "d:/x", "e:/x", "--tree", "--recommended"), ("--shrink", "b"), 1),
+        ((*THREE, *STRICT_TREE), ("--shrink", "b"), 1),
         ((*THREE, "here"), ("--grow", "e:/x"), 1),
     ],
 )

@@ -215,12 +215,17 @@ def _read(specs: Specs, file: SpecFile, above: Sequence[str]) -> None:
         file.add("", name, volume.type.text, volume.option_map, *(word.text for word in volume.subvolumes))
     for node in file.of_type("protocol/client"):
         address = f"{node.options['remote-host']}:/"
-        taken = [*above, *(served_by(each).name for each in specs.servers)]
-        if not REMOTE.fullmatch(address) or not NAME.fullmatch(node.name) or node.name in taken:
-            raise UsageError(f"{file.path}: --deploy needs one host and a plain, unique name for {quoted(node.name)}")
+        unusable = UsageError(f"{file.path}: --deploy needs one host and a plain, unique name for {quoted(node.name)}")
+        if not REMOTE.fullmatch(address) or not NAME.fullmatch(node.name):
+            raise unusable
         member = parse_member(address)
         port = member.port or int(node.options.get("remote-port", PORT))
         node.options["remote-host"] = f"{member.host}:{port}"
+        known = [*map(served_by, specs.servers)]
+        if any((each.host, each.port) == (member.host, port) for each in known):  # a relay exports several leaves
+            continue
+        if node.name in (*above, *(each.name for each in known)):
+            raise unusable
         server = specs.server_file(attrs.evolve(member, name=node.name, port=port))
         if not os.path.exists(server.path):
             server.path = _spec_of_inner_mirror(server)
