@@ -48,7 +48,7 @@ from ..runtime.network import PATIENCE_SECONDS, SimClock, SimNetwork, simulated,
 from ..runtime.transcript import note
 from .filesystem import StoredCopy
 from .history import BrickState
-from .plan import OF_DISKS, Fault, Go, Tree, build
+from .plan import BLOCK_BYTES, OF_DISKS, RELAYED_BLOCK_BYTES, SITE, Fault, Go, Tree, build
 
 log = get_logger()
 
@@ -301,12 +301,12 @@ class BrickHost:
 
 @attrs.define(eq=False)
 class InnerHost:
-    """The process of a served node. It has no state of its own, and heals its mirrors as `volgraph serve` does."""
+    """The process of a served node or a site. It has no state, and heals its mirrors as `volgraph serve` does."""
 
     name: str
     network: SimNetwork
     seams: Seams
-    new_top: Callable[[], Translator]
+    new_server: Callable[[], Server]
     graph: Graph | None = None
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
@@ -319,7 +319,7 @@ class InnerHost:
         """Serve until `kill` or `stop`."""
         self._stop, self._stopped = ReplyFuture(), ReplyFuture()
         self.network.revive(self.name)
-        self.graph = Graph(server_of(self.new_top()), self.seams)
+        self.graph = Graph(self.new_server(), self.seams)
         try:
             async with self.graph:
                 start_heal_triggers(self.graph)
@@ -342,13 +342,14 @@ class InnerHost:
             await self._stopped
 
 
-def server_of(top: Translator) -> Server:
-    return Server(f"{top.name}-server", [top], listen_port=PORT, bind_address="0.0.0.0", auth={top.name: "*"})
+def server_of(*exports: Translator) -> Server:
+    auth = {each.name: "*" for each in exports}
+    return Server(f"{exports[0].name}-server", [*exports], listen_port=PORT, bind_address="0.0.0.0", auth=auth)
 
 
-def to_brick(name: str, **options: Any) -> Client:
-    """Return a protocol/client for the brick or served node `name`."""
-    return Client(name, remote_host=name, remote_port=PORT, remote_subvolume=name, **options)
+def to_brick(name: str, via: str = "", **options: Any) -> Client:
+    """Return a protocol/client for the brick or served node `name`. `via` is the site that exports it, if any."""
+    return Client(name, remote_host=via or name, remote_port=PORT, remote_subvolume=name, **options)
 
 
 class Cluster:
@@ -376,6 +377,7 @@ class Cluster:
         }
         self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
         """All hosts except the clients. Each precedes the server above it."""
+        self.block_bytes = RELAYED_BLOCK_BYTES if any(each.type == SITE for each in tree.nodes()) else BLOCK_BYTES
         self.power_losses: list[float] = []
         self.injected: list[Fault] = []
         """The faults so far, with the times at which they struck."""
@@ -409,7 +411,7 @@ class Cluster:
         return self.graph(host, build(self.tree, partial(self._link, host, **options)))
 
     def _link(self, host: str, server: str, **options: Any) -> Client:
-        link = to_brick(server, **{**self.link_options, **options})
+        link = to_brick(server, self.tree._next_hop(host, server), **{**self.link_options, **options})
         intercept(link, self._healers[host].wrap)
         return link
 
@@ -423,8 +425,11 @@ class Cluster:
         seams.clock = self._client_clocks[host]
         return seams
 
-    def _build_served(self, top: Tree) -> Translator:
-        return build(attrs.evolve(top, served=False), partial(self._link, top.name))
+    def _build_served(self, top: Tree) -> Server:
+        link = partial(self._link, top.name)
+        if top.type == SITE:
+            return server_of(*map(link, top.bricks()))
+        return server_of(build(attrs.evolve(top, served=False), link))
 
     @asynccontextmanager
     async def process(self, host: str) -> AsyncIterator[Graph]:

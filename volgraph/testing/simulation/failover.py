@@ -16,13 +16,29 @@ from volgraph.graph import Gfid
 from ..runtime.network import PATIENCE_SECONDS
 from .filesystem import ENTRY_CHANGES, FIELD_CHANGES, FopRecord, Key
 from .paths import CLIENTS, MIXES, PathOperation, draw_operation
-from .plan import BETWEEN, BLOCKS, CRASHES, OF_DISKS, UNDONE_BY, UNIFY, Do, Fault, Go, Step, Tree, Workload, undone_at
+from .plan import (
+    BETWEEN,
+    BLOCKS,
+    BRICK,
+    CRASHES,
+    OF_DISKS,
+    SITE,
+    UNDONE_BY,
+    UNIFY,
+    Do,
+    Fault,
+    Go,
+    Step,
+    Tree,
+    Workload,
+    undone_at,
+)
 from .progress import Attempt, Downtime, Exemption, exemption
 
 
 def replicas_of(tree: Tree) -> list[str]:
     """Return the bricks of a tree with one mirror. Raise `ValueError` for any other tree."""
-    clusters = [each for each in tree.nodes() if len(each.children) > 1 or each.type == UNIFY]
+    clusters = [each for each in tree._without_sites().nodes() if len(each.children) > 1 or each.type == UNIFY]
     if len(clusters) != 1 or clusters[0].type == UNIFY or len(clusters[0].children) < 3:
         raise ValueError(f"progress=True needs one mirror of three or more bricks, not {tree}")
     return sorted(tree.bricks())
@@ -40,9 +56,9 @@ _WRITES = (Do.WRITE, Do.APPEND)
 _FOPS = {**dict.fromkeys(_WRITES, "writev"), Do.CHMOD: "setattr", **{do: do.value for do in ENTRY_CHANGES}}
 
 
-def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
+def draw_failovers(seed: int, tree: Tree, rounds: int = ROUNDS) -> tuple[Workload, list[Fault]]:
     """Return steps for three clients, and faults that leave each of them a majority at all times."""
-    rng, replicas = random.Random(f"{seed}/failovers"), replicas_of(tree)
+    rng = random.Random(f"{seed}/failovers")
     mix, paths = rng.choice(MIXES), {b"", b"d", b"e", b"d/x"}
     workload: list[list[Step]] = [[] for _ in range(CLIENTS)]
     faults: list[Fault] = []
@@ -55,8 +71,8 @@ def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
     for number, path in enumerate((b"d", b"e", b"d/x", LOG), 1):
         add(0, 0.3 * number, PathOperation(Do.MKDIR if number < 3 else Do.CREATE, path), sync=True)
     start = 2.0
-    for _ in range(ROUNDS):
-        victim, *stale = rng.sample(replicas, 1 + (len(replicas) - 1) // 2)
+    for _ in range(rounds):
+        victim, *stale = _draw_victims(rng, tree)
         clients = rng.sample(range(CLIENTS), rng.choice((1, 1, 2, 3)))
         operations = _draw_operations(rng, mix, paths)
         for path in sorted({path for operation in operations for path in _changed_paths(operation)}):
@@ -65,9 +81,33 @@ def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
             faults += [Fault(when, what, name, clients[0]) for name in stale]
         for number, operation in enumerate(operations):
             add(clients[number % len(clients)], start + 1.5, operation, sync=rng.random() < 0.3, cached=True)
-        faults += _draw_loss(rng, start + 1.5, victim, clients[0], _FOPS[operations[0].do], len(replicas))
+        faults += _draw_loss(rng, start + 1.5, tree, victim, clients[0], _FOPS[operations[0].do])
         start = faults[-1].when + 2.5
     return workload, faults
+
+
+def _draw_victims(rng: random.Random, tree: Tree) -> list[str]:
+    """Return the brick or site that fails during the calls, followed by those that are stale by then."""
+    replicas = replicas_of(tree)
+    if not any(each.type == SITE for each in tree.nodes()):
+        return rng.sample(replicas, 1 + (len(replicas) - 1) // 2)
+    victim = draw_minority(rng, tree)[0]
+    return [victim, *draw_minority(rng, tree, spared=[*tree.servers()[victim].bricks()])]
+
+
+def draw_minority(rng: random.Random, tree: Tree, spared: Collection[str] = ()) -> list[str]:
+    """Return sites and bricks that together hold the largest minority of the replicas. Usually a site comes first."""
+    servers, may_fail = tree.servers(), set(tree.bricks()).difference(spared)
+    names = rng.sample(sorted(servers), len(servers))
+    if rng.random() < 0.7:
+        names.sort(key=lambda name: servers[name].type != SITE)
+    found, left = [], (len(replicas_of(tree)) - 1) // 2
+    for name in names:
+        bricks = set(servers[name].bricks())
+        if bricks <= may_fail and len(bricks) <= left:
+            found.append(name)
+            may_fail, left = may_fail - bricks, left - len(bricks)
+    return found
 
 
 def _draw_operations(rng: random.Random, mix: tuple[Do, ...], paths: set[bytes]) -> list[PathOperation]:
@@ -84,8 +124,9 @@ def _changed_paths(operation: PathOperation) -> list[bytes]:
     return [dirname(path), dirname(target or path)] if do in ENTRY_CHANGES else [path]
 
 
-def _draw_loss(rng: random.Random, when: float, victim: str, client: int, fop: str, replicas: int) -> list[Fault]:
-    """Return the faults by which a replica fails during the calls that start at `when`, and then those that end it."""
+def _draw_loss(rng: random.Random, when: float, tree: Tree, victim: str, client: int, fop: str) -> list[Fault]:
+    """Return the faults by which a server fails during the calls that start at `when`, and then those that end it."""
+    links = sum(len([*each.bricks()]) for each in tree.servers().values() if each.type in (BRICK, SITE))
     clients = rng.choice(([client], range(CLIENTS)))
     silence, reset = ([Fault(when, what, victim, each) for each in clients] for what in (Go.PARTITION, Go.CUT))
     failing = rng.choice((fop, fop, fop, "xattrop", "fsync", "fsyncdir"))
@@ -99,9 +140,11 @@ def _draw_loss(rng: random.Random, when: float, victim: str, client: int, fop: s
         [Fault(when, Go.FULL, victim)],
         *([Fault(when, Go.FAIL_FOP, victim, code=code, fop=failing)] for code in (errno.EIO, errno.ENOSPC)),
     ]
+    if tree.servers()[victim].type == SITE:  # it has no disk
+        choices = [each for each in choices if each[0].what not in OF_DISKS and not each[0].loses_power]
     first, *rest = faults = rng.choice(choices)
     if first.fop != fop and first.what is not Go.FULL:
-        first = attrs.evolve(first, after=rng.randint(2 * replicas, rng.choice((6, 10, 20)) * replicas))
+        first = attrs.evolve(first, after=rng.randint(2 * links, rng.choice((6, 10, 20)) * links))
     end = when + (SILENCE_SECONDS if faults is silence else 2.0)
     repairs = [Fault(end, UNDONE_BY[each.what], victim, each.client) for each in faults if each.what in UNDONE_BY]
     return [first, *rest, *repairs]
@@ -115,11 +158,20 @@ REJOIN_ROUND_TRIPS = 20
 
 
 def failed_fops(
-    tree: Tree, fops: Sequence[FopRecord], injected: Sequence[Fault]
+    tree: Tree,
+    fops: Sequence[FopRecord],
+    injected: Sequence[Fault],
+    listed: Collection[str] = (),
+    unusable: Sequence[Downtime] = (),
 ) -> Iterator[tuple[FopRecord, Exemption | None]]:
-    """Yield each fop that has failed, and why it was allowed to. `injected` has the times at which faults struck."""
-    replicas, attempts = replicas_of(tree), _attempts(fops)
-    downtimes = [*_downtimes(tree, injected, {fop.client for fop in fops})]
+    """Yield each fop that has failed, and why it was allowed to. `injected` has the times at which faults struck.
+
+    For a mirror that is resized, `listed` has the replicas of the client's spec, and `unusable` the times at which they
+    were no members.
+    """
+    replicas, attempts = listed or replicas_of(tree), _attempts(fops)
+    downtimes = [*_downtimes(tree, injected, {fop.client for fop in fops}), *unusable]
+    downtimes = [each for each in downtimes if each.replica in replicas]
     for fop, attempt in attempts.items():
         if fop.is_definite or fop.do is Do.HEAL:
             continue
@@ -188,9 +240,11 @@ def _downtimes(tree: Tree, injected: Sequence[Fault], clients: Collection[str]) 
         if (end := _end_of(fault, injected[number:])) is not None:
             kills_client = fault.what is Go.CLIENT_KILL
             hits_one = kills_client or (fault.what in BETWEEN and not tree.server_above(fault.brick))
+            failed = tree if kills_client else tree.servers()[fault.brick]
+            site = failed.name if failed.type == SITE else ""
             for client in [f"client-{fault.client}"] if hits_one else clients:
-                for replica in (tree if kills_client else tree.servers()[fault.brick]).bricks():
-                    yield Downtime(client, replica, fault.when, end + rejoin, fault.what in OF_DISKS)
+                for replica in failed.bricks():
+                    yield Downtime(client, replica, fault.when, end + rejoin, fault.what in OF_DISKS, site)
 
 
 def _end_of(fault: Fault, later: Sequence[Fault]) -> float | None:

@@ -119,7 +119,7 @@ class Losses:
         for fault in sorted(self.faults, key=lambda fault: fault.when):
             if (fault.drops_cache if is_write else fault.loses_power) and called <= fault.when < synced:
                 whole.discard(fault.brick)
-                if not holds(self.tree, whole):
+                if not holds(self.tree._without_sites(), whole):
                     return fault.when
         return math.inf
 
@@ -602,7 +602,7 @@ def copies_are_equal(history: History) -> Iterator[str]:
     for name, parked in sorted(history.parked.items()):
         if parked and name not in opaque:
             yield f"{name} still has parked objects: {', '.join(gfid.text for gfid in sorted(parked))}"
-    _, wrong = view(history.tree, history.images, excused)
+    _, wrong = view(history.tree._without_sites(), history.images, excused)
     yield from wrong
 
 

@@ -42,7 +42,7 @@ MIXES = (CONTENTS, (*FILES, Do.WRITE, Do.READ), (*DIRECTORIES, Do.CREATE), CONTE
 """Each run uses one mix, because most bugs need several similar steps in a row."""
 
 
-def draw_path_workload(seed: int) -> Workload:
+def draw_path_workload(seed: int, periods: int = PERIODS) -> Workload:
     """Return random steps for three clients. Most would succeed if all earlier ones did."""
     rng, via_rng = random.Random(f"{seed}/paths"), random.Random(f"{seed}/via")
     mix, synced = rng.choice(MIXES), rng.choice((0.2, 0.9))
@@ -50,7 +50,7 @@ def draw_path_workload(seed: int) -> Workload:
     paths = {b"", *setup}
     workload: list[list[Step]] = [[] for _ in range(CLIENTS)]
     workload[0] += [Step(0.3, do, path, sync=True) for path, do in setup.items()]
-    for period in range(1, PERIODS + 1):
+    for period in range(1, periods + 1):
         when = (period + 0.5) * PERIOD_SECONDS
         for _ in range(rng.randint(1, 5)):
             steps = rng.choice(workload)
@@ -107,7 +107,7 @@ def _update_paths(paths: set[bytes], do: Do, path: bytes, new: bytes) -> None:
         paths |= {new + each.removeprefix(path) for each in moved}
 
 
-def draw_outages(seed: int, tree: Tree, interrupt: bool = True) -> list[Fault]:
+def draw_outages(seed: int, tree: Tree, interrupt: bool = True, periods: int = PERIODS) -> list[Fault]:
     """Return rolling outages of a minority of the servers, which leave no time for a heal.
 
     With `interrupt`, further faults strike in the middle of the steps, and bricks lose power in a third of the plans.
@@ -121,7 +121,7 @@ def draw_outages(seed: int, tree: Tree, interrupt: bool = True) -> list[Fault]:
     def minority() -> list[str]:
         return rng.sample(servers, (len(servers) - 1) // 2 if rng.random() < 0.8 else 0)
 
-    for period in range(1, PERIODS + 1):
+    for period in range(1, periods + 1):
         start = period * PERIOD_SECONDS
         views = [minority()] * CLIENTS if rng.random() < 0.6 else [minority() for _ in range(CLIENTS)]
         offline = {(server, client) for client, view in enumerate(views) for server in view}
@@ -156,6 +156,8 @@ def _draw_interruption(rng: random.Random, start: float, servers: list[str], los
 
 INITIAL_MODE = 0o777
 READ_BYTES = 1 << 16
+RECORDS_MAX = 64
+"""One read returns at least this many appended records."""
 UNDECLARED = (b"f", b"z")
 """These names are created as by an older client, which does not declare that the gfid is fresh."""
 
@@ -172,9 +174,10 @@ class PathWorker:
         graph: Graph,
         fops: list[FopRecord],
         unfinished: Callable[[], Sequence[Mapping[str, StoredCopy]]] = tuple,
+        block_bytes: int = BLOCK_BYTES,
     ) -> None:
-        self._unfinished = unfinished
-        self._name, self._graph, self._top, self._fops = name, graph, graph.top, fops
+        self._unfinished, self._block_bytes = unfinished, block_bytes
+        self._name, self._graph, self._top, self._fops = name, graph, graph.front, fops
         self._call = Call(client=name, lk_owner=name.encode())
         self._gfids: dict[bytes, Gfid] = {}
         """What each path led to when this process last used it."""
@@ -228,9 +231,10 @@ class PathWorker:
             case Do.LIST:
                 await self._list(gfid, step.via)
             case Do.HEAL:
-                for mirror in mirrors_in(self._graph.nodes).values():
-                    with self._record(Do.HEAL):
-                        await mirror.heal(HealRequest())
+                async with self._graph.stable():
+                    for mirror in mirrors_in(self._graph.nodes).values():
+                        with self._record(Do.HEAL):
+                            await mirror.heal(HealRequest())
         return [gfid] if step.do in (*FIELD_CHANGES, Do.SYNC) else []
 
     async def _execute_on_entry(self, step: Step, entry: Key) -> list[Gfid]:
@@ -358,19 +362,20 @@ class PathWorker:
         return gfid
 
     async def _write(self, do: Do, gfid: Gfid, block: int) -> None:
-        label = b"w%d:" % len(self._fops)
-        data = label + payload(BLOCK_BYTES - len(label), len(self._fops))
+        label, size = b"w%d:" % len(self._fops), self._block_bytes
+        data = label + payload(size - len(label), len(self._fops))
         field, flags = (label[:-1], os.O_APPEND) if do is Do.APPEND else (b"%d" % block, 0)
         with self._record(do, gfid=gfid, values={field: data}), self._fd(gfid, flags=flags) as fd:
             await self._top.open(self._call, Loc(gfid), fd.flags, fd)
-            reply = await self._top.writev(self._call, fd, data, block * BLOCK_BYTES, fd.flags)
-            if reply.count < BLOCK_BYTES:
-                raise fail(errno.EIO, f"only {reply.count} of {BLOCK_BYTES} bytes were written")
+            reply = await self._top.writev(self._call, fd, data, block * size, fd.flags)
+            if reply.count < size:
+                raise fail(errno.EIO, f"only {reply.count} of {size} bytes were written")
 
     async def _read(self, gfid: Gfid) -> None:
         with self._record(Do.READ, gfid=gfid) as fop, self._fd(gfid) as fd:
             await self._top.open(self._call, Loc(gfid), fd.flags, fd)
-            fop.values = self._fields(gfid, bytes((await self._top.readv(self._call, fd, READ_BYTES, 0)).data))
+            reply = await self._top.readv(self._call, fd, max(READ_BYTES, RECORDS_MAX * self._block_bytes), 0)
+            fop.values = self._fields(gfid, bytes(reply.data))
 
     async def _read_with_lookup(self, path: bytes) -> bool:
         """Return whether a lookup has brought the contents, under the conditions on which `Volume` accepts them."""
@@ -388,7 +393,7 @@ class PathWorker:
 
     def _fields(self, gfid: Gfid, data: bytes) -> dict[bytes, bytes | None]:
         appends = [each for each in self._fops if each.do is Do.APPEND and each.gfid == gfid]
-        return _records(data, appends) if appends else _blocks(data)
+        return _records(data, appends) if appends else _blocks(data, self._block_bytes)
 
     async def _list(self, gfid: Gfid, via: Via = "") -> list[bytes]:
         names_only = via == "readdir" and features_of(self._top).plain_reads
@@ -410,8 +415,8 @@ class PathWorker:
                 await self._top.fsync(self._call, fd)
 
 
-def _blocks(data: bytes) -> dict[bytes, bytes | None]:
-    blocks = (data[number * BLOCK_BYTES :][:BLOCK_BYTES] for number in range(BLOCKS))
+def _blocks(data: bytes, size: int) -> dict[bytes, bytes | None]:
+    blocks = (data[number * size :][:size] for number in range(BLOCKS))
     return {b"%d" % number: block if any(block) else None for number, block in enumerate(blocks)}
 
 

@@ -23,6 +23,8 @@ class Downtime:
     end: float = math.inf
     is_connected: bool = False
     """The replica keeps answering, as with a failing disk, so it can interrupt one call after another."""
+    site: str = ""
+    """The site whose failure this is part of. Its replicas fail together, which counts as one loss."""
 
     def overlaps(self, attempt: Attempt) -> bool:
         return self.start <= attempt.returned and attempt.called <= self.end
@@ -66,7 +68,7 @@ def exemption(
         return Exemption.NO_SOURCE
     if not own or not failed.changes:
         return None
-    if len({each.replica for each in own if each.is_connected or each.start >= failed.called}) > 1:
+    if len({each.site or each.replica for each in own if each.is_connected or each.start >= failed.called}) > 1:
         return Exemption.SEVERAL_LOSSES
     if any(each.replica in steady for each in during):  # its healer needs no call
         return Exemption.OTHER_MAJORITY

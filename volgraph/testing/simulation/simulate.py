@@ -59,6 +59,7 @@ from .plan import (
     BLOCKS,
     BRICK,
     NAMES,
+    SITE,
     UNDONE_BY,
     UNIFY,
     Do,
@@ -220,7 +221,7 @@ def simulate(
 
     An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
-    for top in (tree, *tree.servers().values()):
+    for top in (tree, *tree._without_sites().servers().values()):
         validate_stack(build(attrs.evolve(top, served=False), to_brick))
     if progress:
         replicas_of(tree)  # refuse an unsuitable tree before the run
@@ -304,7 +305,7 @@ async def _path_client(cluster: Cluster, history: History, name: str, steps: Seq
         async with cluster.process(name) as graph, anyio.create_task_group() as tasks:
             with best_effort(log):  # the steps record that the volume is down
                 await graph.up(CONNECT_SECONDS)
-            worker = PathWorker(name, graph, history.fops, cluster.unfinished_recoveries)
+            worker = PathWorker(name, graph, history.fops, cluster.unfinished_recoveries, cluster.block_bytes)
             for _ in range(TASKS_PER_CLIENT):
                 tasks.start_soon(work, worker)
 
@@ -332,7 +333,7 @@ async def _heal_and_read(cluster: Cluster, history: History) -> list[Translator]
         if history.linearizable:
             with anyio.move_on_after(GIVE_UP_SECONDS):
                 for _ in range(2):  # in a single pass, a failed move that takes effect late would explain both names
-                    await PathWorker(HEALER, graph, history.fops).read_tree()
+                    await PathWorker(HEALER, graph, history.fops, block_bytes=cluster.block_bytes).read_tree()
             return nodes
         worker = Worker(HEALER, graph, history.events)
         for name in NAMES:
@@ -665,6 +666,8 @@ def code(history: History) -> str:
 def tree_code(tree: Tree) -> str:
     if tree.type == BRICK:
         return f'brick("{tree.name}")'
+    if tree.type == SITE:
+        return f"site({', '.join([repr(tree.name), *map(tree_code, tree.children)])})"
     if tree.served:
         return f"served({tree_code(attrs.evolve(tree, served=False))})"
     if tree.make is not None:
