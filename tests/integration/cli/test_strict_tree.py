@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.commands import command, run_printed, shell_words
 from tests.support.docs import FENCE, section
 from tests.support.init import FILES, files_in, fill, refused, remote, serving, succeeds
@@ -123,7 +124,8 @@ def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
     assert (done.returncode, "password" in done.stderr, servers_in(done.stdout)) == (1, True, written)
 
 
-def test_flat_mirror_becomes_a_tree_beside_a_writer():
+@pytest.mark.parametrize("sites", ["east", nightly("east west north")])
+def test_flat_mirror_becomes_a_tree_beside_a_writer(sites):
     """Follow the guide for each site, with its names, ports and passwords."""
     members = remote(*LEAVES)
     ports = {leaf: member.split(":")[1] for leaf, member in zip(LEAVES, members, strict=True)}
@@ -155,9 +157,9 @@ def test_flat_mirror_becomes_a_tree_beside_a_writer():
         stack.enter_context(service("keep", "data.vol", cwd="."))
         volume = stack.enter_context(volgraph.open_sync("data.vol", reloadable=True))
         with volume.open("/log", "a") as log, Writer(log.write) as writer:
-            for site in ("east", "west", "north"):
+            for site in sites.split():
                 relay(site)
-            assert len({child.server for child in volume.health().tree.children}) == 3
+            assert len({child.server for child in volume.health().tree.children}) == 6 - len(sites.split())
         succeeds("heal", "--until-healthy", "60", "data.vol")
         assert succeeds("cat", "flat.vol:/log") == writer.data.decode()
     assert {Path(leaf, "log").read_bytes() for leaf in LEAVES} == {writer.data}
