@@ -5,6 +5,7 @@ Modules, in reading order:
     wire/             message encoding, without I/O; `wire.procedures` lists the fops
     client/           protocol/client, which sends each fop to a server
     server/           protocol/server, which executes the fops that its clients send
+    payloads          sends data once for several connections to the same server
     auth              access rules for attaching to a volume, and TLS configuration
     certificates      the TLS files as one secret, and warnings before they expire
     gluster_compat    translates heal-related requests for GlusterFS peers and nested mirrors

@@ -26,7 +26,9 @@ from volgraph.graph.net.base import Connection
 from volgraph.graph.options import OptionType, address, integer
 from volgraph.graph.status import Code, cause_of
 from volgraph.graph.types import as_buffer
+from volgraph.graph.xdata import CONTENTS_KEY
 
+from .. import payloads
 from ..wire import handshake, rpc
 from ..wire.extensions import (
     CHAIN,
@@ -41,7 +43,7 @@ from ..wire.extensions import (
 )
 from ..wire.handshake import Limits
 from ..wire.procedures import BY_FOP, Procedure
-from ..wire.xdr import Reader, Records
+from ..wire.xdr import WORD, Reader, Records
 
 LOCKS_MAX = 65536
 """A blocking lock request fails with ENOLCK if this many calls are in flight."""
@@ -64,6 +66,7 @@ FOLLOWED = frozenset((BY_FOP["create"].number, BY_FOP["release"].number, BY_FOP[
 Replication locks a file after creating it and flushes a file after unlocking it. No caller waits for the reply to a
 release.
 """
+MKNOD = BY_FOP["mknod"].number
 SLACK_SECONDS = 0.001
 FOREVER = float("inf")
 
@@ -168,6 +171,9 @@ class Calls:
         self.ping_timed_out = False
         """True if the connection ended because of the ping timeout."""
 
+    def attached(self, limits: Limits) -> None:
+        self.limits = limits
+
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
@@ -197,7 +203,7 @@ class Calls:
         if kind == rpc.CALL:
             header = rpc.parse_call(reader := Reader(record))
             if header.program == rpc.CALLBACK_PROGRAM:
-                self._owner.called_back(header.procedure, reader)
+                self._called_back(header.procedure, reader)
             return
         pending = self._calls.pop(xid, None)
         if pending is None:
@@ -220,6 +226,9 @@ class Calls:
             pending.resolve(value)
         if self._waiting:
             self._send_waiting()
+
+    def _called_back(self, procedure: int, reader: Reader) -> None:
+        self._owner.called_back(procedure, reader)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -509,6 +518,49 @@ class Calls:
             self._uncount(pending)
             pending.reject(fail(errno.ENOTCONN, f"{self._owner.name}: no reply in {self._frame_timeout:g} s"))
         self._send_waiting()
+
+
+class SharingCalls(Calls):
+    """A connection that shares the data of its requests with others to the same server (see `protocol.payloads`)."""
+
+    outbox: payloads.Outbox
+
+    def attached(self, limits: Limits) -> None:
+        super().attached(limits)
+        if limits.payloads:
+            self.outbox.open()
+
+    def _send_request(
+        self, pending: Pending, procedure: int, call: Call, owner: bytes, body: bytes, payload: Buffer
+    ) -> None:
+        before, data, after = body, payload, b""
+        if procedure == MKNOD and isinstance(contents := call.asked(CONTENTS_KEY), bytes) and contents:
+            before, data, after = body.partition(contents)
+        if len(data) < payloads.BYTES_MIN or not self.outbox.is_open:
+            super()._send_request(pending, procedure, call, owner, body, payload)
+            return
+        pending.size = len(data)  # also inline contents: a server that stopped reading would hold up the carriers
+        self._calls_in_flight += 1
+        self._bytes_in_flight += pending.size
+        xid, brief = self._register(pending), self.limits.brief and not call.attributes
+        pending.when_settled(partial(self.outbox.replied, xid))
+        head = rpc.fop_call(xid, procedure, call, owner, 0, brief)[WORD.size :] + before
+        assert self.connection is not None
+        self.connection.send(self.outbox.encode(payloads.Request(head, data, after)))
+
+    def _called_back(self, procedure: int, reader: Reader) -> None:
+        if procedure == handshake.PAYLOAD_WANTED and self.connection is not None:
+            self.connection.send(self.outbox.supply(reader.word()))
+        else:
+            super()._called_back(procedure, reader)
+
+    def _check_time_limits(self) -> None:
+        self.outbox.sender.payloads.expire()
+        super()._check_time_limits()
+
+    def end(self, reason: str) -> None:
+        self.outbox.close()
+        super().end(reason)
 
 
 def _ignore(reader: Reader) -> None:

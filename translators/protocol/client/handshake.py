@@ -156,8 +156,10 @@ async def _brick_port(calls: Calls, volume: str) -> int:
     return int(port)
 
 
-async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_state: Callable[[State], None]) -> None:
-    """Attach to a volume and store the server's limits in `calls`.
+async def attach(
+    calls: Calls, volume: str, options: Mapping[str, str | bytes], set_state: Callable[[State], None]
+) -> dict[str, bytes]:
+    """Attach to a volume, store the server's limits in `calls`, and return the options of its reply.
 
     Raise `OSError` with the server's errno and reason if it refuses.
 
@@ -169,7 +171,7 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
     def read(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
         op_ret, op_errno, reply_options = handshake.read_setvolume_reply(reader)
         if op_ret >= 0:
-            calls.limits = Limits.from_options(reply_options)
+            calls.attached(Limits.from_options(reply_options))
             set_state(handshake.state_from_options(reply_options))
         return op_ret, op_errno, reply_options
 
@@ -186,7 +188,9 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
         code = op_errno if op_errno > 0 else errno.EPROTO
         reason = (codecs.old_text(reply_options, "ERROR") or strerror(code))[:200]
         causes = {errno.EACCES: Failure.ACCESS_DENIED, errno.ENOENT: Failure.NO_SUBVOLUME}
+        causes[errno.ENOTCONN] = Failure.VOLUME_DOWN  # from a relay
         raise refusal(code, f"{volume}: {reason}", cause=causes.get(code, Failure.OTHER))
+    return reply_options
 
 
 async def ask_for_spec(calls: Calls, key: str) -> str:

@@ -52,6 +52,10 @@ class Accept(IntEnum):
 
 CALL_WORDS = Struct(">8I")
 """xid, type, RPC version, program, version, procedure, credential flavour and credential length."""
+CALL_HEAD = Struct(">6I")
+"""The `CALL_WORDS` up to the procedure."""
+NULL_CALL_BYTES = 40
+"""The size of a call's header with an AUTH_NULL credential."""
 BRIEF = 1 << 31
 """A bit in the timestamp flags: the caller needs no attributes in the reply (`Call.attributes`).
 
@@ -138,6 +142,11 @@ def plain_call(xid: int, program: int, version: int, procedure: int, body: bytes
     head = CALL_WORDS.pack(xid, CALL, RPC_VERSION, program, version, procedure, flavour, len(credential))
     record = head + credential + bytes(8) + body
     return WORD.pack(mark(len(record))) + record
+
+
+def callback(procedure: int, body: bytes) -> bytes:
+    """Return the complete record of a call from a server to its client. It gets no reply."""
+    return plain_call(1, CALLBACK_PROGRAM, CALLBACK_VERSION, procedure, body, AUTH_NULL)
 
 
 # --- credentials -----------------------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def test_call_stack_from_socket_to_fop_stays_shallow(backend: str, monkeypatch: 
     monkeypatch.setattr(Memory, "stat", noted)
     run_with_server(test, backend)
 
-    assert stacks == [["received", "_resume", "_process_slice", "_answer", "take", "wind", "start"]]
+    assert stacks == [["received", "resume", "_process_slice", "_answer", "take", "wind", "start"]]
 
 
 def test_burst_of_calls_yields_to_other_tasks(backend: str) -> None:
