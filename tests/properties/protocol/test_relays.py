@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.cluster.mode_specs import mirror_volume
 from tests.support.gluster.volfiles import volume
 from tests.support.protocol import relays
@@ -44,6 +45,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 MIB = 1 << 20
 NESTED = {"north": {"a": ("a1", "a2"), "b": ("b1",)}, "c": ("c1", "c2")}
 other_client = pytest.mark.parametrize("flat", [False, True], ids=["relayed", "direct"])
+other_client_slow = pytest.mark.parametrize("flat", [pytest.param(False, id="relayed"), nightly(True, id="direct")])
 
 
 # --- copies -----------------------------------------------------------------------------------------------------------
@@ -124,7 +126,7 @@ async def test_inner_relay_gets_missing_data_from_the_outer_one():
 # --- silent leaves ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("sites", "silent"), [(FIVE, "a1"), (FIVE, "a2"), (NESTED, "a1")])
+@pytest.mark.parametrize(("sites", "silent"), [nightly(FIVE, "a1"), (FIVE, "a2"), (NESTED, "a1")])
 async def test_only_the_silent_leaf_is_fenced(sites, silent):
     async with tree_of(sites) as tree:
         x, mirror = await tree.client(), tree.mirrors["x"]
@@ -206,7 +208,7 @@ async def test_clients_exclude_each_other(flat):
         assert tree.contents("/f") == b"8"
 
 
-@other_client
+@other_client_slow
 @pytest.mark.parametrize(("fault", "least", "most"), [("cut", 0, 1), ("freeze", 90, 100)])
 async def test_dead_or_suspended_client_loses_its_fcntl_lock(flat, fault, least, most):
     async with tree_of(NESTED) as tree:
@@ -225,7 +227,7 @@ async def test_dead_or_suspended_client_loses_its_fcntl_lock(flat, fault, least,
         await theirs.close()
 
 
-@other_client
+@other_client_slow
 async def test_suspended_client_loses_its_inode_lock_and_its_neighbour_keeps_its_session(flat):
     async with tree_of() as tree:
         await tree.client("x", children=links(FIVE, ping_timeout=0))
@@ -238,7 +240,7 @@ async def test_suspended_client_loses_its_inode_lock_and_its_neighbour_keeps_its
             await file.pwrite(NEW, 0)
 
 
-@other_client
+@other_client_slow
 async def test_waiting_client_gets_queue_notices(flat, monkeypatch):
     async with tree_of(NESTED) as tree:
         for name in "uvw":
@@ -295,7 +297,7 @@ async def test_relay_counts_as_a_client_once_a_cluster_uses_its_own_connection()
         assert await other_clients(tree, "x") == {0, 1}
 
 
-@other_client
+@other_client_slow
 async def test_status_reports_a_client_that_one_leaf_lacks(flat):
     async with tree_of() as tree:
         await tree.client("x", flat=flat)
@@ -323,7 +325,7 @@ async def test_accept_refuses_while_a_relayed_client_uses_the_old_disk(flat):
         assert tree.servers["new"].children[0].image()["/f"].content == OLD
 
 
-@other_client
+@other_client_slow
 async def test_default_mirror_is_resized_only_when_relayed_clients_agree(flat):
     default = {"strict_writes": False, "strict_reads": False}
     async with tree_of() as tree:
@@ -344,15 +346,29 @@ async def test_default_mirror_is_resized_only_when_relayed_clients_agree(flat):
                     await x.admin.forget("c1")
 
 
+@other_client_slow
+async def test_strict_mirror_grows_only_when_relayed_clients_know_the_new_leaf(flat):
+    async with tree_of() as tree:
+        async with tree.opening("y", children=links(FIVE)[:4]) as y:
+            await y.write_bytes("/f", OLD)
+            async with tree.opening("x", flat=flat) as x:
+                with fails(errno.EBUSY):
+                    await x.heal(accept="c1")
+        x, _ = await tree.client("z", flat=flat), await tree.client("w")
+        await x.heal(accept="c1")
+        assert tree.contents("/f") == OLD
+
+
+def volume_of(node):
+    options = {"remote-host": node.remote_host, "remote-port": PORT, "remote-subvolume": node.name}
+    return volume(node.name, "protocol/client", options)
+
+
 def spec_of(strict):
-    def client(node):
-        options = {"remote-host": node.remote_host, "remote-port": PORT, "remote-subvolume": node.name}
-        return volume(node.name, "protocol/client", options)
-
-    return "".join(map(client, links(NESTED))) + mirror_volume(strict, relays.leaves_of(NESTED))
+    return "".join(map(volume_of, links(NESTED))) + mirror_volume(strict, relays.leaves_of(NESTED))
 
 
-@other_client
+@other_client_slow
 async def test_convert_refuses_other_clients_and_then_converts_both_ways(flat):
     async with tree_of(NESTED) as tree:
         async with tree.opening("y", flat=flat, strict_writes=False) as y:
@@ -371,7 +387,7 @@ async def test_convert_refuses_other_clients_and_then_converts_both_ways(flat):
 # --- invalidations, lost writes and fast paths ------------------------------------------------------------------------
 
 
-@other_client
+@other_client_slow
 async def test_watch_reports_the_changes_of_another_client(flat):
     async with tree_of(NESTED) as tree:
         x, y = await tree.client("x"), await tree.client("y", flat=flat)
@@ -477,7 +493,7 @@ async def test_heal_is_sliced_beside_a_writer(monkeypatch):
 # --- servers that start, stop and change ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("restarted", ["a1", "a", "north"])
+@pytest.mark.parametrize("restarted", ["a1", nightly("a"), "north"])
 async def test_server_restarts_beside_an_open_file(restarted):
     async with tree_of({"north": NESTED["north"], **{site: (site + "1", site + "2") for site in "cd"}}) as tree:
         x = await tree.client()
@@ -530,6 +546,26 @@ async def test_stopping_relay_completes_the_calls_in_flight():
         await anyio.sleep(0.1)
         await tree.stop("a")
         assert (await reply).iatt.is_dir
+
+
+async def test_reload_of_a_relay_keeps_the_sessions_whose_leaves_stay():
+    def site(**hosts):
+        text = "".join(volume_of(link(leaf, host)) for leaf, host in hosts.items())
+        options = {"listen-port": PORT, "bind-address": "0.0.0.0", **{f"auth.addr.{leaf}.allow": "*" for leaf in hosts}}
+        return text + volume("server", "protocol/server", options, *hosts)
+
+    async with tree_of({"a": ("a1", "a2", "a3"), "b": ("b1", "b2")}, without="a") as tree:
+        await tree.serve("inner", link("a2", "a2"))
+        opening = volgraph.open(site(a1="a1", a2="a2", a3="a3"), seams=tree.seams("a"), reloadable=True)
+        async with opening as relay, tree.opening("x") as x:
+            await anyio.sleep(6)
+            before = {leaf: tree.calls("x", leaf) for leaf in tree.bricks}
+            await relay.reconfigure(site(a1="a1", a2="inner", a3="a3"))
+            await anyio.sleep(6)
+            assert [leaf for leaf, calls in before.items() if calls.ended.settled] == ["a2"]
+            await x.write_bytes("/f", OLD)
+            assert tree.contents("/f") == OLD
+            assert await other_clients(tree, "x") == {0}
 
 
 class Empty(Translator):

@@ -17,7 +17,7 @@ from tests.support.waiting import until
 from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State
 from volgraph.graph.status import Code
 from volgraph.opening import fetched
-from volgraph.translators import Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 HERE = "IP:127.0.0.1"
@@ -43,9 +43,9 @@ async def serving(options: dict[str, str], **more: object) -> AsyncIterator[Serv
         yield server
 
 
-def client(server: Server, options: dict[str, str], **more: object) -> Client:
+def client(server: Server, options: dict[str, str], name: str = "far", **more: object) -> Client:
     where = {"remote_host": "127.0.0.1", "remote_port": server.port, "remote_subvolume": "brick"}
-    return Client("far", **{**where, **fields(options), **more})
+    return Client(name, **{**where, **fields(options), **more})
 
 
 async def reason(client: Client) -> str:
@@ -211,3 +211,16 @@ async def test_server_stops_cleanly_while_a_client_waits_for_a_lock(authority: A
             server.stop_serving()
             with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
                 await waiting
+
+
+async def test_strict_mirror_shares_its_data_through_a_relay(authority):
+    accepting, connecting, data = authority.options("server"), authority.options("client"), os.urandom(1 << 18)
+    async with serving(accepting) as a, serving(accepting) as b, serving(accepting) as c:
+        leaves = [client(leaf, connecting, name) for name, leaf in zip("abc", (a, b, c), strict=True)]
+        site = Server("site", leaves, listen_port=0, auth=dict.fromkeys("abc", "*"), **fields(accepting))
+        async with Graph(site):
+            replicas = [client(site, connecting, name, remote_subvolume=name) for name in "abc"]
+            async with volgraph.open(Afr.recommended("mirror", replicas)) as volume:
+                await volume.write_bytes("/f", data)
+                assert [len(each.inboxes) for each in site._receivers] == [3]
+        assert all(leaf.child.image()["/f"].content == data for leaf in (a, b, c))
