@@ -618,7 +618,9 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
     if is_history:
         return 0
     if any(problem.node == name for problem in _resizing(tree)):
-        _print_removal(tree, name, spec)
+        for problem in _resizing(tree):
+            print(printable(f"warning: {problem.message}"))
+        print_hints(spec, Remedy(f"remove {name} from {SPEC}, and reload all clients"))
         return 0
     if name in children_of_pools(in_spec) or not replicas:
         print_hints(spec, remove, Remedy.run("if it had files, their entries remain; to list them", "heal"))
@@ -638,17 +640,6 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
         Remedy.run("if the disk is found again, to list what differs", "accept", name),
     )
     return 0
-
-
-def _print_removal(tree: NodeStatus, name: str, spec: SpecWords) -> None:
-    """Print what follows a removal from a strict mirror."""
-    for problem in _resizing(tree):
-        print(printable(f"warning: {problem.message}"))
-    (mirror,) = (node for node in nodes_of(tree) if any(child.name == name for child in node.children))
-    offline = [child.name for child in mirror.children if not child.is_active and not child.has(Code.RESIZING)]
-    when_back = f"is offline and still lists {name}; when it is back, unless you forget it too"
-    repeat = [Remedy.run(f"{each} {when_back}", "forget", name) for each in offline]
-    print_hints(spec, *repeat, Remedy(f"remove {name} from {SPEC}, and reload all clients"))
 
 
 def _list_incomplete(left: Remaining) -> None:

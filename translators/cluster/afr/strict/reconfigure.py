@@ -22,7 +22,7 @@ from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECOR
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from ..mirror.assembly import Assembly
-from ..mirror.changelog import ZEROS, Kind, packed
+from ..mirror.changelog import ZEROS, Kind, clear, packed, unpacked
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import held
 from ..mirror.members import Reject
@@ -35,7 +35,7 @@ from ..mirror.membership.reconfigure import (
     needing_only,
     remove_from_lists,
     report_possible_loss,
-    require_acceptable,
+    require_own_disk,
     root_names,
     superblock_of,
     tombstones_on,
@@ -82,10 +82,14 @@ async def _changing_members(afr: Assembly, child: int, others: frozenset[int]) -
         yield require_lock
 
 
-def _require_no_other_change(afr: ReplicaSet, child: int, roots: Collection[int]) -> None:
-    if other := unfinished(afr, roots) - {child}:
-        fact = f"the members of {afr.name} change one at a time, and {describe_unfinished(afr, min(other), roots)}"
-        raise refusal(errno.EBUSY, fact, *finishing(afr, min(other), roots))
+def _require_finished(afr: ReplicaSet, changing: Collection[int], roots: Collection[int]) -> None:
+    if changing:
+        fact = f"the members of {afr.name} change one at a time, and {describe_unfinished(afr, min(changing), roots)}"
+        raise refusal(errno.EBUSY, fact, *finishing(afr, min(changing), roots))
+
+
+def _members(afr: ReplicaSet) -> frozenset[int]:
+    return frozenset(range(len(afr.children))) - afr.replicas.outsiders
 
 
 async def probe_again(afr: Assembly, children: Collection[int]) -> None:
@@ -161,13 +165,15 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
             Remedy("if it is the wrong disk, put the right one in"),
             Remedy(f"otherwise give {member.name} an empty directory, and copy the files into the volume afterwards"),
         )
-    await require_acceptable(afr, child, others, join=False)
+    await require_own_disk(afr, child, others, join=False)
     async with _changing_members(afr, child, others) as require_lock:
         if child in members.admitted:  # another client has accepted it, and may be using it
             return
-        _require_no_other_change(afr, child, others)
+        _require_finished(afr, unfinished(afr, others) - {child}, others)
         standings = afr.replicas.standings(child, others)
         if standings == {Standing.MEMBER}:
+            if child in members.quarantined:
+                await require_used_by_none(afr, child)
             await report_possible_loss(afr, others - members.resyncing, on={*others, child})
             await clear_markers(monitor, markers, others & needing_only(afr, member.name))
         elif _is_being_added(afr, child, others) or standings == {Standing.ABSENT}:
@@ -193,7 +199,7 @@ async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock:
     absent = [each for each in sorted(others) if replicas.standings(child, [each]) == {Standing.ABSENT}]
     if len(absent) == len(others):
         require_filled(afr, child, others)
-        await wait_for_clients(afr, others)
+    await wait_for_clients(afr, others)
     await require_known_to_all(afr, others, child)
     for each in absent:
         require_lock()
@@ -204,7 +210,7 @@ async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock:
 def require_filled(afr: Assembly, child: int, others: frozenset[int]) -> None:
     """Raise an error unless all members are online and filled, and are enough to fill a further one."""
     replicas, name = afr.replicas, afr.replicas.name_of(child)
-    members = frozenset(range(len(afr.children))) - replicas.outsiders
+    members = _members(afr)
     if offline := members - (replicas.up & others):
         raise refusal(errno.ENOTCONN, f"{name} cannot be added without {listed(afr, offline)}", STATUS)
     if unfilled := members & replicas.resyncing:
@@ -231,14 +237,12 @@ async def invalidate(afr: ReplicaSet, replica: int) -> None:
     """
     node, keys, call = afr.children[replica], afr.replicas.keys, afr.replicas.own_call()
     log.info("%s: every copy on %s will be overwritten: the operator has accepted its disk", afr.name, node.name)
-    values = {
-        RECORD_KEY: PLACEHOLDER.pack(),
-        keys.dirty: packed(Kind.DATA, 1),
-        **dict.fromkeys(keys.pending, ZEROS),
-    }
+    values = {RECORD_KEY: PLACEHOLDER.pack(), keys.dirty: packed(Kind.DATA, 1), **dict.fromkeys(keys.pending, ZEROS)}
 
     async def store(gfid: Gfid) -> None:
-        await node.xattrop(call.with_xdata(Request.SYNC_AFTER.xdata), Loc(gfid), XattropKind.GET_AND_SET, values)
+        old = await node.xattrop(call.with_xdata(Request.SYNC_AFTER.xdata), Loc(gfid), XattropKind.GET_AND_SET, values)
+        if update := clear({key: unpacked(old.values.get(key)) for key in keys.pending}):  # zeros only read a counter
+            await update.store(node, call.with_xdata(Request.PLAIN.xdata), Loc(gfid))
 
     await store(ROOT_GFID)
     for top in ROOT_GFID, PARKING_GFID:
@@ -250,32 +254,48 @@ async def invalidate(afr: ReplicaSet, replica: int) -> None:
 
 
 async def remove_replica(afr: Assembly, child: int) -> None:
-    """Remove a replica that is not online. Other members may be offline too, and keep their lists."""
-    replicas, members = afr.replicas, afr.replicas.members
+    """Remove a replica that is not online.
+
+    While another member is offline, it only becomes `LEAVING`. That member could not serve a spec without it. If both
+    are dead, the other can be removed then.
+    """
+    replicas = afr.replicas
     _require_removable(afr, child)
     others = frozenset(replicas.up)
     async with _changing_members(afr, child, others) as require_lock:
         _require_removable(afr, child)  # another operator may have been first
-        if child not in unfinished(afr, others):  # after two removals without one member, either may be finished first
-            _require_no_other_change(afr, child, others)
+        if child not in (changing := unfinished(afr, others)):
+            _require_finished(afr, changing - replicas.outsiders, others)
         await wait_for_clients(afr, others)
         if child not in replicas.outsiders:
             await require_used_by_none(afr, child)
         await require_current(afr, child, others)
-        log.info("%s: the operator removes replica %s; the others are current", afr.name, members[child].name)
+        log.info("%s: the operator removes replica %s; the others are current", afr.name, replicas.name_of(child))
         for each in sorted(others):
             require_lock()
             await _retire(afr, child, each)
         await wait_for_clients(afr, others)
+        _require_all_members(afr, child, others)
         await require_current(afr, child, others)  # a client may have counted its vote until now
         await _clear_counters(afr, child, others)
         await remove_from_lists(afr, afr.monitor, child, sorted(others), require_lock)
         await probe_again(afr, others)
 
 
+def _require_all_members(afr: Assembly, child: int, others: frozenset[int]) -> None:
+    if offline := _members(afr) - others - {child}:
+        name, other = afr.replicas.name_of(child), afr.replicas.name_of(min(offline))
+        raise refusal(
+            errno.ENOTCONN,
+            f"{name} is no longer used, but its removal cannot be finished without {listed(afr, offline)}",
+            Remedy(f"keep {name} in {SPEC}, and repeat this command when all other members are online"),
+            Remedy.run(f"only if {other} is lost for good too, first", "forget", other),
+        )
+
+
 def _require_removable(afr: Assembly, child: int) -> None:
     replicas, name = afr.replicas, afr.replicas.name_of(child)
-    members = frozenset(range(len(afr.children))) - replicas.outsiders - {child}
+    members = _members(afr) - {child}
     if len(members) < STRICT_REPLICAS_MIN:
         raise refusal(
             errno.EPERM,
@@ -321,14 +341,17 @@ async def _retire(afr: Assembly, child: int, on: int) -> None:
 
 async def _clear_counters(afr: Assembly, child: int, others: Collection[int]) -> None:
     """Clear the pending counters that name a replica. Without it in the spec, nothing would."""
-    call, values = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata), {afr.replicas.keys.pending[child]: ZEROS}
+    key, call = afr.replicas.keys.pending[child], afr.replicas.own_call().with_xdata(Request.PLAIN.xdata)
 
-    async def clear(node: Translator, gfid: Gfid) -> None:
+    async def clear_on(node: Translator, gfid: Gfid) -> None:
         with ignoring(log, *ABSENT):
-            await node.xattrop(call, Loc(gfid), XattropKind.GET_AND_SET, values)
+            found = await node.lookup(call.with_xdata({**Request.PLAIN.xdata, key: 0}), Loc(gfid))
+            if update := clear({key: unpacked((found.xdata or {}).get(key))}):
+                await update.store(node, call, Loc(gfid))
 
     for each in sorted(others):
-        await run_concurrently(partial(clear, afr.children[each]), sorted(await afr.healer.candidates(False, [each])))
+        indexed = await afr.healer.candidates(False, [each])
+        await run_concurrently(partial(clear_on, afr.children[each]), sorted(indexed))
         await synced(afr.children[each])
 
 

@@ -63,7 +63,8 @@ def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequenc
         case Reject.UNKNOWN_MODE:
             return [Remedy("update volgraph")]
         case Reject.NOT_A_BRICK:
-            return [Remedy(f"export a storage/posix volume for {name}, with this release of volgraph")]
+            export = Remedy(f"export a brick for {name}, or a protocol/client of one, with this release of volgraph")
+            return [export, Remedy("if its server runs a mirror, create a volume with all leaves in one strict mirror")]
         case Reject.UNCONVERTED if others_serve:
             return [Remedy.run(f"to fill {name} from the other replicas", "accept", name)]
         case Reject.RESIZED:

@@ -184,12 +184,8 @@ async def clear_markers(monitor: MembershipMonitor, markers: ResyncMarkers, chil
     await monitor.quiet()
 
 
-async def require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int], join: bool) -> None:
-    """Raise an error if the child must not be accepted.
-
-    EINVAL: it reaches the same brick as another child. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
-    client would keep writing without this disk.
-    """
+async def require_own_disk(afr: ReplicaSet, child: int, others: frozenset[int], join: bool) -> None:
+    """Raise EINVAL if a child reaches the same brick as another, and ENOTEMPTY if its disk is another mirror's."""
     member = afr.replicas.members[child]
     if twin := await same_brick(afr, child):
         correct = Remedy(f"correct its host, port or subvolume in {SPEC}")
@@ -197,6 +193,11 @@ async def require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int]
     belongs_here = member.state is State.ONLINE or member.is_rejected(Reject.SUPERSEDED)
     if not belongs_here and not join and (disk := await foreign(afr, child, others)) is not None:
         raise ForeignDisk(member.name, disk)
+
+
+async def require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int], join: bool) -> None:
+    """Like `require_own_disk`, and raise EBUSY if another client would keep writing without this disk."""
+    await require_own_disk(afr, child, others, join)
     if not has_position(afr, child):
         await require_known_to_all(afr, others, child)
     elif child in afr.replicas.members.quarantined:
