@@ -586,6 +586,39 @@ def test_three_servers_become_five_and_three_again_beside_writer(releases, writt
         assert "0 healed, 0 pending, 0 in conflict, 0 failed" in app.output(f"volgraph scrub --wait 60 {SPEC}")
 
 
+def printed_steps(network, line):
+    lines = network.administer(line).stdout.replace("CLIENT", "app").splitlines()
+    return [each for each in lines if each.startswith(" ")]
+
+
+@pytest.mark.soak
+def test_pair_grows_by_printed_steps():
+    with own_cluster() as network:
+        network.administer(f"volgraph init --deploy cluster data.vol srv1:{BRICK} srv2:{BRICK}")
+        install_pair(network)
+        with writing(network.hosts[-1], "grown"):
+            follow(network, printed_steps(network, f"volgraph renew cluster --grow srv3:{BRICK}"))
+
+
+@pytest.mark.soak
+def test_dead_server_is_removed_and_added_again_by_printed_steps():
+    with own_cluster(4) as network:
+        *_, dead, app = network.hosts
+        create_cluster(network)
+        install_cluster(network)
+        grow = f"volgraph renew cluster --grow srv4:{BRICK}"
+        with writing(app, "returned") as wait_for_progress:
+            follow(network, printed_steps(network, grow))
+            dead.switch_off()
+            wait_for_progress()
+            status, _, forget, *installs = printed_steps(network, "volgraph renew cluster --shrink srv4")
+            follow(network, [status, f"until {forget}; do sleep 2; done", *installs])  # once the clients have noticed
+            dead.boot()
+            wait_until_active(dead, serve_unit(dead))
+            wait_for_progress()
+            follow(network, printed_steps(network, grow))
+
+
 def test_released_directory_gets_the_present_scripts_and_units(releases, tmp_path):
     def files_after(write, directory, *words):
         write("init", "--deploy", str(directory), "data.vol", "a:/x", "b:/x", "c:/x")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 
 from volgraph.graph.status import Remedy, refusal
 from volgraph.volspec import Spec, SpecError, parse
@@ -15,16 +16,21 @@ from volgraph.volspec.volume import Option, Volume, Word
 from ..common import report
 from .plan import MIRRORS
 
+_DELETED = "\0"  # stands for a deleted line; no spec contains it
 _WORD = re.compile(r""""[^"]*"|'[^']*'|[^\s,\]]+""")
 
 
 def mirror_of(spec: Spec) -> Volume:
     """Return the spec's only mirror. Raise EINVAL unless each of its replicas is a client of a server."""
     mirrors = [volume for volume in spec.volumes.values() if volume.type.text in MIRRORS]
-    if len(mirrors) != 1 or any(spec.volumes[name].type.text != "protocol/client" for name in replicas_of(mirrors[0])):
-        fact = f"{spec.filename} does not have exactly one mirror whose replicas are all protocol/client volumes"
+    if len(mirrors) != 1 or not all(is_remote(spec.volumes[name]) for name in replicas_of(mirrors[0])):
+        fact = f"{spec.filename} does not have exactly one mirror whose replicas are all on servers"
         raise refusal(errno.EINVAL, fact, Remedy("use --add, and edit the specs yourself"))
     return mirrors[0]
+
+
+def is_remote(volume: Volume) -> bool:
+    return "remote-host" in volume.option_map
 
 
 def replicas_of(mirror: Volume) -> list[str]:
@@ -44,27 +50,25 @@ def with_replicas(spec: Spec, added: Mapping[str, Mapping[str, str]], removed: C
     if not new and not gone:
         return spec.source.text
     children = (*(word for word in mirror.subvolumes if word.text not in removed), *(each.name for each in new))
-    wanted = list[Volume]()
-    for volume in spec.volumes.values():
-        if volume not in gone:
-            wanted.append(Volume(mirror.name, mirror.type, mirror.options, children) if volume is mirror else volume)
-        if volume is last:
-            wanted += new
-    is_yaml = spec.source.is_yaml
-    lines = spec.source.text.split("\n")
-    try:  # each edit leaves the numbers of all lines as they are
-        _set_children(lines, mirror, [word.text for word in children], is_yaml)
+    replaced = {each.name.text: list[Volume]() for each in gone}
+    replaced[old[-1]] = [*replaced.get(old[-1], [last]), *new]
+    replaced[mirror.name.text] = [Volume(mirror.name, mirror.type, mirror.options, children)]
+    wanted = [each for name, volume in spec.volumes.items() for each in replaced.get(name, [volume])]
+    is_yaml, lines = spec.source.is_yaml, spec.source.text.split("\n")
+    with suppress(SpecError, ValueError, IndexError):  # the edits assume one option per line, and keep line numbers
+        _set_children(lines, mirror, children, is_yaml)
         _replace_volumes(lines, last, new, gone, is_yaml)
-        text = "\n".join(line for line in lines if line != _DELETED)
-        if list(parse(text, format="yaml" if is_yaml else "vol").volumes.values()) == wanted:
-            return text
-    except (SpecError, ValueError, IndexError):
-        pass
+        return _verified(lines, wanted, is_yaml)
     report(f"warning: {spec.filename} has an unusual layout, so it keeps its options but not its comments")
     return to_yaml(wanted) if is_yaml else to_vol(wanted)
 
 
-_DELETED = "\0"  # no spec contains it
+def _verified(lines: list[str], wanted: list[Volume], is_yaml: bool) -> str:
+    """Join the lines. Raise ValueError or SpecError unless they describe exactly the wanted volumes."""
+    text = "\n".join(line for line in lines if line != _DELETED)
+    if list(parse(text, format="yaml" if is_yaml else "vol").volumes.values()) != wanted:
+        raise ValueError("the edit has changed something else")
+    return text
 
 
 def _like(model: Volume, name: str, options: Mapping[str, str]) -> Volume:
@@ -78,7 +82,8 @@ def _index(word: Word) -> Position:
     return Position(word.position.line - 1, word.position.column - 1)
 
 
-def _set_children(lines: list[str], mirror: Volume, names: list[str], is_yaml: bool) -> None:
+def _set_children(lines: list[str], mirror: Volume, children: Sequence[Word], is_yaml: bool) -> None:
+    names = [word.text for word in children]
     first, last = _index(mirror.subvolumes[0]), _index(mirror.subvolumes[-1])
     before, end = lines[first.line][: first.column], _WORD.match(lines[last.line], last.column)
     if end is None:

@@ -30,12 +30,13 @@ from ..init_specs import USER, Member, Specs, parse_member, with_names, with_por
 from . import units
 from .layout import REMOVED, SERVERS, Bundle, create_directory, install_commands
 from .plan import CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, volume_name
-from .replicas import mirror_of, replicas_of, with_replicas
+from .replicas import is_remote, mirror_of, replicas_of, with_replicas
 
 if TYPE_CHECKING:
     from .authority import Authority
 
 STAGING = ".new"
+PASSWORD = f"auth.login.{USER}.password"
 APPLICATIONS = "Applications that open the spec themselves must reload it too, or restart."
 
 
@@ -120,7 +121,7 @@ class Deployment:
         """Raise EINVAL unless the clients reach each replica of their mirror directly."""
         for name in self.replicas.values():
             specs = _server_specs(self.root / SERVERS / name, self.servers[name]) if name in self.servers else []
-            if any(each.type.text == "protocol/client" for spec in specs for each in spec.volumes.values()):
+            if any(is_remote(each) for spec in specs for each in spec.volumes.values()):
                 fact = f"{self.root} has a tree, which cannot be resized by this command"
                 raise refusal(errno.EINVAL, fact, Remedy("use --add, and edit the specs yourself"))
 
@@ -173,7 +174,7 @@ def _server_specs(directory: Path, bundle: Bundle) -> list[Spec]:
 
 
 def _directory_of(spec: Spec, replica: str) -> str:
-    return host_name(parse_member(f"{spec.volumes[replica].option_map.get('remote-host', '')}:/").host)
+    return host_name(parse_member(f"{spec.volumes[replica].option_map['remote-host']}:/").host)
 
 
 def _ssh(host: str, *argv: str) -> str:
@@ -246,9 +247,9 @@ def _client_of(deployment: Deployment, member: Member) -> tuple[str, dict[str, s
     directory = host_name(member.host)
     bundle = deployment.servers[directory]
     specs = _server_specs(deployment.root / SERVERS / directory, bundle)
-    servers = [each for spec in specs for each in spec.volumes.values() if each.type.text == "protocol/server"]
-    options = servers[0].option_map if len(servers) == 1 else {}
-    password = options.get(f"auth.login.{USER}.password")
+    servers = [each for spec in specs for each in spec.volumes.values() if PASSWORD in each.option_map]
+    options = servers[0].option_map if len(servers) == 1 and servers[0].subvolumes else {}
+    password = options.get(PASSWORD)
     is_same = bundle.directories == [member.directory] and options.get("listen-port", str(PORT)) == str(member.port)
     if password is not None and is_same:
         export, listed = servers[0].subvolumes[0].text, {place: name for name, place in deployment.replicas.items()}
