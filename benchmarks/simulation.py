@@ -87,8 +87,14 @@ class LimitedUplinks(SimNetwork):
         return self._busy_until[sender] - now() + super().transit_time(sender, receiver)
 
 
-def client_of(host: str) -> Client:
-    return Client(f"to-{host}", remote_host=host, remote_port=PORT, remote_subvolume=host)
+def client_of(host: str, volume: str = "") -> Client:
+    volume = volume or host
+    return Client(f"to-{volume.removeprefix('to-')}", remote_host=host, remote_port=PORT, remote_subvolume=volume)
+
+
+def fan_out(shape: str, leaves: int) -> int:
+    """Return the number of servers directly below a node that has so many leaves."""
+    return leaves if shape == "flat" else 3 if leaves % 3 == 0 else 2
 
 
 @asynccontextmanager
@@ -100,24 +106,28 @@ async def served_volume(
     build: Callable[..., Afr] = Afr,
     **options: Any,
 ) -> AsyncIterator[volgraph.Volume]:
-    """Start a `flat` mirror or a binary `tree`. Yield the client's volume, idle and with the directory /d.
+    """Start a `flat` mirror, a `tree` of mirrors, or one mirror whose leaves are `relayed` by a tree of servers.
+
+    Yield the client's volume, idle and with the directory /d. A tree is binary, or ternary for nine leaves.
 
     Each server has its own host. Those of the first level are n0, n1 and so on. `build` creates each mirror,
     with `options`.
     """
     async with AsyncExitStack() as stack:
 
-        async def mirror(name: str, leaves: int) -> Translator:
-            sizes = [1] * leaves if shape == "flat" else [leaves // 2] * 2
-            return build(name, [await served(f"{name}{index:x}", size) for index, size in enumerate(sizes)], **options)
+        async def below(name: str, leaves: int) -> list[Translator]:
+            count = fan_out(shape, leaves)
+            return [link for index in range(count) for link in await served(f"{name}{index:x}", leaves // count)]
 
-        async def served(name: str, leaves: int) -> Translator:
-            exported = Memory(name) if leaves == 1 else await mirror(name, leaves)
-            server = Server("server", [exported], listen_port=PORT, auth={name: "*"})
+        async def served(name: str, leaves: int) -> list[Translator]:
+            exports: list[Translator] = [Memory(name)] if leaves == 1 else await below(name, leaves)
+            if leaves > 1 and shape == "tree":
+                exports = [build(name, exports, **options)]
+            server = Server("server", exports, listen_port=PORT, auth={each.name: "*" for each in exports})
             await stack.enter_async_context(volgraph.Graph(server, simulated(SEED, name, network)))
-            return client_of(name)
+            return [client_of(name, each.name) for each in exports]
 
-        top = await mirror("n", replicas)
+        top: Translator = build("n", await below("n", replicas), **options)
         if write_behind:
             top = WriteBehind("behind", [top], active=True)
         volume = await stack.enter_async_context(volgraph.open(top, seams=simulated(SEED, "client", network)))
