@@ -57,6 +57,13 @@ def test_history_beside_a_released_client_meets_the_guarantees(tmp_path):
     run_and_check_coverage(Plan(4, faults=faults, released_client="0.4.0", **STRICT).recommended(), tmp_path)
 
 
+@pytest.mark.nightly
+def test_history_of_a_strict_tree_meets_the_guarantees(tmp_path):
+    faults = "restart-leaves", "silence-leaf", "freeze-site-server", "lose-site", "rolling-restart", "interrupt-append"
+    arguments = "--recommended", "--leaves=2", "--progress", "--seed", "5", "--seconds", "0", "--faults", *faults
+    run_and_check_coverage(parse_arguments(arguments)[0], tmp_path)
+
+
 def test_recommended_flag_sets_options_that_the_command_line_can_override():
     plan, _ = parse_arguments(["--recommended"])
     assert (plan.strict_writes, plan.strict_reads, plan.wait_for_heal) == (True, True, False)
@@ -71,7 +78,7 @@ def test_recommended_flag_sets_options_that_the_command_line_can_override():
 @pytest.mark.parametrize("options", [(), FENCING], ids=["waiting", "fencing"])
 def test_long_history_with_strict_writes_meets_the_guarantees(strict_reads, options, tmp_path, record_property):
     rules = {"strict_reads": strict_reads, "options": options, **STRICT}
-    plan = Plan(random.randrange(10**6), min_faults=300, faults=tuple(FAULTS), **rules)
+    plan = Plan(random.randrange(10**6), min_faults=300, faults=FAULTS, **rules)
 
     availability = run_and_check_coverage(plan, tmp_path)
 

@@ -3,7 +3,7 @@
 import argparse
 import random
 
-from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
+from tests.support.partitions.faults import ALL_FAULTS, FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.runner import Plan
 from tests.support.partitions.workloads import MOUNT_WORKLOADS, WORKLOADS
 
@@ -16,10 +16,11 @@ def parse_arguments(argv):
     parser.add_argument("--seconds", type=float, help="the minimum duration (default: 20 minutes, or --min-faults)")
     parser.add_argument("--min-faults", type=int, default=1, help="the minimum number of faults")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="determines the faults")
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, help="inject only these")
+    parser.add_argument("--faults", nargs="+", choices=ALL_FAULTS, help="inject only these")
     parser.add_argument("--workloads", nargs="+", choices=MOUNT_WORKLOADS, help="run only these")
     parser.add_argument("--mount", nargs="*", metavar="FLAG", help="work through mounts with these flags (as root)")
     parser.add_argument("--recommended", action="store_true", help="set the options of the recommended mirror")
+    parser.add_argument("--leaves", type=int, default=0, choices=range(6), help="run three sites of that many leaves")
     parser.add_argument("--released-client", choices=["0.4.0"], help="run one of the clients on this release")
     parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
     parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
@@ -34,6 +35,11 @@ def parse_arguments(argv):
         parser.error("--progress needs --recommended or --strict-writes")
     if arguments["progress"] and arguments["mount"] is not None:
         parser.error("--progress cannot judge the calls of a mount")
+    if arguments["leaves"] and (not arguments["strict_writes"] or arguments["mount"] is not None):
+        parser.error("--leaves needs --recommended or --strict-writes, and no --mount")
+    possible = tuple(ALL_FAULTS) if arguments["leaves"] else FAULTS
+    if not set(arguments["faults"] or ()) <= set(possible):
+        parser.error("the faults of leaves and sites need --leaves")
     workloads = WORKLOADS if arguments["mount"] is None else MOUNT_WORKLOADS
     arguments["workloads"] = arguments["workloads"] or tuple(workloads)
     if not workloads.keys() >= set(arguments["workloads"]):
@@ -41,7 +47,7 @@ def parse_arguments(argv):
     if arguments["seconds"] is None:
         arguments["seconds"] = 0 if arguments["min_faults"] > 1 else 1200
     if arguments["faults"] is None:
-        arguments["faults"] = tuple(FAULTS) if arguments["strict_writes"] else SINGLE_OUTAGES
+        arguments["faults"] = possible if arguments["strict_writes"] else SINGLE_OUTAGES
     if arguments["strict_writes"]:
         arguments["wait_for_heal"] = False
     keep, plan = arguments.pop("keep"), Plan(**arguments)

@@ -11,6 +11,7 @@ Each period in which the mirror does not use a replica is recorded as `offline`.
 import errno
 import json
 import logging
+import math
 import os
 import pkgutil
 import random
@@ -24,17 +25,19 @@ import anyio
 import volgraph
 from tests.support.partitions.history import Recorder
 from tests.support.partitions.mounted import mounted_workloads
-from tests.support.partitions.replicas import REPLICAS, active_replicas
-from tests.support.partitions.workloads import INITIAL_FILES, Workloads
+from tests.support.partitions.replicas import active_replicas, all_replicas
+from tests.support.partitions.workloads import INITIAL_FILES, RELAYED_REPEATS, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 
 THINK_SECONDS = 0.6  # the longest pause between two steps of a workload, unless it backs off
 BACK_OFF_SECONDS = 4
+TREE_STEPS_MAX = 2  # concurrent steps of one client; a tree's many servers would otherwise overload a small machine
 USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
 
 
 class Client:
-    def __init__(self, vol, workloads, lock_free_reads):
+    def __init__(self, vol, leaves, workloads, lock_free_reads):
+        self.replicas, self.slots = all_replicas(leaves), anyio.CapacityLimiter(TREE_STEPS_MAX if leaves else math.inf)
         self.vol, self.workloads, self.lock_free_reads, self.running = vol, workloads, lock_free_reads, False
         self.busy = {}  # when each running step began
 
@@ -49,14 +52,15 @@ class Client:
         while True:
             await anyio.sleep(self.workloads.rng.uniform(0, THINK_SECONDS))
             await self.back_off()
-            if self.running:
-                self.busy[step] = time.monotonic()
-                try:
-                    await step()
-                except OSError as error:  # the checks judge errors from the history
-                    if error.errno not in USUAL_ERRNOS:
-                        logging.exception("%s failed", step.__name__)
-                del self.busy[step]
+            async with self.slots:
+                if self.running:
+                    self.busy[step] = time.monotonic()
+                    try:
+                        await step()
+                    except OSError as error:  # the checks judge errors from the history
+                        if error.errno not in USUAL_ERRNOS:
+                            logging.exception("%s failed", step.__name__)
+                    del self.busy[step]
 
     async def watch(self, replica):
         vol = self.vol
@@ -68,7 +72,7 @@ class Client:
                     await vol.graph.next_change()
 
     async def run(self):
-        await until(lambda: active_replicas(self.vol) == set(REPLICAS), "all replicas")
+        await until(lambda: active_replicas(self.vol) == set(self.replicas), "all replicas")
         if not self.running:
             for path in INITIAL_FILES:  # caches that all copies are good, which the next fault makes untrue
                 await self.vol.stat(path)
@@ -96,7 +100,7 @@ async def main(spec, history, plan, lock_free_reads):
 
     def workloads_on(vol):
         if plan["mount"] is None:
-            return nullcontext(Workloads(vol, record, rng))
+            return nullcontext(Workloads(vol, record, rng, RELAYED_REPEATS if plan["leaves"] else 1))
         return mounted_workloads(vol, spec.with_name(history.stem), plan["mount"], record, rng)
 
     async with (
@@ -104,8 +108,8 @@ async def main(spec, history, plan, lock_free_reads):
         workloads_on(vol) as workloads,
         anyio.create_task_group() as tasks,
     ):
-        client = Client(vol, workloads, lock_free_reads)
-        for name in REPLICAS:
+        client = Client(vol, plan["leaves"], workloads, lock_free_reads)
+        for name in client.replicas:
             tasks.start_soon(client.watch, name)
         for name in plan["workloads"]:
             tasks.start_soon(client.repeat, getattr(client.workloads, name))

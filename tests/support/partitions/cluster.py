@@ -22,14 +22,18 @@ def volume_block(name, kind, options, children=()):
     return "\n  ".join([f"volume {name}", *lines]) + "\nend-volume\n"
 
 
-def mirror_spec(ports, *options, ping=42):
-    """Return the spec of a mirror with these afr options. `ports` maps each replica's name to its port."""
+def clients_spec(ports, ping):
+    """Return a protocol/client for each replica. `ports` maps its name to its port."""
     timeouts = "reconnect-interval 0.1", f"ping-timeout {ping}"
-    clients = (
+    return "".join(
         volume_block(name, "protocol/client", [f"remote-host {LOOPBACK}:{port}", f"remote-subvolume {name}", *timeouts])
         for name, port in ports.items()
     )
-    return "".join(clients) + volume_block(MIRROR, "cluster/afr", options, ports)
+
+
+def mirror_spec(ports, *options, ping=42):
+    """Return the spec of a mirror with these afr options. `ports` maps each replica's name to its port."""
+    return clients_spec(ports, ping) + volume_block(MIRROR, "cluster/afr", options, ports)
 
 
 class Cluster(ExitStack):

@@ -1,7 +1,7 @@
 """The faults. Each is a context manager that yields the clients that still reach a majority.
 
 A fault gets the `Run`, one client as its victim, and the names of the replicas in a random order. The run restores all
-links afterwards.
+links afterwards. In a tree, the names are those of the sites, so a fault of a server or link hits all their leaves.
 """
 
 import signal
@@ -22,23 +22,37 @@ PATTERNS = {
     "spool": CREATE,
 }
 
-FAULTS = {}
+ALL_FAULTS = {}
 
 
 def fault(function):
-    FAULTS[function.__name__.replace("_", "-")] = contextmanager(function)
+    ALL_FAULTS[function.__name__.replace("_", "-")] = contextmanager(function)
     return function
 
 
 def stall(run, victim, replicas, workload=None, direction=Direction.REQUESTS):
-    """Silence these links at the victim's next change in `workload`, or in a random one if that does not run."""
+    """Silence these links at the victim's next change in `workload`, or in a random one if that does not run.
+
+    The link to a leaf goes silent at the next change of any client.
+    """
     if workload not in run.plan.workloads:
         workload = run.rng.choice(run.plan.workloads)
-    links = [victim.links[name] for name in replicas]
+    links = [(victim.links | run.leaf_links)[name] for name in replicas]
     with run.record("stall", f"{direction.name} of {replicas} in {workload}"):
         for link in links:
             link.stall_on(PATTERNS[workload], direction)
         run.wait(lambda: any(link.triggered for link in links), f"{victim.name} to change the {workload}")
+
+
+@contextmanager
+def stopped(run, names):
+    """Kill or stop these servers for the block."""
+    with run.downtime(run.clients, names):
+        for server in map(run.servers.get, names):
+            run.rng.choice([server.kill, server.stop])()
+        yield
+        for name in names:
+            run.servers[name].start()
 
 
 @fault
@@ -112,24 +126,21 @@ def freeze_client(run, victim, replicas):
 
 @fault
 def restart_server(run, victim, replicas):
-    server = run.servers[replicas[0]]
-    with run.downtime(run.clients, replicas[:1]):
-        run.rng.choice([server.kill, server.stop])()
+    with stopped(run, replicas[:1]):
         yield run.clients
-        server.start()
 
 
-SINGLE_OUTAGES = tuple(FAULTS)  # those below begin a second outage before a heal, which needs `strict-writes`
+SINGLE_OUTAGES = tuple(ALL_FAULTS)  # those below begin a second outage before a heal, which needs `strict-writes`
 
 
 @fault
 def rolling_restart(run, victim, replicas):
     """Each server stops as soon as the clients have reconnected to the previous one."""
     for name in replicas[:-1]:
-        with FAULTS["restart-server"](run, victim, name):
+        with ALL_FAULTS["restart-server"](run, victim, name):
             run.wait_for_progress(run.clients)
         run.command("run")
-    with FAULTS["restart-server"](run, victim, replicas[-1]):
+    with ALL_FAULTS["restart-server"](run, victim, replicas[-1]):
         yield run.clients
 
 
@@ -151,3 +162,44 @@ def split_views(run, victim, replicas):
     for client, name in zip(run.clients, replicas, strict=True):
         client.links[name].cut()
     yield run.clients
+
+
+FAULTS = tuple(ALL_FAULTS)  # those below need a tree
+
+
+def minority(run):
+    return (len(run.replicas) - 1) // 2
+
+
+@fault
+def restart_leaves(run, victim, sites):
+    """As many leaves stop as the mirror tolerates, at any sites."""
+    with stopped(run, run.rng.sample(run.replicas, minority(run))):
+        yield run.clients
+
+
+@fault
+def silence_leaf(run, victim, sites):
+    """A site's link to a leaf goes silent during a change. The requests may arrive after their locks are gone."""
+    leaf = run.rng.choice(run.behind(sites[0]))
+    with run.downtime(run.clients, [leaf]):
+        stall(run, victim, [leaf], direction=run.rng.choice([Direction.REQUESTS, Direction.REPLIES, Direction.BOTH]))
+        yield run.clients
+        run.leaf_links[leaf].restore()
+
+
+@fault
+def freeze_site_server(run, victim, sites):
+    """A site server is suspended, with the requests and locks of all clients."""
+    with run.downtime(run.clients, sites[:1]):
+        run.servers[sites[0]].freeze()
+        yield run.clients
+        run.servers[sites[0]].thaw()
+
+
+@fault
+def lose_site(run, victim, sites):
+    """A site stops with all its leaves, and with as many leaves of another site as the mirror tolerates."""
+    others = run.rng.sample(run.behind(sites[1]), minority(run) - run.plan.leaves)
+    with stopped(run, [*others, sites[0], *run.behind(sites[0])]):
+        yield run.clients

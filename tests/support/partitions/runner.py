@@ -1,5 +1,7 @@
 """Run the workloads on three client processes and three server processes, inject faults, and check the history.
 
+In a tree, each of the three servers is a site that relays to several leaf servers, which are the replicas.
+
 A fault lasts until every client that reaches a majority has made progress in every workload, so a slow machine makes a
 run longer but not weaker. The seed determines the faults, but not the timing.
 """
@@ -23,11 +25,19 @@ from tests.support.forked.process import start_python
 from tests.support.gluster.mounts import abort
 from tests.support.partitions.availability import Availability, judge_failures, measure
 from tests.support.partitions.checks import Anomaly, check, check_bricks
-from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_spec, volume_block
-from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
+from tests.support.partitions.cluster import clients_spec, mirror_spec, volume_block
+from tests.support.partitions.faults import ALL_FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
-from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, MOUNT_WORKLOADS, WORKLOADS, is_served
+from tests.support.partitions.replicas import REPLICAS, active_replicas, all_replicas, replicas_by_server
+from tests.support.partitions.workloads import (
+    DIRECTORIES,
+    INITIAL_FILES,
+    MOUNT_WORKLOADS,
+    WORKLOADS,
+    is_served,
+    value_in,
+)
 from tests.support.paths import ROOT
 from tests.support.releases.checkouts import Checkout, extract
 from tests.support.scenarios.serving import ServerProcess
@@ -58,6 +68,7 @@ class Plan:
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
     released_client: str | None = None  # the version that the last client runs
+    leaves: int = 0  # if set, the mirror is a tree with that many leaves at each site, which needs `strict_writes`
 
     def recommended(self):
         """Return this plan for the recommended mirror. Its own `options` take precedence."""
@@ -80,6 +91,11 @@ class Violation(AssertionError):
         self.codes = {each.code for each in anomalies}
 
 
+def replica_ports(plan, endpoints):
+    """Return the port of each replica. `endpoints` has a server or a link for each of the clients' servers."""
+    return {name: endpoints[server].port for server, names in replicas_by_server(plan.leaves).items() for name in names}
+
+
 class ClientProcess:
     """A client and its links. Each start gives it a new `name`, for its history and its log."""
 
@@ -87,8 +103,7 @@ class ClientProcess:
         self.links, self._plan, self._directory = links, plan, directory
         self._names = (f"{label}{number}" for number in itertools.count())
         self._spec = directory / f"{label}.vol"
-        ports = {name: link.port for name, link in links.items()}
-        self._spec.write_text(mirror_spec(ports, *options, ping=PING_TIMEOUT))
+        self._spec.write_text(mirror_spec(replica_ports(plan, links), *options, ping=PING_TIMEOUT))
         self._source, self._spawn = ROOT, start_python
         if plan.released_client:
             self._source, self._spawn = directory / "release", subprocess.Popen
@@ -117,7 +132,8 @@ class Run(ExitStack):
     def __init__(self, plan, directory):
         super().__init__()
         self.plan, self.directory, self.rng = plan, directory, random.Random(plan.seed)
-        self.servers, self.clients = {}, []
+        self.servers, self.clients, self.replicas = {}, [], all_replicas(plan.leaves)
+        self.leaf_links = {}  # in a tree, the link from its site to each leaf
         self.faults = 0
         self.periods = defaultdict(list)  # for each client, the times of the faults that left it a majority
         self._period_start = None
@@ -127,9 +143,11 @@ class Run(ExitStack):
         self.record = Recorder(directory / "history" / "runner.jsonl", "runner")
 
     def start(self):
-        for name in REPLICAS:
-            self._start_server(name)
-        ports = {name: server.port for name, server in self.servers.items()}
+        for name in self.replicas:
+            self._start_brick(name)
+        for name in REPLICAS if self.plan.leaves else ():
+            self._start_site(name)
+        ports = replica_ports(self.plan, self.servers)
         writes = "strict-writes on" if self.plan.strict_writes else "strict-writes off"
         spec = mirror_spec(ports, writes, *sorted({"self-heal-daemon off", *self.plan.options}))
         self.operator = self.enter_context(volgraph.open_sync(spec, wait=HANG_SECONDS))
@@ -138,20 +156,28 @@ class Run(ExitStack):
         for path, content in INITIAL_FILES.items():
             self.operator.write_text(path, content)
         reads = "strict-reads on" if self.plan.strict_reads else "strict-reads off"
-        for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever replica is stale, a client prefers it
-            links = {name: self.enter_context(Relay(port)) for name, port in ports.items()}
-            options = reads, writes, f"read-subvolume {preferred}", *self.plan.options
+        for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever server is stale, a client prefers it
+            links = {name: self.enter_context(Relay(self.servers[name].port)) for name in REPLICAS}
+            options = reads, writes, f"read-subvolume {self.behind(preferred)[0]}", *self.plan.options
             plan = self.plan if label == "z" else attrs.evolve(self.plan, released_client=None)
             self.clients.append(ClientProcess(plan, self.directory, label, links, options))
             self.callback(self.clients[-1].kill)
         self.command("run")
         self.wait_for_progress(self.clients)
 
-    def _start_server(self, name):
+    def _start_brick(self, name):
         (self.directory / name).mkdir()
-        listening = f"bind-address {LOOPBACK}", "listen-port {port}", f"auth.addr.{name}.allow {LOOPBACK}"
-        spec = volume_block(name, "storage/posix", [f"directory {self.directory / name}"])
-        spec += volume_block("server", "protocol/server", [*listening, f"lock-grace {LOCK_GRACE}"], [name])
+        self._start_server(name, volume_block(name, "storage/posix", [f"directory {self.directory / name}"]), [name])
+
+    def _start_site(self, name):
+        self.leaf_links |= {leaf: self.enter_context(Relay(self.servers[leaf].port)) for leaf in self.behind(name)}
+        ports = {leaf: self.leaf_links[leaf].port for leaf in self.behind(name)}
+        self._start_server(name, clients_spec(ports, PING_TIMEOUT), self.behind(name))
+
+    def _start_server(self, name, spec, exports):
+        options = [f"bind-address {LOOPBACK}", "listen-port {port}", f"lock-grace {LOCK_GRACE}"]
+        options += [f"auth.addr.{each}.allow {LOOPBACK}" for each in exports]
+        spec += volume_block("server", "protocol/server", options, exports)
         server = self.servers[name] = ServerProcess(self.directory, name, spec)
         self.callback(server.kill)
         server.start()
@@ -160,18 +186,29 @@ class Run(ExitStack):
         return [client for client in self.clients if client is not victim]
 
     @contextmanager
-    def downtime(self, clients, replicas):
-        """Record that these clients cannot use these replicas during the block, although their links work."""
+    def downtime(self, clients, servers):
+        """Record that these clients cannot use these servers during the block, although their links work."""
         start = time.monotonic()
         yield
-        self.downtimes += [Downtime(each.name, name, start, time.monotonic()) for each in clients for name in replicas]
+        for client, server in itertools.product(clients, servers):
+            self._record_downtime(client, server, start)
+
+    def behind(self, server):
+        """Return the leaves of a site, or else the server itself."""
+        return replicas_by_server(self.plan.leaves).get(server, [server])
+
+    def _record_downtime(self, client, server, start):
+        site = "" if server in self.replicas else server
+        self.downtimes += [
+            Downtime(client.name, name, start, time.monotonic(), site=site) for name in self.behind(server)
+        ]
 
     def restore_links(self, client):
         for name, link in client.links.items():
             start = link.faulty_since
             link.restore()
             if start is not None:
-                self.downtimes.append(Downtime(client.name, name, start, time.monotonic()))
+                self._record_downtime(client, name, start)
 
     def wait(self, condition, what, code="no-progress"):
         deadline = time.monotonic() + HANG_SECONDS
@@ -209,7 +246,10 @@ class Run(ExitStack):
         victim, replicas = self.rng.choice(self.clients), "".join(self.rng.sample(REPLICAS, len(REPLICAS)))
         self.command("run")
         start = self._period_start or time.monotonic()
-        with self.record(fault, f"{victim.name} {replicas}"), FAULTS[fault](self, victim, replicas) as with_majority:
+        with (
+            self.record(fault, f"{victim.name} {replicas}"),
+            ALL_FAULTS[fault](self, victim, replicas) as with_majority,
+        ):
             self.wait_for_progress(with_majority)
         for client in self.clients:
             self.restore_links(client)
@@ -223,15 +263,15 @@ class Run(ExitStack):
         self.wait_for_progress(self.clients)  # the clients' own heals compete with the workloads meanwhile
         self.command("pause")
         self._period_start = None
-        self.wait(lambda: active_replicas(self.operator) == set(REPLICAS), "the operator to reconnect")
+        self.wait(lambda: active_replicas(self.operator) == set(self.replicas), "the operator to reconnect")
         with self.record("heal"):
             self.wait(self._heal, "a clean heal", "not-healed")
-        bricks = {name: read_brick(self.directory / name) for name in REPLICAS}
+        bricks = {name: read_brick(self.directory / name) for name in self.replicas}
         strict_reads = self.plan.strict_reads and self.plan.mount is None  # the kernel's cache may lag
         rules = {"strict_reads": strict_reads, "outages_overlap": not self.plan.wait_for_heal}
-        anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[REPLICAS[0]], **rules)]
+        anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[self.replicas[0]], **rules)]
         if self.plan.progress:
-            failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.strict_reads))
+            failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.strict_reads, self.plan.leaves))
             anomalies += [Anomaly("majority-progress", op) for op, exemption in failures if exemption is None]
             self.exemptions = Counter(exemption for _, exemption in failures)
         for log in self.directory.glob("*.log"):
@@ -253,7 +293,7 @@ def read_brick(root):
     for directory, subdirectories, names in os.walk(root):
         subdirectories[:] = [name for name in subdirectories if name != ".glusterfs"]
         for path in (Path(directory, name) for name in names):
-            files[f"/{path.relative_to(root)}"] = path.read_text()
+            files[f"/{path.relative_to(root)}"] = value_in(path.read_text())
     return files
 
 

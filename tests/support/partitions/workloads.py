@@ -8,6 +8,18 @@ import anyio
 WIDTH = 32  # the register and the counter have a fixed size, so that one write replaces the value
 MUTEX_SECONDS = 3
 TAIL_BYTES = 300  # a client reads the log from this far before the end of its own last append
+RELAYED_REPEATS = 512  # makes a value so large that it crosses the link to a site only once
+
+
+def repeated(value, repeats):
+    """Return the contents that store a register's value or a message."""
+    return "\t".join([value] * repeats).encode()
+
+
+def value_in(contents):
+    """Undo `repeated`. Contents that mix several values stay as they are, and so match none."""
+    first, *others = contents.split("\t")
+    return first if all(each == first for each in others) else contents
 
 
 def register_value(token):
@@ -73,8 +85,8 @@ def shows_progress(op):
 
 
 class Workloads:
-    def __init__(self, vol, record, rng):
-        self.vol, self.record, self.rng = vol, record, rng
+    def __init__(self, vol, record, rng, repeats=1):
+        self.vol, self.record, self.rng, self.repeats = vol, record, rng, repeats
         self._files = {}
 
     @asynccontextmanager
@@ -94,10 +106,12 @@ class Workloads:
         async with self._kept_open("/register", "r+") as file:
             with self.record("read") as op:
                 by_path = self.rng.random() < 0.2
-                op.result = (await (self.vol.read_bytes("/register") if by_path else file.pread(WIDTH, 0))).decode()
+                size = len(repeated(register_value(""), self.repeats))
+                contents = await (self.vol.read_bytes("/register") if by_path else file.pread(size, 0))
+                op.result = value_in(contents.decode())
             if self.rng.random() < 0.7:
                 with self.record("write", register_value(self.record.unique())) as op:
-                    await file.pwrite(op.value.encode(), 0)
+                    await file.pwrite(repeated(op.value, self.repeats), 0)
 
     async def counter(self):
         async with self._kept_open("/counter", "r+") as file, AsyncExitStack() as locked:
@@ -109,6 +123,8 @@ class Workloads:
 
     async def log(self):
         padding = "." * self.rng.randrange(40)  # a record that overwrites one of equal length would hide it
+        if self.repeats > 1 and self.rng.random() < 0.2:
+            padding += "." * 8 * self.repeats
         async with self._kept_open("/log", "a+") as file:
             if (end := await file.tell()) and self.rng.random() < 0.5:
                 with self.record("tail", max(0, end - TAIL_BYTES)) as op:
@@ -148,7 +164,7 @@ class Workloads:
         with self.record("list") as listing:
             listing.result = sorted(await self.vol.listdir("/new"))
         with self.record("deliver", self.record.unique()) as op:
-            await self.vol.write_bytes(f"/tmp/{op.value}", op.value.encode())
+            await self.vol.write_bytes(f"/tmp/{op.value}", repeated(op.value, self.repeats))
             await self.vol.rename(f"/tmp/{op.value}", f"/new/{op.value}")
         for message in listing.result[:2]:  # the listing is old by now, so that clients compete for its messages
             await self._probe(message)
@@ -156,6 +172,6 @@ class Workloads:
             with self.record("claim", name):
                 await self.vol.rename(f"/new/{message}", f"/cur/{name}")
             with self.record("fetch", name) as op:
-                op.result = (await self.vol.read_bytes(f"/cur/{name}")).decode()
+                op.result = value_in((await self.vol.read_bytes(f"/cur/{name}")).decode())
             with self.record("delete", name):
                 await self.vol.unlink(f"/cur/{name}")

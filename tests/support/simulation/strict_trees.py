@@ -45,6 +45,7 @@ SHAPES = {
         brick("d"),
     ],
 }
+SEPARATION = Go.PARTITION, Go.CUT
 
 
 def recommended(seed, *children):
@@ -58,7 +59,7 @@ def draw_outage(rng, tree, server, when, clients, loses_power):
     if rng.random() < 0.4:
         has_disk = tree.servers()[server].type != SITE
         return [Fault(when, Go.KILL, server, keep=rng.choice(CRASHES) if loses_power and has_disk else "all")]
-    kinds = rng.choice(([Go.PARTITION], [Go.PARTITION, Go.CUT]))
+    kinds = rng.choice(([Go.PARTITION], SEPARATION))
     links = [0] if tree.server_above(server) else clients  # all clients share a site's links
     return [Fault(when, what, server, client) for client in links for what in kinds]
 
@@ -70,12 +71,17 @@ def repairs(faults, when):
 def draw_turns(seed, tree, periods):
     """Return a plan in which the largest minority fails in each period, just after the previous one has returned.
 
-    In most periods, one of its servers fails in the middle of the calls.
+    In most periods, one of its servers fails in the middle of the calls. In some, each client loses another site.
     """
     rng, faults = random.Random(f"{seed}/turns"), []
     loses_power = rng.random() < 1 / 3
     for period in range(1, periods + 1):
         start = period * PERIOD_SECONDS
+        if rng.random() < 0.2:
+            views = enumerate(rng.sample(tree.children, CLIENTS))
+            outage = [Fault(start + 0.5, what, each.name, client) for client, each in views for what in SEPARATION]
+            faults += [*outage, *repairs(outage, start + PERIOD_SECONDS)]
+            continue
         clients = rng.choice((range(CLIENTS), rng.sample(range(CLIENTS), 2)))
         last, *others = draw_minority(rng, tree)
         outage = [each for name in others for each in draw_outage(rng, tree, name, start + 0.5, clients, loses_power)]
