@@ -309,3 +309,23 @@ async def test_mirror_above_stays_complete_while_inner_replica_is_fenced():
             assert (await outer.pending()).clean
             await cluster.converge()
         assert cluster.bricks["a"].image()["/f"].content == b"new"
+
+
+async def test_client_that_needs_a_kept_lock_gives_way_and_retries():
+    """The busy replica is in the middle of those that the client reaches, which takes more than three."""
+
+    async def release_later():
+        await anyio.sleep(4 * TIMEOUT)
+        await hold.release()
+
+    async with servers("abcde") as cluster:
+        x, _ = await cluster.clients("xy", self_heal_daemon=False)
+        for host, server in "xd", "xe", "ya", "yc":
+            cluster.network.cut(host, server)
+            cluster.network.partition(host, server)
+        await anyio.sleep(5)
+        await (hold := Hold(cluster.mirrors["y"], ROOT_GFID)).acquire()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(release_later)
+            await x.mkdir("/d")
+        assert await x.listdir("/") == ["d"]
