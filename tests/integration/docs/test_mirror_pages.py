@@ -3,14 +3,7 @@
 from tests.support.commands import shell
 from tests.support.docs import code_blocks, section
 from tests.support.paths import ROOT
-
-ADD_REPLICA = r"""
-mkdir d
-sed -i -e '1i volume d\n  type storage/posix\n  option directory d\nend-volume' -e 's/subvolumes a b c/& d/' data.vol
-volgraph accept data.vol d
-sed -i 's/strict-writes off/strict-writes on/' data.vol
-volgraph convert data.vol
-"""
+from tests.support.reloading import apply_diff
 
 
 def strict_bricks(directory):
@@ -34,12 +27,12 @@ def test_strict_writes_guide_keeps_files_through_conversions_and_new_disks(reade
     assert reader.contents("note.txt", "c") == {"hello\n"}
     assert strict_bricks(reader.directory) == "abc"
 
-    reader.follow(resize)
-    assert strict_bricks(reader.directory) == ""
-
-    assert shell(ADD_REPLICA, reader.directory).endswith("mirror now uses strict-writes\n")
-    assert reader.contents("note.txt", *"abcd") == {"hello\n"}
-    assert strict_bricks(reader.directory) == "abcd"
+    for step in resize.split("```diff\n")[1:]:
+        diff, rest = step.split("```\n", 1)
+        apply_diff(reader.directory / "data.vol", diff)
+        reader.follow(rest)
+    assert reader.contents("note.txt", *"bcd") == {"hello\n"}
+    assert shell("volgraph status data.vol", reader.directory).startswith("healthy\n")
 
 
 def test_strict_volume_of_guarantees_guide_runs_reference_examples(reader, monkeypatch):

@@ -273,27 +273,32 @@ def test_every_mirror_of_a_pool_is_converted(tmp_path):
             assert vol.read_bytes("/file") == b"data"
 
 
-def test_dead_replica_is_removed_by_way_of_a_replacement(tmp_path):
+def test_dead_replica_is_removed_before_a_conversion(tmp_path):
     write(spec := local_spec(tmp_path, True, "abcd"))
     default = Path(spec).read_text().replace("strict-writes on", "strict-writes off")
     shutil.rmtree(tmp_path / "d")
-    refused = command("forget", spec, "d")
-    assert (refused.returncode, "volgraph convert" in refused.stderr) == (1, True)
     with fails_with(errno.ENOTCONN):
         anyio.run(volgraph.convert, default)
     with fails_with(errno.EINVAL):
         anyio.run(volgraph.convert, local_spec(tmp_path, False))
 
-    succeeds("accept", local_spec(tmp_path, True, "abcd"), "d")
-    assert marked(tmp_path) == "abcd"
-    succeeds("convert", local_spec(tmp_path, False, "abcd"))
-    with fails_with(errno.ENOTCONN):  # d is still a member
-        anyio.run(volgraph.convert, local_spec(tmp_path, True))
-    succeeds("forget", local_spec(tmp_path, False), "d")
-    succeeds("convert", local_spec(tmp_path, True))
+    succeeds("forget", local_spec(tmp_path, True, "abcd"), "d")
+    succeeds("convert", local_spec(tmp_path, False))
 
-    assert marked(tmp_path) == "abc"
+    assert marked(tmp_path) == ""
     assert succeeds("cat", f"{spec}:/file") == "data"
+
+
+def test_accept_succeeds_while_a_second_new_replica_waits(tmp_path):
+    write(local_spec(tmp_path, True))
+    spec = local_spec(tmp_path, True, "abcde")
+
+    first = command("accept", spec, "d")
+    assert first.returncode == 0, first.stdout
+    assert "mirror tolerates no further outage while replica d is being filled" in first.stderr
+    assert f"volgraph accept {spec} e" in first.stdout
+    assert "tolerates 1 further outage" in command("accept", spec, "e").stderr
+    assert succeeds("status", spec).startswith("healthy")
 
 
 def test_backup_from_before_the_conversion_must_be_accepted(tmp_path):

@@ -30,6 +30,8 @@ from tests.proofs.mutants.locks import LOCKS
 from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
 from tests.proofs.mutants.reads import READS
+from tests.proofs.mutants.relays import RELAYS
+from tests.proofs.mutants.resizing import RESIZING
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.slices import SLICES
 from tests.proofs.mutants.strict import STRICT
@@ -59,6 +61,8 @@ MUTANTS = tuple(
             *OFFSITE,
             *SEVERAL_CLIENTS,
             *ARBITERS,
+            *RELAYS,
+            *RESIZING,
             *SLICES,
             *STRICT,
             *STRICT_READS,

@@ -124,7 +124,7 @@ async def old_spec_connects_during_accept():
             await new.write_bytes("/f", b"old")
             await anyio.sleep(1)
             await overwrite(old, b"new")
-            require(await new.read_bytes("/f") == b"new", "fresh-reads", "the new replica has missed a write")
+            require(await new.read_bytes("/f") == b"new", "no-stale-reads", "the new replica has missed a write")
 
 
 async def removed_replica_returns_during_forget():
@@ -142,7 +142,7 @@ async def removed_replica_returns_during_forget():
             await mirror.forget("abcd", "d")
         with suppress(OSError):
             await overwrite(await mirror.client("abc"), b"new")
-            require(await old.read_bytes("/f") == b"new", "fresh-reads", "the removed replica was read")
+            require(await old.read_bytes("/f") == b"new", "no-stale-reads", "the removed replica was read")
 
 
 async def last_holders_are_removed():
@@ -166,4 +166,4 @@ async def spec_omits_a_member():
             await overwrite(writer, b"new")
         await mirror.start("b", "c")
         with suppress(OSError):
-            require(await mirror.read("abc", without="a") == b"new", "fresh-reads", "a minority was read")
+            require(await mirror.read("abc", without="a") == b"new", "no-stale-reads", "a minority was read")

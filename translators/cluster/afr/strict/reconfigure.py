@@ -276,7 +276,6 @@ async def remove_replica(afr: Assembly, child: int) -> None:
             await _retire(afr, child, each)
         await wait_for_clients(afr, others)
         _require_all_members(afr, child, others)
-        await require_current(afr, child, others)  # a client may have counted its vote until now
         await _clear_counters(afr, child, others)
         await remove_from_lists(afr, afr.monitor, child, sorted(others), require_lock)
         await probe_again(afr, others)
@@ -304,8 +303,8 @@ def _require_removable(afr: Assembly, child: int) -> None:
         )
     if child in replicas.members.admitted:
         is_served = find(afr.children[child], Remote) is not None
-        stop = Remedy("stop its server, and try again") if is_served else Remedy.run("first", "eject", name)
-        raise refusal(errno.EBUSY, f"replica {name} is online and in use", stop)
+        stop = "stop its server" if is_served else "eject and unmount its disk, or rename its directory"
+        raise refusal(errno.EBUSY, f"replica {name} is online and in use", Remedy(f"{stop}, and try again"))
     if len(replicas.up) < max(STRICT_REPLICAS_MIN, len(afr.children) // 2 + 1):
         if missing := listed(afr, members - replicas.up):
             raise refusal(errno.ENOTCONN, f"{name} cannot be forgotten without {missing}", STATUS)
