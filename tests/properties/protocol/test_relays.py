@@ -471,7 +471,8 @@ async def test_leaves_get_the_same_requests_as_those_of_a_flat_mirror(monkeypatc
 
 
 async def test_heal_is_sliced_beside_a_writer(monkeypatch):
-    poll, polls = WatchTable.poll, []
+    poll, polls, start, keys = WatchTable.poll, [], Dispatcher.start, set()
+    monkeypatch.setattr(Dispatcher, "start", lambda *args: keys.update(args[2].xdata or ()) or start(*args))
     monkeypatch.setattr(WatchTable, "poll", lambda *args: polls.append(reply := poll(*args)) or reply)
     with small_slices():
         async with tree_of(NESTED) as tree:
@@ -479,6 +480,9 @@ async def test_heal_is_sliced_beside_a_writer(monkeypatch):
             await x.write_bytes("/f", bytes(16 * PAGE))
             tree.separate("a", "a2")
             await overwrite(x, "/f", data := testing.payload(16 * PAGE, 1))
+            healer = tree.mirrors["y"].healer
+            await healer.healable(healer.index_filter())
+            assert "volgraph.index-filter-1" in keys
             tree.network.mend()
             await anyio.sleep(10)
             async with anyio.create_task_group() as tasks:
