@@ -3,6 +3,7 @@
 import errno
 from contextlib import ExitStack
 
+import anyio
 import pytest
 
 import volgraph
@@ -26,16 +27,16 @@ def test_old_client_blocks_a_change_and_can_use_its_result(releases, version, tm
         path.write_text(clients + mirror_volume(True, names))
         return path
 
-    def change(command, name):
-        with volgraph.open_sync(spec("abcd")) as vol:
-            return vol.heal(accept=name) if command == "accept" else vol.admin.forget(name)
+    async def change(command, name):
+        async with volgraph.open(spec("abcd")) as vol:
+            return await (vol.heal(accept=name) if command == "accept" else vol.admin.forget(name))
 
     def is_refused(names, *arguments):
         with release.running(KEEP_OPEN, spec(names)) as client, monkeypatch.context() as patch:
             assert client.first_line() == "data"
             patch.setattr(reconfigure, "CLIENTS_SECONDS", 0.5)
             with pytest.raises(OSError, match="has not acknowledged") as raised:
-                change(*arguments)
+                anyio.run(change, *arguments)
         return raised.value.errno == errno.EBUSY
 
     release = releases(version)
@@ -45,9 +46,9 @@ def test_old_client_blocks_a_change_and_can_use_its_result(releases, version, tm
             vol.write_text("/file", "data")
         assert is_refused("abc", "accept", "d")
         assert "omits a replica" in release.command("status", spec("abcd"), status=1)
-        assert change("accept", "d").clean
+        assert anyio.run(change, "accept", "d").clean
         servers["a"].process.stop()
         assert is_refused("abcd", "forget", "a")
-        change("forget", "a")
+        anyio.run(change, "forget", "a")
         assert release.command("cat", f"{spec('bcd')}:/file") == "data"
         assert release.command("status", spec("bcd")).startswith("healthy")

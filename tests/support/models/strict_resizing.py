@@ -19,7 +19,7 @@ import attrs
 
 from tests.support.models.strict_object import LOST_CHANGE, REPLICAS, STALE_READ, names_of, put
 from tests.support.models.strict_object_search import Result, exhaust
-from volgraph.translators.cluster.afr.mirror.membership.resizing import Standing, is_outside, is_unfinished
+from volgraph.translators.cluster.afr.mirror.resizing import Standing, is_outside, is_unfinished
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Copy, Receipt, Record
 

@@ -13,6 +13,7 @@ Replicas:
     replicas       the online replicas, cached object state, suspect replicas, clock skew
     fencing        fencing of stragglers
     membership     which disks belong, and which of them may serve
+    resizing       the states through which a strict mirror adds or removes a replica
     quorum         quorum and readable copies, as pure functions
 
 What a brick stores:

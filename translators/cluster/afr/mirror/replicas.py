@@ -30,8 +30,8 @@ from volgraph.translators.common.missed_changes import PreImage
 from . import superblock
 from .changelog import NO_REPLICAS, NONE, Counters, Keys, Kind, added, one_miss
 from .members import Members
-from .membership.resizing import Standing, standing
 from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, is_unsettled, readable, unblamed
+from .resizing import Standing, standing
 from .unsynced import UnsyncedWrites
 
 R = TypeVar("R")

@@ -20,6 +20,6 @@ Modules, in reading order:
     heal_run       the order and the results of one heal
     healer         heals and scrubs of the volume
     conflicts      choosing a source where terms do not decide
-    reconfigure    accepting a disk
+    reconfigure    replacing, adding and removing a replica
     protocol       the implementation of `ReplicationProtocol`
 """

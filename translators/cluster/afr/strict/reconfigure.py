@@ -1,4 +1,4 @@
-"""Replacing, adding and removing a replica. `membership.resizing` has the states of the last two.
+"""Replacing, adding and removing a replica. `mirror.resizing` has the states of the last two.
 
 Each command holds the roots' lock in the domain `<afr>:accept`, and can be repeated after an interruption.
 """
@@ -41,10 +41,10 @@ from ..mirror.membership.reconfigure import (
     tombstones_on,
     write_lists,
 )
-from ..mirror.membership.resizing import Standing, fingerprint, is_unfinished
 from ..mirror.options import STRICT_REPLICAS_MIN
 from ..mirror.query import query
 from ..mirror.replica_set import ReplicaSet
+from ..mirror.resizing import Standing, fingerprint, is_unfinished
 from ..mirror.scan import walk
 from ..mirror.superblock import NO_ID, add_predecessor
 from .rules import PLACEHOLDER

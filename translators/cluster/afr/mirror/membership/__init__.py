@@ -12,6 +12,5 @@ It drives the state machine in `mirror.members`.
     pair           `wait-for-peer`: which of two served replicas may serve alone
     last_use       when a replica was last in use
     clients        coordination with other clients of the same servers
-    resizing       the states through which a strict mirror adds or removes a replica
     reconfigure    the shared steps of accepting and removing replicas
 """

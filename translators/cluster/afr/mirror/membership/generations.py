@@ -39,8 +39,8 @@ from ..journal import Support, journal_support
 from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
+from ..resizing import is_leaving_any
 from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
-from .resizing import is_leaving_any
 
 log = get_logger("afr")
 

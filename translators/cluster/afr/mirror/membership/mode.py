@@ -26,7 +26,9 @@ FACTS = {
     Reject.RENAMED: "its brick belongs to a mirror with strict-writes that is named {error}",
     Reject.RESIZED: "its brick lists {error}, which the spec omits",
     Reject.UNKNOWN_MODE: "its mode marker is damaged, or is from a later release",
-    Reject.NOT_A_BRICK: "strict-writes needs a brick, and its server exports another volume or lacks that mode",
+    Reject.NOT_A_BRICK: (
+        "strict-writes needs a brick or a relay of one, and a server exports another volume or is of an earlier release"
+    ),
 }
 
 

@@ -47,6 +47,7 @@ from ..locks.held import held, same_brick
 from ..members import FAULTS, Admission, Event, IdentityWrite, Member, Reject, Rejection, State
 from ..query import query
 from ..replica_set import ReplicaSet
+from ..resizing import fingerprint, is_outside
 from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, known_keys
 from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
 from .clients import registration_keys
@@ -54,7 +55,6 @@ from .generations import Generations
 from .histories import contested_keys, histories_on, spelled_out
 from .mode import conflict_of, is_empty
 from .naming import Ambiguity, Names, choose_names
-from .resizing import fingerprint, is_outside
 
 log = get_logger("afr")
 

@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from ..superblock import NO_ID, Superblock
+from .superblock import NO_ID, Superblock
 
 FINGERPRINT_PREFIX = "volgraph-members-1."
 
