@@ -54,8 +54,8 @@ from volgraph.graph.linking.secret_files import (
     secrets_of,
 )
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.status import SPEC, Code, Remedy, refusal
-from volgraph.graph.status.diagnosis import diagnose, not_up
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
 from volgraph.graph.translator import is_server
 from volgraph.graph.walk import visit_tree
@@ -301,9 +301,6 @@ class ReloadableGraph(Graph):
             self.origin = attrs.evolve(self.origin, spec=spec)
             self.spec, self.warnings = new.spec, new.warnings
         await adopt_secrets(renewal.values)
-        for problem in chain.from_iterable(map(diagnose, mirrors_in(self.nodes))):
-            if problem.code == Code.RESIZING:
-                warn(problem.message)
         if paths := paths_of(all_secrets(self.top)):
             log.info("%s: reread %s", self.top.name, ", ".join(paths))
         return True

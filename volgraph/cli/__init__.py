@@ -30,7 +30,7 @@ GROUPS = {
         "rehearse": Command("rehearse", "simulate failures, and show what a spec survives"),
         "convert": Command("convert", "convert a mirror to or from strict-writes, as its spec says"),
         "keygen": Command("keygen", "create a key file for encryption"),
-        "renew": Command("deploy.renew", "renew the TLS certificates of a deployment"),
+        "renew": Command("deploy.renew", "renew a deployment's certificates, or change its servers"),
     },
     "run a volume": {
         "mount": Command("mount", "mount a volume with FUSE"),

@@ -13,7 +13,6 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import anyio
-import attrs
 
 from volgraph.graph import Graph, State, host
 from volgraph.graph._attrs import frozen
@@ -113,11 +112,13 @@ class HealOutcome:
     """Each offline child, after its parent."""
 
     @classmethod
-    async def collect(cls, volume: Volume, report: HealReport, found: list[Finding]) -> HealOutcome:
+    async def collect(cls, volume: Volume, job: HealJob, report: HealReport, found: list[Finding]) -> HealOutcome:
         """Query the volume while it is open: a protocol client goes down as soon as it is closed."""
         decisions = await volume.admin.needs_decision()
         tree = await volume.admin.current()
         quarantined = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
+        if job.accept:  # other new replicas of a strict mirror wait for their turn
+            quarantined = [node for node in quarantined if node.name == job.accept or not node.has(Code.RESIZING)]
         missing = missing_children(tree)
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
             tree = await volume.admin.status()  # includes the volumes behind servers
@@ -130,11 +131,6 @@ class HealOutcome:
         has_unseen_files = any(not parent.is_mirror or is_tiered(self.tree) for parent, _ in self.missing)
         needs_operator = self.quarantined or self.decisions or is_left(self.found)
         return self.report.clean and not has_unseen_files and not needs_operator
-
-    def without_new_replicas(self, accepted: str) -> HealOutcome:
-        """Leave out the other replicas that wait for their turn to be added to a strict mirror."""
-        waiting = [node for node in self.quarantined if node.name != accepted and node.has(Code.RESIZING)]
-        return attrs.evolve(self, quarantined=[node for node in self.quarantined if node not in waiting])
 
     @property
     def may_have_mirror(self) -> bool:
@@ -421,7 +417,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
                 healed.end(report.healed)
                 print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
             raise
-        outcome = await HealOutcome.collect(volume, report, found)
+        outcome = await HealOutcome.collect(volume, job, report, found)
     if job.verify and not outcome.may_have_mirror:
         report_problem("warning: the volume has no mirror, so file contents were not checked for bit rot")
     if args.format == "json":
@@ -430,7 +426,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
         healed.end(report.healed)
         for line in outcome.lines(job, words, limit, args.list):
             print(line)
-    return 0 if (outcome.without_new_replicas(job.accept) if job.accept else outcome).is_complete else 1
+    return 0 if outcome.is_complete else 1
 
 
 async def _list_or_heal(args: argparse.Namespace, job: HealJob, volume: Volume, healed: HealedLines) -> HealReport:

@@ -19,6 +19,7 @@ from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.commands import command, shell
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import client_volume, volume
+from tests.support.reloading import service
 from volgraph.graph import Translator, fail
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.conversion import Converter
@@ -289,6 +290,14 @@ def test_dead_replica_is_removed_before_a_conversion(tmp_path):
     assert succeeds("cat", f"{spec}:/file") == "data"
 
 
+def test_reload_reports_the_outages_that_are_tolerated(tmp_path):
+    write(spec := local_spec(tmp_path, True))
+    with service("keep", spec, cwd=tmp_path):
+        local_spec(tmp_path, True, "abcd")
+        output = succeeds("reload", spec)
+    assert output.count("mirror tolerates no further outage while replica d is not a member") == 1
+
+
 def test_accept_succeeds_while_a_second_new_replica_waits(tmp_path):
     write(local_spec(tmp_path, True))
     spec = local_spec(tmp_path, True, "abcde")
@@ -296,7 +305,7 @@ def test_accept_succeeds_while_a_second_new_replica_waits(tmp_path):
     first = command("accept", spec, "d")
     assert first.returncode == 0, first.stdout
     assert "mirror tolerates no further outage while replica d is being filled" in first.stderr
-    assert f"volgraph accept {spec} e" in first.stdout
+    assert f"volgraph accept {spec} e" in first.stderr
     assert "tolerates 1 further outage" in command("accept", spec, "e").stderr
     assert succeeds("status", spec).startswith("healthy")
 

@@ -114,13 +114,6 @@ async def test_reload_refuses_a_spec_that_cannot_serve_without_holding_calls(mem
         assert await volume.read_bytes("/f") == b"old"
 
 
-async def test_reload_reports_the_outages_that_are_tolerated():
-    async with resizable("abcde") as mirror:
-        volume, warnings = await mirror.reloadable("abcde"), []
-        await volume.graph.reconfigure(await volume.graph.origin.read(spec_text("abcdef")), warn=warnings.append)
-        assert warnings == ["mirror tolerates 1 further outage while replica f is not a member"]
-
-
 # --- adding -----------------------------------------------------------------------------------------------------------
 
 
@@ -188,7 +181,7 @@ async def test_forget_refuses_while_another_client_reaches_the_replica():
     async with resizable("abcd") as mirror:
         await mirror.client("abcd")
         mirror.cluster.network.partition("operator", "d")
-        with refused(errno.EBUSY, "may still use"):
+        with refused(errno.EBUSY, "may still use replica d"):
             await mirror.forget("abcd", "d")
 
 
@@ -237,25 +230,58 @@ async def test_removal_is_unfinished_until_an_offline_member_is_back():
         await assert_healthy(mirror, "abcd")
 
 
-async def test_generations_do_not_advance_while_positions_may_change():
+def generations(mirror):
+    return [superblock.decode("mirror", each.store.root.xattrs).generations for each in mirror.cluster.bricks.values()]
+
+
+async def test_generations_do_not_advance_while_positions_change():
     async def write_and_wait(*args):
         await overwrite(volume, b"new")
-        generations = [superblock.decode("mirror", each.store.root.xattrs).generations for each in bricks]
+        before = generations(mirror)
         await anyio.sleep(5)
-        assert [superblock.decode("mirror", each.store.root.xattrs).generations for each in bricks] == generations
+        assert generations(mirror) == before
         await real(*args)
 
     async with resizable("abcd") as mirror:
-        volume, real, bricks = (
-            await mirror.client("abcd"),
-            reconfigure.remove_from_lists,
-            mirror.cluster.bricks.values(),
-        )
+        volume, real = await mirror.client("abcd"), reconfigure.remove_from_lists
         await mirror.stop("a")
         with mock.patch.object(reconfigure, "remove_from_lists", write_and_wait):
             await mirror.forget("abcd", "a")
         await anyio.sleep(15)
         await assert_healthy(mirror, "bcd", b"new")
+
+
+async def test_generations_advance_during_an_unfinished_removal():
+    """Otherwise a backup from that time would pass for the current disk."""
+    async with resizable("abcd") as mirror:
+        await mirror.stop("d")
+        await interrupted(mirror.forget("abcd", "d"), 3)
+        before = generations(mirror)[0][0]
+        async with mirror.opening("abcd") as volume:
+            await overwrite(volume, b"new")
+            assert messages(volume, Code.FORGOTTEN) == ["it is being removed"]
+        assert [each[0] for each in generations(mirror)[:3]] == [before + 1] * 3
+
+
+async def test_outdated_spec_cannot_forget_the_member_in_the_place_of_a_removed_one():
+    async with resizable("abce", "d") as mirror:
+        await mirror.stop("d")
+        with refused(errno.EINVAL, "the member in its place is named e"):
+            await mirror.forget("abcd", "d")
+
+
+async def test_reload_does_not_take_a_removed_replica_for_a_member():
+    async with resizable("abc", "d") as mirror:
+        volume = await mirror.reloadable("abcd")
+        with refused(errno.EINVAL, "omits the member c"):
+            await volume.reconfigure(spec_text("abd"))
+
+
+async def test_hint_shortens_a_spec_that_leaves_too_few_votes_to_fill_a_disk():
+    async with resizable("abc", "xde") as mirror, mirror.entered("xbcde") as admin:
+        await admin.accept("x")
+        (problem,) = [each for each in await admin.needs_decision() if each.code == Code.NO_MAJORITY]
+        assert [each.purpose.split(" from ")[0] for each in problem.remedies] == ["remove d and e"]
 
 
 # --- interruptions and other clients ----------------------------------------------------------------------------------

@@ -130,15 +130,16 @@ async def old_spec_connects_during_accept():
 async def removed_replica_returns_during_forget():
     """A client admits the replica again after the check that nobody uses it."""
     async with resizable("abcd") as mirror:
-        old, check = await mirror.client("abcd", "old", read_subvolume="d"), reconfigure.require_used_by_none
+        old, check = await mirror.client("abcd", "old", read_subvolume="d"), reconfigure.is_used_by_others
         await mirror.stop("d")
 
         async def check_and_start(*args):
-            await check(*args)
+            is_used = await check(*args)
             mirror.cluster.network.partition("operator", "d")
             await mirror.start("d")
+            return is_used
 
-        with mock.patch.object(reconfigure, "require_used_by_none", check_and_start), suppress(OSError):
+        with mock.patch.object(reconfigure, "is_used_by_others", check_and_start), suppress(OSError):
             await mirror.forget("abcd", "d")
         with suppress(OSError):
             await overwrite(await mirror.client("abc"), b"new")

@@ -34,6 +34,7 @@ from .options import no_journal_warning
 from .protocol import ReplicationProtocol
 from .query import query
 from .replica_set import ReplicaSet
+from .resizing import is_unfinished
 from .scan import is_at, walk
 from .superblock import GrantKind
 
@@ -186,6 +187,9 @@ class AfrStatus(Diagnosable):
 
     def rejected(self) -> Iterator[Problem]:
         for child, rejection in self._rejections.items():
+            if rejection.reason is Reject.REMOVED and self.afr.strict_writes:
+                yield self._outsider(child, rejection.reason, "its disk was removed from the mirror")
+                continue
             remedies = (*self._reconnect_first(child, rejection), *self._remedies(child, rejection))
             fact = self._fact(child, rejection)
             yield Problem(rejection.reason, self._name(child), fact, remedies, Impact.QUARANTINED)
@@ -229,9 +233,6 @@ class AfrStatus(Diagnosable):
                 yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
-            case Reject.REMOVED if not self.protocol.merges_disks:
-                yield Remedy(f"remove {name} from {SPEC}")
-                yield Remedy.run(f"only to add {name} again ({caveat})", "accept", name)
             case Reject.REMOVED:
                 yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
             case Reject.SUPERSEDED:
@@ -345,11 +346,23 @@ class AfrStatus(Diagnosable):
         return [*own, *filter(None, [member.reported_newer])]
 
     def _removed(self) -> Iterator[Problem]:
+        if self.afr.strict_writes:
+            for child in sorted(self.afr.replicas.outsiders & self._members.in_state(MemberState.DOWN)):
+                yield self._outsider(child, Code.FORGOTTEN, "it was forgotten, or is not accepted yet")
+            return
         for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
             name = self._name(child)
             remedies = Remedy(f"remove {name} from {SPEC}"), Remedy.run(f"if {name} is found again", "accept", name)
-            fact = "it was forgotten, or is not accepted yet" if self.afr.strict_writes else "it was forgotten"
-            yield Problem(Code.FORGOTTEN, name, fact, remedies, Impact.QUARANTINED)
+            yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
+
+    def _outsider(self, child: int, code: str, fact: str) -> Problem:
+        """Describe a replica that is no member of a strict mirror. The protocol reports how to finish a removal."""
+        name = self._name(child)
+        if is_unfinished(self.afr.replicas.standings(child, self._members.admitted)):
+            return Problem(code, name, "it is being removed", impact=Impact.QUARANTINED)
+        add = f"to add {name}, bring it online (its files will be overwritten); then"
+        remedies = Remedy(f"if {name} was forgotten, remove it from {SPEC}"), Remedy.run(add, "accept", name)
+        return Problem(code, name, fact, remedies, Impact.QUARANTINED)
 
     def fenced(self) -> Iterator[Problem]:
         for child in sorted(self.afr.fencing.fenced):

@@ -19,14 +19,15 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.xdata import NOT_KNOWING_KEY
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.parking import COVERED_KEY, PARKING_GFID, RECORD_KEY, Request
+from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from ..mirror.assembly import Assembly
-from ..mirror.changelog import ZEROS, Kind, clear, packed, unpacked
+from ..mirror.changelog import ZEROS, Field, Kind, clear, packed, unpacked
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import held
 from ..mirror.members import Reject
-from ..mirror.membership.clients import require_known_to_all, require_used_by_none
+from ..mirror.membership.clients import is_used_by_others, require_known_to_all, require_used_by_none
 from ..mirror.membership.monitor import SUCCESSOR_SECONDS
 from ..mirror.membership.reconfigure import (
     clear_markers,
@@ -88,7 +89,7 @@ def _require_finished(afr: ReplicaSet, changing: Collection[int], roots: Collect
         raise refusal(errno.EBUSY, fact, *finishing(afr, min(changing), roots))
 
 
-def _members(afr: ReplicaSet) -> frozenset[int]:
+def members_of(afr: ReplicaSet) -> frozenset[int]:
     return frozenset(range(len(afr.children))) - afr.replicas.outsiders
 
 
@@ -120,7 +121,10 @@ def finishing(afr: ReplicaSet, replica: int, roots: Collection[int]) -> Sequence
     name = afr.replicas.name_of(replica)
     if _is_being_added(afr, replica, roots):
         return Remedy.run("to finish it", "accept", name), Remedy.run(f"or, to do without {name}", "forget", name)
-    return (Remedy.run("to finish it", "forget", name),)
+    if afr.state is State.UP:
+        return [Remedy.run("to finish it", "forget", name)]
+    undo = f"otherwise, to regain a majority, give {name} an empty directory; then"
+    return Remedy.run("if the other members return, to finish it", "forget", name), Remedy.run(undo, "accept", name)
 
 
 async def wait_for_clients(afr: Assembly, others: Collection[int]) -> None:
@@ -210,15 +214,22 @@ async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock:
 def require_filled(afr: Assembly, child: int, others: frozenset[int]) -> None:
     """Raise an error unless all members are online and filled, and are enough to fill a further one."""
     replicas, name = afr.replicas, afr.replicas.name_of(child)
-    members = _members(afr)
+    members = members_of(afr)
     if offline := members - (replicas.up & others):
         raise refusal(errno.ENOTCONN, f"{name} cannot be added without {listed(afr, offline)}", STATUS)
+    if spare_votes(afr, len(afr.children)) < 0:
+        filled = listed(afr, members - replicas.resyncing)
+        fact = f"{name} cannot be added: {filled} are no majority of {len(afr.children)} replicas"
+        raise refusal(errno.EINVAL, fact, *shortening(afr))
     if unfilled := members & replicas.resyncing:
         fact = f"{name} cannot be added until {listed(afr, unfilled)} is filled"
         raise refusal(errno.EBUSY, fact, Remedy.run("to continue filling it", "heal"))
-    if spare_votes(afr, len(afr.children)) < 0:
-        fact = f"{name} cannot be added: the {len(members)} members are no majority of {len(afr.children)} replicas"
-        raise refusal(errno.EINVAL, fact, Remedy(f"list at most {len(members) - 1} new replicas at a time in {SPEC}"))
+
+
+def shortening(afr: ReplicaSet) -> Sequence[Remedy]:
+    """Return how to lower the quorum, if the spec has replicas that it may omit."""
+    unneeded = afr.replicas.outsiders - unfinished(afr, afr.replicas.up)
+    return [Remedy(f"remove {listed(afr, unneeded)} from {SPEC}, and reload all clients")] if unneeded else []
 
 
 async def _has_files(afr: ReplicaSet, replica: int) -> bool:
@@ -264,11 +275,14 @@ async def remove_replica(afr: Assembly, child: int) -> None:
     others = frozenset(replicas.up)
     async with _changing_members(afr, child, others) as require_lock:
         _require_removable(afr, child)  # another operator may have been first
+        _require_stored_name(afr, child, others)
         if child not in (changing := unfinished(afr, others)):
             _require_finished(afr, changing - replicas.outsiders, others)
         await wait_for_clients(afr, others)
-        if child not in replicas.outsiders:
-            await require_used_by_none(afr, child)
+        if child not in replicas.outsiders and await is_used_by_others(afr, child):
+            resume = Remedy("if a client is suspended (Ctrl-Z), resume or stop it")
+            fact = f"another client may still use replica {replicas.name_of(child)}"
+            raise refusal(errno.EBUSY, fact, _taking_offline(afr, child), resume)
         await require_current(afr, child, others)
         log.info("%s: the operator removes replica %s; the others are current", afr.name, replicas.name_of(child))
         for each in sorted(others):
@@ -282,7 +296,7 @@ async def remove_replica(afr: Assembly, child: int) -> None:
 
 
 def _require_all_members(afr: Assembly, child: int, others: frozenset[int]) -> None:
-    if offline := _members(afr) - others - {child}:
+    if offline := members_of(afr) - others - {child}:
         name, other = afr.replicas.name_of(child), afr.replicas.name_of(min(offline))
         raise refusal(
             errno.ENOTCONN,
@@ -294,7 +308,7 @@ def _require_all_members(afr: Assembly, child: int, others: frozenset[int]) -> N
 
 def _require_removable(afr: Assembly, child: int) -> None:
     replicas, name = afr.replicas, afr.replicas.name_of(child)
-    members = _members(afr) - {child}
+    members = members_of(afr) - {child}
     if len(members) < STRICT_REPLICAS_MIN:
         raise refusal(
             errno.EPERM,
@@ -302,14 +316,36 @@ def _require_removable(afr: Assembly, child: int) -> None:
             Remedy.run(f"to replace {name}, give it an empty directory on any host; then", "accept", name),
         )
     if child in replicas.members.admitted:
-        is_served = find(afr.children[child], Remote) is not None
-        stop = "stop its server" if is_served else "eject and unmount its disk, or rename its directory"
-        raise refusal(errno.EBUSY, f"replica {name} is online and in use", Remedy(f"{stop}, and try again"))
+        raise refusal(errno.EBUSY, f"replica {name} is online and in use", _taking_offline(afr, child))
     if len(replicas.up) < max(STRICT_REPLICAS_MIN, len(afr.children) // 2 + 1):
         if missing := listed(afr, members - replicas.up):
             raise refusal(errno.ENOTCONN, f"{name} cannot be forgotten without {missing}", STATUS)
-        shorten = Remedy(f"first remove the replicas that are not members from {SPEC}, and reload all clients")
-        raise refusal(errno.ENOTCONN, f"{name} cannot be forgotten: the others are no majority of this spec", shorten)
+        fact = f"{name} cannot be forgotten: the others are no majority of this spec"
+        raise refusal(errno.ENOTCONN, fact, *shortening(afr))
+
+
+def _require_stored_name(afr: Assembly, child: int, others: frozenset[int]) -> None:
+    """An outdated spec may have a removed replica in the place of a later member, and so seem to rename that."""
+    name, stored = afr.replicas.name_of(child), superblock_of(afr.replicas.members[min(others)]).members
+    position = afr.monitor.positions_on(min(others))[child]
+    key = Field.PENDING.key(afr.pending_names[child] if afr.pending_names else name)
+    if position < len(stored) and stored[position] != key:
+        member = stored[position].removeprefix(AFR_PREFIX)
+        raise refusal(
+            errno.EINVAL,
+            f"{name} is not forgotten: the member in its place is named {member}",
+            Remedy(f"if {SPEC} is out of date, get the current one"),
+            Remedy(f"only to remove {member}, give it that name in {SPEC}"),
+        )
+
+
+def _taking_offline(afr: Assembly, child: int) -> Remedy:
+    remotes = [find(node, Remote) for node in afr.children]
+    if (remote := remotes[child]) is None:
+        return Remedy("eject and unmount its disk, or rename its directory, and try again")
+    if sum(each is not None and each.server == remote.server for each in remotes) > 1:
+        return Remedy(f"remove it from the spec of its server at {remote.server}, reload that, and try again")
+    return Remedy("stop its server, and try again")
 
 
 async def require_current(afr: Assembly, child: int, others: frozenset[int]) -> None:
@@ -371,8 +407,7 @@ async def require_served(afr: Assembly, spec: Sequence[str]) -> None:
     if afr.state is not State.UP:
         return
     needed = replicas.members.where(lambda each: Standing.ABSENT not in replicas.standings(each.index, replicas.up))
-    if len(spec) < len(needed):
-        name = next(each for each in names(afr, needed) if each not in spec)
+    if name := next((each for each in names(afr, needed) if each not in spec), None):
         forget = Remedy.run(f"to remove {name}, restore the old spec and stop that replica; then", "forget", name)
         raise refusal(errno.EINVAL, f"{afr.name}: the new spec omits the member {name}", forget)
     if len(spec) > len(afr.children) and spare_votes(afr, len(spec)) < 0:

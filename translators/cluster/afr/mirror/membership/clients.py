@@ -222,17 +222,27 @@ async def missing_clients(afr: ReplicaSet) -> list[str]:
     return [server.name for server in lacking if await has_fewer_clients(server)]
 
 
+async def is_used_by_others(afr: ReplicaSet, child: int) -> bool:
+    """Return whether another client may use a replica that this one does not.
+
+    It is recognized by knowing the replica without holding a degraded-client lock for it. A client that has just
+    started takes that lock shortly, so the check is retried.
+    """
+    for _ in range(ATTEMPTS):
+        if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
+            return False
+        await afr.seams.clock.sleep(RETRY_SECONDS)
+    return True
+
+
 async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
     """Raise EBUSY if another client may still use the disk that is about to be replaced.
 
     Such a client has the old address in its spec. Its changes would go to the old disk and would not be recorded as
-    missed by the new one. It is recognized by knowing the replica without holding a degraded-client lock for it. A
-    client that has just started takes that lock shortly, so the check is retried.
+    missed by the new one.
     """
-    for _ in range(ATTEMPTS):
-        if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
-            return
-        await afr.seams.clock.sleep(RETRY_SECONDS)
+    if not await is_used_by_others(afr, child):
+        return
     name = afr.replicas.name_of(child)
     raise refusal(
         errno.EBUSY,

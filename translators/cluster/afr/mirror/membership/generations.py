@@ -28,14 +28,16 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from volgraph.graph import Call, XattropKind, children_first, fail
-from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph import ROOT_LOC, Call, XattropKind, children_first, fail
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from ..journal import Support, journal_support
+from ..lock_types import InodeLock
+from ..locks.held import held
 from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
@@ -228,8 +230,36 @@ class Generations:
             self._monitor.probe(child)
 
     async def _advance_once(self) -> None:
-        """Advance the generation once. Every recorded number remains true if the process is killed partway."""
+        """Advance the generation once.
+
+        The end of a removal moves the numbers, and one at the wrong position looks rolled back. So while a replica of a
+        strict mirror is leaving, they are stored only under the lock of that command.
+        """
         self._due = False
+        if not self._is_removing:
+            await self._advance(self._require_no_removal)
+        if self._is_removing:
+            afr, lock = self._afr, InodeLock.for_metadata(ROOT_LOC)
+            up, domain = sorted(afr.replicas.up), f"{afr.stored_name}:accept"
+            try:
+                async with held(afr, up, afr.replicas.own_call(), lock, domain, wait=False) as require_lock:
+                    await self._advance(require_lock)
+            except OSError as error:
+                log_ignored(log, error)
+                if not self._closing and not self._due:
+                    self._schedule_advance(FIRST_SECONDS)
+
+    @property
+    def _is_removing(self) -> bool:
+        roots = (self._members[child].superblock for child in self._members.online)
+        return self._afr.strict_writes and any(map(is_leaving_any, filter(None, roots)))
+
+    def _require_no_removal(self) -> None:
+        if self._is_removing:
+            raise fail(errno.EBUSY, "a replica is being removed")
+
+    async def _advance(self, check: Callable[[], None]) -> None:
+        """Every recorded number remains true if the process is killed partway. `check` precedes each write of one."""
         afr, passed = self._afr, dict[int, int]()
         await self._monitor.read_member_lists()
         await self._monitor.write_member_lists()
@@ -237,10 +267,10 @@ class Generations:
         children = [child for child in up if await self._supports_generations(child)]
         is_alone = len(up) == 1 and len(self._monitor.members_on(up[0])) > 1
         step = 0 if is_alone else 1
-        for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
+        for child, number in [(child, afr.tasks.start(self._next(child, step, up, check))) for child in children]:
             with best_effort(log):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
-        for recording in [afr.tasks.start(self._record(child, passed)) for child in children]:
+        for recording in [afr.tasks.start(self._record(child, passed, check)) for child in children]:
             with best_effort(log):
                 await recording
 
@@ -256,17 +286,19 @@ class Generations:
                 log.warning("%s: %s", self._afr.name, no_journal_warning(self._afr.replicas.name_of(child)))
         return self._supported[child]
 
-    async def _next(self, child: int, step: int, up: Collection[int]) -> int:
+    async def _next(self, child: int, step: int, up: Collection[int], check: Callable[[], None]) -> int:
         """Add `step` to a child's own generation, and return the number once it is durable.
 
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
         must not catch up.
         """
-        root, position = self._afr.replicas.root(child, Call(pid=INTERNAL_PID)), self._positions_on(child)[child]
+        root = self._afr.replicas.root(child, Call(pid=INTERNAL_PID))
+        position = self._monitor.positions_on(child)[child]
         before, offline = self.own_number(child), self._offline_ids(child, up)
         stored = await root.load("generations", "solo_runs", positions=[position])
-        if stored.generations.get(position, 0) < before or position != self._positions_on(child)[child]:
+        if stored.generations.get(position, 0) < before or position != self._monitor.positions_on(child)[child]:
             raise fail(errno.ESTALE)
+        check()
         number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
         if child not in self._members.resyncing:
             await root.store(last_used_ns=await self._time_on(child))
@@ -275,13 +307,6 @@ class Generations:
             with best_effort(log):
                 await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
         return number
-
-    def _positions_on(self, child: int) -> Sequence[int]:
-        """Raise EBUSY while a removal may move the numbers on a root. One at the wrong position looks rolled back."""
-        member = self._members[child]
-        if member.marked_strict and (member.superblock is None or is_leaving_any(member.superblock)):
-            raise fail(errno.EBUSY, f"the member list on {member.name} may change")
-        return self._monitor.positions_on(child)
 
     async def _time_on(self, child: int) -> int:
         """Return the current time by the replica's clock. A local disk uses ours."""
@@ -294,13 +319,14 @@ class Generations:
         seen = self._members[child].seen
         return [seen.identity.at(each) for each in self._monitor.members_on(child) if each not in up] if seen else []
 
-    async def _record(self, witness: int, passed: Mapping[int, int]) -> None:
+    async def _record(self, witness: int, passed: Mapping[int, int], check: Callable[[], None]) -> None:
         """Record the other replicas' new generations on a child's root.
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._positions_on(witness)
+        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
         news = {positions[child]: number for child, number in passed.items() if child != witness}
-        while news and positions == self._positions_on(witness):
+        while news and positions == self._monitor.positions_on(witness):
+            check()
             before = await root.update_generations(XattropKind.GET_AND_SET, news)
             news = {position: before[position] for position in news if before[position] > news[position]}

@@ -71,9 +71,11 @@ def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequenc
             return [Remedy.run(f"to fill {name} from the other replicas", "accept", name)]
         case Reject.RESIZED:
             update = Remedy(f"if {SPEC} is out of date, get the current one")
-            forget = Remedy(f"to remove {rejection.error}, run volgraph forget with a spec that still lists it")
-            refill = Remedy.run(f"or give {name} an empty directory; then", "accept", name)
-            return [update, forget, refill] if others_serve else [update, forget]
+            forget = f"run volgraph forget with a spec that still lists {rejection.error}"
+            if not others_serve:
+                return [update, Remedy(f"to remove it, {forget}")]
+            restored = f"if {name} is a backup from before a removal, give it an empty directory; then"
+            return [Remedy(f"if a removal was interrupted, {forget}"), Remedy.run(restored, "accept", name)]
         case _ if others_serve:
             return [Remedy.run(f"mount the right disk for {name}; or give it an empty directory, then", "accept", name)]
         case Reject.RENAMED:
