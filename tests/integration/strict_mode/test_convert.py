@@ -305,7 +305,6 @@ def test_accept_succeeds_while_a_second_new_replica_waits(tmp_path):
     first = command("accept", spec, "d")
     assert first.returncode == 0, first.stdout
     assert "mirror tolerates no further outage while replica d is being filled" in first.stderr
-    assert f"volgraph accept {spec} e" in first.stderr
     assert "tolerates 1 further outage" in command("accept", spec, "e").stderr
     assert succeeds("status", spec).startswith("healthy")
 

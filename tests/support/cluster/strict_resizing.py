@@ -128,7 +128,7 @@ async def old_spec_connects_during_accept():
 
 
 async def removed_replica_returns_during_forget():
-    """A client admits the replica again after the check that nobody uses it."""
+    """A client admits the replica again after the check that no client uses it."""
     async with resizable("abcd") as mirror:
         old, check = await mirror.client("abcd", "old", read_subvolume="d"), reconfigure.is_used_by_others
         await mirror.stop("d")
