@@ -22,6 +22,7 @@ from tests.support.protocol.relays import (
     link,
     links,
     overwrite,
+    strict_link,
     timed,
     tree_of,
     unless_failed,
@@ -290,13 +291,6 @@ async def test_leaf_counts_each_client_and_no_relay(flat):
         assert await other_clients(tree, "x") == {0}
 
 
-async def test_relay_counts_as_a_client_once_a_cluster_uses_its_own_connection():
-    async with tree_of() as tree:
-        await tree.client("x")
-        await tree.servers["a"].children[0].lookup(Call(pid=-1), ROOT_LOC)
-        assert await other_clients(tree, "x") == {0, 1}
-
-
 @other_client_slow
 async def test_status_reports_a_client_that_one_leaf_lacks(flat):
     async with tree_of() as tree:
@@ -376,6 +370,9 @@ async def test_convert_refuses_other_clients_and_then_converts_both_ways(flat):
             with fails(errno.EBUSY):
                 await volgraph.convert(spec_of(True), seams=tree.seams("x"))
         for strict in True, False:
+            async with volgraph.open(link("a2", "a2" if flat else "north"), wait=10, seams=tree.seams(f"w{strict}")):
+                with fails(errno.EBUSY):
+                    await volgraph.convert(spec_of(strict), seams=tree.seams(f"v{strict}"))
             await anyio.sleep(1)
             assert await volgraph.convert(spec_of(strict), seams=tree.seams(f"x{strict}")) == ["mirror"]
             async with tree.opening(f"z{strict}", strict_writes=strict) as z:
@@ -420,7 +417,7 @@ async def test_fsync_reports_writes_that_the_leaves_have_lost():
 
 async def test_client_is_offered_what_the_leaf_offers():
     async with tree_of(NESTED) as tree:
-        pair = link("a1", "north"), link("a1", "a1")
+        pair = strict_link("a1", "north"), strict_link("a1", "a1")
         for node in pair:
             node.track_incarnation()
         async with Graph(pair[0], tree.seams("x")) as relayed, Graph(pair[1], tree.seams("y")) as direct:
@@ -543,7 +540,7 @@ async def test_relays_and_client_start_before_the_leaves():
 
 @pytest.mark.both_loops
 async def test_stopping_relay_completes_the_calls_in_flight():
-    async with tree_of() as tree, Graph(node := link("a1", "a"), tree.seams("x")) as graph:
+    async with tree_of() as tree, Graph(node := strict_link("a1", "a"), tree.seams("x")) as graph:
         assert await graph.up(10)
         tree.network.freeze("a1", 1)
         reply = node.stat(Call(), ROOT_LOC)

@@ -11,6 +11,7 @@ from volgraph.graph import Call, Fd
 from volgraph.testing._common import innermost_error
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.protocol import payloads
+from volgraph.translators.protocol.wire.handshake import STRICT_WRITES_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 PORT = 24007
@@ -34,6 +35,17 @@ def leaves_of(sites):
 
 def link(leaf, host, **options):
     return Client(leaf, remote_host=host, remote_port=PORT, remote_subvolume=leaf, **options)
+
+
+class StrictClient(Client):
+    """Attaches as if it were below a strict mirror, so that it is relayed."""
+
+    def _attach_options(self):
+        return {**super()._attach_options(), STRICT_WRITES_KEY: "1"}
+
+
+def strict_link(leaf, host):
+    return StrictClient(leaf, remote_host=host, remote_port=PORT, remote_subvolume=leaf)
 
 
 def links(sites, **options):

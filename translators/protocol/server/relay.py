@@ -1,10 +1,11 @@
-"""Relays: a server that exports a protocol/client of a brick connects each of its own clients to that brick.
+"""Relays: a server that exports a protocol/client of a brick connects each strict client to that brick.
 
-Every session has a connection of its own to the next server, its `Link`, and both end together. Calls, replies, pings
+Such a session has a connection of its own to the next server, its `Link`, and both end together. Calls, replies, pings
 and callbacks pass unchanged. So the brick sees each client separately, and a client sees each leaf separately, exactly
 as if they were connected directly. The relay only restores shared payloads, and shares them again with the next server.
 
-The exported node's own connection carries no such call. It finds out whether the leaf is up, and serves status queries.
+The exported node's own connection finds out whether the leaf is up, and serves status queries. All other clients share
+it, as with any proxy.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from ..wire.xdr import WORD, Reader, mark, opaque
 FORWARDED_OPTIONS = (
     *("client-version", handshake.LATER_CLIENT_KEY, handshake.UPDATES_KEY, handshake.STRICT_WRITES_KEY),
     *(handshake.LEASE_KEY, handshake.INNER_LEASE_KEY, handshake.GRACE_KEY),
-    *(handshake.INCARNATION_KEY, handshake.RELAY_KEY),
+    handshake.INCARNATION_KEY,
 )
 """What a client declares about itself. The login is always the relay's."""
 FORWARDED_CALLS = frozenset(

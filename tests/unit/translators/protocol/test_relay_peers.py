@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from tests.support.protocol.relays import NEW, OLD, link, tree_of
+from tests.support.protocol.relays import NEW, OLD, link, strict_link, tree_of
 from tests.support.protocol.simulated import CALL, RawPeer, create_file, fails
 from volgraph.graph import ROOT_LOC, Fd, Graph, ProtocolError
 from volgraph.graph.runtime.seams import Clock
@@ -56,6 +56,7 @@ async def relay_with_file():
         async def attach(number, secret=SECRET, host="client", **options):
             peer = await Channel(tree.network, host).connect()
             peer.fd = fd
+            options.setdefault("volgraph_strict_writes", "1")
             _, _, peer.advertised = await peer.attach("a", volgraph_payloads=CHANNEL_ID.pack(secret, number), **options)
             return peer
 
@@ -196,7 +197,7 @@ async def test_relay_does_not_fetch_the_spec_of_a_leaf(tmp_path):
     async with tree_of({"b": ("a",)}, without="a") as tree:
         await tree.serve("a", Memory("a"), volume_filename=str(tmp_path / "client.vol"))
         await anyio.sleep(5)
-        async with Graph(node := link("a", "b"), tree.seams("x")) as graph:
+        async with Graph(node := strict_link("a", "b"), tree.seams("x")) as graph:
             assert await graph.up(10)
             assert node._ready.limits.relayable
             with fails(errno.ENOENT):
@@ -206,7 +207,7 @@ async def test_relay_does_not_fetch_the_spec_of_a_leaf(tmp_path):
 async def test_relay_advertises_the_smaller_record_size():
     async with tree_of({"b": ("a",)}, without="b") as tree:
         await tree.serve("b", link("a", "a"), record_size_max=1 << 16)
-        async with Graph(node := link("a", "b"), tree.seams("x")) as graph:
+        async with Graph(node := strict_link("a", "b"), tree.seams("x")) as graph:
             assert await graph.up(10)
             fd = await create_file(node)
             tree.bricks["a"].crash("none")  # the leaf sends its limits again
