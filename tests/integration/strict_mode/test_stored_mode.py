@@ -94,6 +94,7 @@ def kinds(tree):
 
 @pytest.mark.parametrize("behind", ["mirror", "server", "shard"])
 async def test_server_must_export_a_brick(behind):
+    """A server with a layer above its client is no relay."""
     async with servers() as tree:
         exports = {"mirror": Afr("x", bricks("yz")), "server": Locks("x", [tree.client("c")])}
         await tree.serve(exports.get(behind) or Shard("x", bricks("y")))

@@ -30,10 +30,10 @@ from tests.support.protocol.relays import (
 from tests.support.protocol.simulated import fails
 from tests.support.simulation.slices import small_slices
 from volgraph import testing
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, State, Translator, host
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, State, host
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CLIENTS_KEY
-from volgraph.translators import Client, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.heal.turns import HealTurns
 from volgraph.translators.cluster.afr.mirror.membership.clients import missing_clients
 from volgraph.translators.cluster.afr.strict.holds import Hold
@@ -567,28 +567,6 @@ async def test_reload_of_a_relay_keeps_the_sessions_whose_leaves_stay():
             await x.write_bytes("/f", OLD)
             assert tree.contents("/f") == OLD
             assert await other_clients(tree, "x") == {0}
-
-
-class Empty(Translator):
-    pass
-
-
-class Filter(Translator):
-    async def writev(self, call, fd, data, offset, flags=0):
-        return await self.child.writev(call, fd, data, offset, flags)
-
-
-@pytest.mark.parametrize("layer", [Empty, Filter])
-async def test_relay_may_have_only_empty_layers(layer):
-    async with tree_of({"a": ("a1", "a2", "a3")}, without="a") as tree:
-        below = [Client(f"to-{leaf}", remote_host=f"{leaf}:{PORT}", remote_subvolume=leaf) for leaf in tree.bricks]
-        await tree.serve("a", *(layer(leaf, [node]) for leaf, node in zip(tree.bricks, below, strict=True)))
-        if layer is Filter:
-            with pytest.raises(OSError, match="strict-writes"):
-                await tree.client()
-        else:
-            await (await tree.client()).write_bytes("/f", OLD)
-            assert tree.contents("/f") == OLD
 
 
 async def test_status_shows_each_host_on_the_way():

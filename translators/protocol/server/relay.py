@@ -16,7 +16,6 @@ from typing import NoReturn, Protocol
 
 from volgraph.graph import ROOT_GFID, Buffer, Gfid, ProtocolError, Translator, fail
 from volgraph.graph.net.base import Connection
-from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import STATUS_KEY
 from volgraph.translators.base.exchange import behind
 
@@ -52,7 +51,7 @@ UNSENT_BYTES_MAX = 32 << 20
 
 def exported_client(volume: Translator) -> Client | None:
     """Return the node through which a volume's clients may be relayed, or None if the volume is anything else."""
-    node = look_through(behind(volume))
+    node = behind(volume)
     return node if isinstance(node, Client) and node._is_exported else None
 
 

@@ -9,8 +9,9 @@ import volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.protocol.relays import NEW, OLD, PORT, link, strict_link, timed, tree_of, unless_failed
 from tests.support.protocol.simulated import CALL, create_file, fails
-from volgraph.graph import ROOT_LOC, Fd, Graph, ProtocolError
+from volgraph.graph import ROOT_LOC, ChildDown, Fd, Graph, ProtocolError, State, Translator, fail
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
+from volgraph.translators import Client, Memory
 from volgraph.translators.protocol.wire import handshake
 from volgraph.translators.protocol.wire.xdr import WORD, Reader
 from volgraph.translators.storage.strict_mode import MODE_KEY, BrickKind, Mode, ModeMarker
@@ -116,3 +117,36 @@ async def test_list_of_proxied_clients_is_bounded():
         assert handshake.read_proxied_clients_request(Reader(handshake.proxied_clients_request(clients))) == [set()]
     with pytest.raises(ProtocolError):
         handshake.read_proxied_clients_request(Reader(WORD.pack(many) + WORD.pack(0)))
+
+
+# --- strict clients ---------------------------------------------------------------------------------------------------
+
+
+class NoStat(Translator):
+    async def start(self):
+        self.stat = self.deny
+
+    async def deny(self, *args):
+        raise fail(errno.EPERM)
+
+
+async def test_layer_of_a_server_is_not_bypassed():
+    async with tree_of({"proxy": ("a",)}, without=["proxy"]) as tree:
+        await tree.serve(
+            "proxy", layer := NoStat("a", [Client("below", remote_host=f"a:{PORT}", remote_subvolume="a")])
+        )
+        async with volgraph.open(node := strict_link("a", "proxy"), seams=tree.seams("x")):
+            assert node.brick_kind is BrickKind.OTHER
+            with fails(errno.EPERM):
+                await node.stat(CALL, ROOT_LOC)
+            layer.rise(ChildDown(layer, "maintenance"))
+            await anyio.sleep(1)
+            assert node.state is State.DOWN
+
+
+async def test_client_with_standbys_is_not_relayed():
+    async with tree_of({"proxy": ("a",)}, without=["proxy"]) as tree:
+        await tree.serve("standby", Memory("a"))
+        await tree.serve("proxy", link("a", "a,standby"))
+        async with volgraph.open(node := strict_link("a", "proxy"), seams=tree.seams("x")):
+            assert node.brick_kind is BrickKind.OTHER
