@@ -16,8 +16,8 @@ from typing import NoReturn, Protocol
 
 from volgraph.graph import ROOT_GFID, Buffer, Gfid, ProtocolError, Translator, fail
 from volgraph.graph.net.base import Connection
+from volgraph.graph.options import options_of
 from volgraph.graph.xdata import STATUS_KEY
-from volgraph.translators.base.exchange import behind
 
 from ..client.client import Client
 from ..client.connection import Calls
@@ -47,12 +47,6 @@ MAY_BLOCK = frozenset((CHAIN, *(BY_FOP[fop].number for fop in LOCKING)))
 GETXATTR = BY_FOP["getxattr"]
 UNSENT_BYTES_MAX = 32 << 20
 """A link is not read while its client has this many bytes of replies to read."""
-
-
-def exported_client(volume: Translator) -> Client | None:
-    """Return the node through which a volume's clients may be relayed, or None if the volume is anything else."""
-    node = behind(volume)
-    return node if isinstance(node, Client) and node._is_exported else None
 
 
 class LinkOwner(Protocol):
@@ -156,6 +150,15 @@ class Link:
             self.session.end(f"{self.client.server}: {error}", in_order=True)
         else:
             self.adjust_reading()
+
+    def move_to(self, node: Translator) -> bool:
+        """Adopt the node that a reload has put in place of `client`. Return False if it would not make this link."""
+        if not isinstance(node, Client) or not node._is_exported:
+            return False
+        if any(getattr(node, each.field) != getattr(self.client, each.field) for each in options_of(Client)):
+            return False
+        self.client = node
+        return True
 
     def close(self) -> None:
         if self._outbox is not None:

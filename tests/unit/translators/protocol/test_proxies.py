@@ -150,3 +150,19 @@ async def test_client_with_standbys_is_not_relayed():
         await tree.serve("proxy", link("a", "a,standby"))
         async with volgraph.open(node := strict_link("a", "proxy"), seams=tree.seams("x")):
             assert node.brick_kind is BrickKind.OTHER
+
+
+async def test_relay_that_points_at_itself_does_not_recurse():
+    async with tree_of({"proxy": ("a",)}, without=["proxy"]) as tree:
+        await tree.serve("proxy", link("a", "proxy"))
+        async with Graph(strict_link("a", "proxy"), tree.seams("x")) as graph:
+            assert not await graph.up(60)
+        assert tree.servers["proxy"].accepted == 2
+
+
+async def test_client_that_attaches_before_the_leaf_is_up_is_relayed_afterwards():
+    async with tree_of(CHAIN, without=["a"]) as tree, Graph(node := strict_link("a", "outer"), tree.seams("x")):
+        await anyio.sleep(1)
+        await tree.start("a")
+        await anyio.sleep(7)
+        assert node.brick_kind is BrickKind.PLAIN
