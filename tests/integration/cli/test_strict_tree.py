@@ -165,6 +165,57 @@ def test_flat_mirror_becomes_a_tree_beside_a_writer(sites):
     assert {Path(leaf, "log").read_bytes() for leaf in LEAVES} == {writer.data}
 
 
+def volume_in(spec, name):
+    return re.search(rf"^volume {name}\n.*?^end-volume\n", Path(spec).read_text(), re.S | re.M)[0]
+
+
+def remove_leaf(spec, leaf):
+    text = Path(spec).read_text().replace(volume_in(spec, leaf), "")
+    text = re.sub(rf"^ *option auth\.\w+\.{leaf}\..*\n", "", text, flags=re.M)
+    Path(spec).write_text(re.sub(rf"^( *subvolumes.*) {leaf}\b", r"\1", text, flags=re.M))
+
+
+def test_leaves_are_forgotten_and_accepted_through_a_relay():
+    """Remove a site server's own brick. Then remove the leaf that another relays, and add it as a new one."""
+    succeeds("init", *TREE, "m.vol", *remote(*LEAVES))
+    edit(Path("m.vol"), "type protocol/client\n", "type protocol/client\n  option reconnect-interval 0.2\n")
+    with ExitStack() as stack:
+        stack.enter_context(serving("east2", "north2", "north1"))
+        west2 = stack.enter_context(ExitStack())
+        west2.enter_context(serving("west2"))
+        for site in "east1", "west1":
+            os.mkdir(site)
+            stack.enter_context(service("serve", f"m.{site}.vol", cwd="."))
+        succeeds("init", "--resume", "m.vol")
+        volume = stack.enter_context(volgraph.open_sync("m.vol", reloadable=True))
+
+        def forget(leaf):
+            wait_until(lambda: [*offline_leaves()] == [leaf], "the leaf's outage")
+            succeeds("forget", "m.vol", leaf)
+            remove_leaf("m.vol", leaf)
+            volume.reconfigure()
+            writer.advance()
+
+        with volume.open("/log", "a") as log, Writer(log.write) as writer:
+            remove_leaf("m.east1.vol", "east1")
+            succeeds("reload", "m.east1.vol")
+            forget("east1")
+
+            with_west2 = {spec: spec.read_text() for spec in map(Path, ["m.west1.vol", "m.vol", "m.west2.vol"])}
+            west2.close()
+            forget("west2")
+
+            for spec, text in with_west2.items():
+                Path(spec.name.replace("west2", "west3")).write_text(text.replace("west2", "west3"))
+            stack.enter_context(serving("west3"))
+            succeeds("reload", "m.west1.vol")
+            assert "another client" in command("accept", "m.vol", "west3").stderr
+            volume.reconfigure()
+            succeeds("accept", "m.vol", "west3")
+        succeeds("heal", "--until-healthy", "60", "m.vol")
+    assert {Path(leaf, "log").read_bytes() for leaf in ("east2", "west1", "west3", "north1", "north2")} == {writer.data}
+
+
 # --- trees of mirrors -------------------------------------------------------------------------------------------------
 
 
