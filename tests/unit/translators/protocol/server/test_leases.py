@@ -150,7 +150,7 @@ async def test_silent_holder_behind_proxy_is_disconnected_for_direct_waiter():
         await lock(holder)
         site.freeze()
         await assert_granted_after(LEASE, far.child)
-        assert (far.accepted, far.clients) == (2, 1)  # the proxy's own connection stays
+        assert far.accepted == far.clients == 1
 
 
 @pytest.mark.parametrize(("is_server", "seconds"), [(False, GRACE), (True, LEASE)])
