@@ -160,6 +160,14 @@ async def test_relay_that_points_at_itself_does_not_recurse():
         assert tree.servers["proxy"].accepted == 2
 
 
+async def test_strict_client_reports_why_the_relay_cannot_reach_the_leaf():
+    async with tree_of(CHAIN, without=["a"]) as tree, Graph(node := strict_link("a", "proxy"), tree.seams("x")):
+        await anyio.sleep(1)
+        reason = tree.servers["proxy"].children[0].down_reason
+        assert reason
+        assert reason in node.down_reason
+
+
 async def test_client_that_attaches_before_the_leaf_is_up_is_relayed_afterwards():
     async with tree_of(CHAIN, without=["a"]) as tree, Graph(node := strict_link("a", "outer"), tree.seams("x")):
         await anyio.sleep(1)
