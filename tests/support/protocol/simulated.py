@@ -109,8 +109,8 @@ class RawPeer:
     _connection: Connection | None = None
     _changed: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
-    async def connect(self) -> "RawPeer":
-        self._connection = await self.network.at(self.host).connect("server", PORT, self)
+    async def connect(self, server: str = "server") -> "RawPeer":
+        self._connection = await self.network.at(self.host).connect(server, PORT, self)
         return self
 
     def received(self, data: Buffer) -> None:

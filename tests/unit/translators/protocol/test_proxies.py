@@ -8,7 +8,7 @@ import pytest
 import volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.protocol.relays import NEW, OLD, PORT, link, strict_link, timed, tree_of, unless_failed
-from tests.support.protocol.simulated import CALL, create_file, fails
+from tests.support.protocol.simulated import CALL, RawPeer, create_file, fails
 from volgraph.graph import ROOT_LOC, ChildDown, Fd, Graph, ProtocolError, State, Translator, fail
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
 from volgraph.translators import Client, Memory
@@ -111,12 +111,26 @@ async def test_proxy_learns_of_conversions_and_reports_status_throughout():
         assert node.brick_kind is BrickKind.PLAIN
 
 
+@through
+async def test_brick_that_became_strict_beside_an_idle_proxy_admits_clients_by_its_own_rule(host):
+    async with tree_of(CHAIN) as tree:
+        async with volgraph.open(strict := strict_link("a", host), seams=tree.seams("x")):
+            await strict.setxattr(CALL, ROOT_LOC, ModeMarker(Mode.STRICT, "mirror").xattrs)
+        await anyio.sleep(0.1)
+        async with volgraph.open(node := link("a", host), seams=tree.seams("y")):
+            await node.stat(CALL, ROOT_LOC)
+        without_mode_check = RawPeer(tree.network, "z")
+        await without_mode_check.connect(host)
+        assert (await without_mode_check.attach("a"))[:2] == (-1, errno.EPROTONOSUPPORT)
+
+
 async def test_list_of_proxied_clients_is_bounded():
     many = handshake.PROXIED_CLIENTS_MAX + 1
     for clients in [{"p"}] * many, [{"p" * handshake.PROXIED_BYTES_MAX}]:
-        assert handshake.read_proxied_clients_request(Reader(handshake.proxied_clients_request(clients))) == [set()]
+        request = handshake.proxied_clients_request(False, handshake.proxied_clients(clients))
+        assert handshake.read_proxied_clients_request(Reader(request)) == (False, [set()])
     with pytest.raises(ProtocolError):
-        handshake.read_proxied_clients_request(Reader(WORD.pack(many) + WORD.pack(0)))
+        handshake.read_proxied_clients_request(Reader(WORD.pack(0) + WORD.pack(many) + WORD.pack(0)))
 
 
 # --- strict clients ---------------------------------------------------------------------------------------------------
