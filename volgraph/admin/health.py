@@ -612,7 +612,8 @@ def _behind_server(client: NodeStatus, served: NodeStatus) -> Iterator[Problem]:
     for finding in _findings(served):
         concerns_host = finding.impact is not Impact.NOTICE or not finding.node
         where = f", at the server of {client.name}" if concerns_host else ""
-        yield _from_server(client, served, attrs.evolve(finding, message=finding.message + where))
+        message = finding.message.removesuffix(where) + where  # a relay's client has the name of the one above
+        yield _from_server(client, served, attrs.evolve(finding, message=message))
 
 
 def _from_server(client: NodeStatus, served: NodeStatus, problem: Problem) -> Problem:
