@@ -538,6 +538,15 @@ async def test_relays_and_client_start_before_the_leaves():
         assert tree.contents("/f") == OLD
 
 
+async def test_first_attempt_waits_for_a_relay_that_is_still_connecting_to_its_leaf():
+    async with tree_of(without=["a"]) as tree:
+        tree.network.set_latency("a", "a1", 0.1)
+        await tree.start("a")
+        async with Graph(node := strict_link("a1", "a"), tree.seams("x")) as graph:
+            await graph.heard_from_all(10)
+            assert node.state is State.UP
+
+
 @pytest.mark.both_loops
 async def test_stopping_relay_completes_the_calls_in_flight():
     async with tree_of() as tree, Graph(node := strict_link("a1", "a"), tree.seams("x")) as graph:
