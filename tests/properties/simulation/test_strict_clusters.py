@@ -40,7 +40,7 @@ def test_simulation_detects_data_that_is_not_relayed(monkeypatch):
 
 
 def test_mirror_is_resized_by_interrupted_operators_beside_a_sleeping_client():
-    _, violations, counts = resizing.run_resize("flat", 0, periods=2)
+    _, violations, counts = resizing.run_resize("flat", 1, periods=2)
 
     assert not violations
     assert counts["changes"] == 4
