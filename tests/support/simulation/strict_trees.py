@@ -93,7 +93,10 @@ def draw_turns(seed, tree, periods):
 
 
 def draw_lost_majorities(seed, tree, periods):
-    return draw_path_workload(seed, periods), draw_outages(seed, tree, periods=periods)
+    """A large tree may never have a majority again, so the file of `with_data` gets a write before the first outage."""
+    first, *others = draw_path_workload(seed, periods)
+    write = 0.4 * PERIOD_SECONDS, Step(0, Do.WRITE, b"data", 0, sync=True, cached=True)
+    return [untimed([*timed(first), write]), *others], draw_outages(seed, tree, periods=periods)
 
 
 def timed(steps):
