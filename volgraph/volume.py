@@ -79,7 +79,9 @@ class Volume(VolumeFiles):
     def __repr__(self) -> str:
         return f"<Volume {self._caller.volume_name!r}>"
 
-    async def put(self, path: StrPath, data: AsyncSource, *, if_version: str | EllipsisType | None = ...) -> str:
+    async def put(
+        self, path: StrPath, data: AsyncSource, *, if_version: str | EllipsisType | None = ..., size: int | None = None
+    ) -> str:
         """Create or replace a file atomically and durably, and return its new version.
 
         `data` is bytes, a binary file object or an iterable of bytes; the last two may be async. A replaced file's
@@ -88,10 +90,14 @@ class Volume(VolumeFiles):
         With `if_version`, the file must still have that `File.version`, or for None, be absent. Otherwise raise
         `VersionConflictError`, and store nothing. No update is lost as long as all writers of the file use `put`.
 
+        With `size`, `data` must have exactly that many bytes. Otherwise raise EMSGSIZE, and store nothing. Pass it for
+        a source that ends without an error when its connection breaks, such as the body of an HTTP message.
+
         Raise EOPNOTSUPP before reading `data` if the volume cannot check a condition, ENOENT if the parent is missing,
         and EISDIR for a directory. After an outage, the file may have been stored unless `nothing_changed` is true.
+        That is false after any error once a stream has been read from: a retry needs a new or rewound one.
         """
-        upload = Upload(self, path, if_version, is_stream=not is_buffer(data))
+        upload = Upload(self, path, if_version, size, is_stream=not is_buffer(data))
         try:
             async with aclosing(async_pieces(data, self.graph.seams.blocking)) as pieces:
                 await upload.begin()

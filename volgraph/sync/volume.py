@@ -133,10 +133,12 @@ class VolumeSync(Unpicklable, Blocking):
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._target()._wait(function, *args, **kwargs)
 
-    def put(self, path: StrPath, data: Source, *, if_version: str | EllipsisType | None = ...) -> str:
+    def put(
+        self, path: StrPath, data: Source, *, if_version: str | EllipsisType | None = ..., size: int | None = None
+    ) -> str:
         """Like `Volume.put`. A file object or an iterable is read in the calling thread, so it may use the volume."""
         source, connection = pieces(data), self._target()
-        upload = Upload(connection._wrapped, path, if_version, is_stream=not is_buffer(data))
+        upload = Upload(connection._wrapped, path, if_version, size, is_stream=not is_buffer(data))
         try:
             connection._wait(upload.begin)
             for piece in source:
