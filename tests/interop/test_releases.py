@@ -37,7 +37,7 @@ from volgraph.command import _parser
 from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 from volgraph.translators.cluster.afr import recommended_options
 
-FIRST, SECOND, THIRD, FOURTH, FIFTH = COMMITS
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = COMMITS
 
 
 @pytest.fixture
