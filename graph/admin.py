@@ -569,6 +569,11 @@ class Remote(ABC):
         return False
 
     @property
+    def _misplaces_staged(self) -> bool:
+        """Whether the server may run a mirror or pool that is too old to place a temporary file by its final name."""
+        return False
+
+    @property
     def replace_command(self) -> Sequence[str]:
         """The command that replaces the served brick, if its cluster manages it. It cannot be forgotten here then."""
         return ()

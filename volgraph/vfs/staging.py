@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import posixpath
 import zlib
+from collections.abc import Iterable
 from random import Random
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ReadyReply, host
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ReadyReply, Translator, host
+from volgraph.graph.admin import Remote
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import INTERNAL_PID, entries_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
@@ -25,15 +27,28 @@ log = get_logger()
 
 PREFIX = b".volgraph-put-"
 STAGED_GLOB = f"{PREFIX.decode()}{'[0-9a-f]' * 24}-*"
+TAIL_OFFSET = len(PREFIX) + 25  # after the digits and a hyphen
 TAIL_BYTES = 64
-"""How much of the target's name is kept, because pools and mirrors may place a file by its suffix."""
+"""How much of the target's name is kept, because pools and mirrors may place a file by its name."""
+ENDING = b".tmp"
+"""Hides the file from globs such as `*.csv`. The checksum covers it, so earlier releases recognize the name."""
 ABANDONED_NS = 24 * 3600 * 10**9
 """How long a temporary file must have been idle before a scrub removes it."""
 
 
-def staged_name(target: bytes, random: Random) -> bytes:
+def staged_name(target: bytes, random: Random, ending: bytes = ENDING) -> bytes:
     tail = target[-TAIL_BYTES:].decode(errors="ignore").encode()
-    return _with_checksum(b"%016x-%s" % (random.getrandbits(64), tail))
+    return _with_checksum(b"%016x-%s%s" % (random.getrandbits(64), tail, ending))
+
+
+def placement_name(name: bytes) -> bytes:
+    """Return the name by which to place a file: for a temporary one, what it keeps of its target's name."""
+    return name[TAIL_OFFSET:].removesuffix(ENDING) if is_staged(name) else name
+
+
+def misplaces_staged(nodes: Iterable[Translator]) -> bool:
+    """Return whether a server below these nodes may place a temporary file by its ending, instead of its target's."""
+    return any(isinstance(node, Remote) and node._misplaces_staged for node in nodes)
 
 
 def is_staged(name: bytes) -> bool:

@@ -21,6 +21,7 @@ from volgraph.graph import ROOT_LOC, Loc, Outcome, Space, Translator, children_f
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.cluster import final_name, fits
+from volgraph.vfs.staging import placement_name
 
 from .members import Members
 from .membership import read_draining
@@ -180,6 +181,7 @@ class Case:
 
     def fits(self, name: bytes) -> bool:
         """Match `name`, or the final name of a temporary file, as a file stays on its child when it is renamed."""
+        name = placement_name(name)  # a pattern for `*.tmp` does not mean the files of `put`
         return fits(name, self.pattern) or fits(final_name(name), self.pattern)
 
 
