@@ -4,6 +4,7 @@ filesystem   `VolumeFileSystem`
 names        its namespace operations, and dispatch to the volume's event loop
 files        open files
 transaction  `with fs.transaction:`
+uploads      the atomic replacement of a file by `pipe`, `put` and `cp`
 urls         URLs, paths and storage options
 volumes      the open volume that file systems share
 workarounds  stack inspection for fsspec, dask and pyarrow; deferred signals
