@@ -26,7 +26,7 @@ pytest.importorskip("uvicorn")
 
 PAGE = "docs/guide/web-services.md"
 EXAMPLES = dict(code_blocks(PAGE))
-ASGI, OUTAGE_TEST, WSGI = (text for language, text in code_blocks(PAGE) if language == "python")
+ASGI, OUTAGE_TEST, WSGI, _ = (text for language, text in code_blocks(PAGE) if language == "python")
 WORKERS = 3
 LOCAL_STACK = """
 import os
