@@ -2,6 +2,7 @@
 
 import errno
 import io
+import itertools
 import pickle
 import threading
 from contextlib import suppress
@@ -16,6 +17,7 @@ import volgraph
 from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL, DAY, read
 from volgraph import Translator, VersionConflictError, nothing_changed
+from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import DelayGen, Distribute, Memory, Shard, Trace, Trash, Unify, Utime, WriteBehind
 from volgraph.translators.storage import permissions as acl
 from volgraph.vfs.staging import staged_name
@@ -121,6 +123,42 @@ async def test_only_an_unread_source_can_simply_be_retried():
                 await vol.put("/f", data)
             error = caught.value
             assert (error.errno, error.filename, nothing_changed(error)) == (errno.ENOSPC, "/f", can_retry)
+
+
+async def test_conflict_after_a_stream_was_read_does_not_invite_a_retry(mirror):
+    async def raced():
+        await mirror.put("/log", b"rival")
+        yield b"mine"
+
+    with pytest.raises(VersionConflictError) as late:
+        await mirror.put("/log", raced(), if_version=None)
+    with pytest.raises(VersionConflictError) as early:
+        await mirror.put("/log", unread(), if_version=None)
+    assert (nothing_changed(late.value), nothing_changed(early.value)) == (False, True)
+
+
+@pytest.mark.parametrize(("pieces", "size"), [([b"ab"], 3), ([], 1), ([b"ab", b"c"], 2), ([b"a"], 0)])
+async def test_data_of_another_size_is_not_stored(mirror, pieces, size):
+    version = await mirror.put("/f", stream(b"o", b"ld"), size=3)
+    for data, can_retry in ((stream(*pieces), not pieces), (b"".join(pieces), True)):
+        with pytest.raises(OSError, match=f"{size} bytes") as caught:
+            await mirror.put("/f", data, size=size)
+        error = caught.value
+        assert (error.errno, error.filename, nothing_changed(error)) == (errno.EMSGSIZE, "/f", can_retry)
+    assert (await read(mirror, "/f"), await names(mirror)) == ((b"old", version), ["f"])
+
+
+def test_blocking_put_stops_reading_a_source_that_runs_over():
+    with volgraph.open_sync(Memory("m")) as vol:
+        with pytest.raises(OSError, match="longer than 5 bytes"):
+            vol.put("/f", itertools.repeat(b"ab"), size=5)
+        assert not vol.exists("/f")
+
+
+@pytest.mark.parametrize(("size", "kind"), [(-1, ValueError), ("3", TypeError), (3.0, TypeError)])
+async def test_invalid_size_is_refused_before_the_data_is_read(scratch, size, kind):
+    with pytest.raises(kind):
+        await scratch.put("/f", unread(), size=size)
 
 
 def test_blocking_put_reads_its_source_in_the_calling_thread():
@@ -304,6 +342,51 @@ async def test_put_works_where_attributes_cannot_be_set():
     async with volgraph.open(NoChmod("store", [Memory("m")])) as vol:
         version = await vol.put("/f", b"new", if_version=await vol.put("/f", b"old"))
         assert await read(vol, "/f") == (b"new", version)
+
+
+# --- temporary files --------------------------------------------------------------------------------------------------
+
+
+async def test_temporary_name_has_not_the_extension_of_its_target(vol):
+    async def source():
+        seen.extend(await vol.listdir("/"))
+        yield b"rows"
+
+    seen = []
+    await vol.put("/day.csv", source())
+    (name,) = seen
+    assert name.startswith(".volgraph-put-")
+    assert name.endswith("-day.csv.tmp")
+
+
+@pytest.mark.parametrize(
+    ("name", "holders"),
+    [("a.pdf", "abc"), ("IMG_1", "abc"), ("a.txt", "ab"), ("a.tmp", "a"), ("x" * 99 + ".pdf", "abc")],
+)
+async def test_replica_count_follows_the_final_name(name, holders):
+    mirror = memory_mirror("abc", replicate="*.tmp:1,.*:1,*.pdf:3,img_*:3,*:2", self_heal_daemon=False)
+    async with volgraph.open(mirror) as vol:
+        await vol.put(name, b"data")
+        assert await holders_of(mirror.children, name) == holders
+
+
+@pytest.mark.parametrize(("name", "holder"), [("a.jpg", "b"), ("a.jpg.part", "b"), ("a.txt", "c"), ("a.tmp", "a")])
+async def test_pool_places_by_the_final_name(name, holder):
+    disks = [Memory(each) for each in "abc"]
+    pool = Unify("pool", disks, namespace=Memory("names"), scheduler="switch", cases="*.tmp:a;*.jpg:b")
+    async with volgraph.open(pool) as vol:
+        await vol.put(name, b"data")
+        assert await holders_of(disks, name) == holder
+
+
+async def holders_of(bricks, name):
+    """Return the names of the bricks that have the data of a file in the root."""
+    holders = ""
+    for brick in bricks:
+        with suppress(FileNotFoundError):
+            if (await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=name.encode()))).iatt.size:
+                holders += brick.name
+    return holders
 
 
 # --- abandoned temporary files ----------------------------------------------------------------------------------------

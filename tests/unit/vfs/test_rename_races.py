@@ -1,5 +1,6 @@
 """Of several identical concurrent renames, exactly one succeeds. Workers rely on that to claim jobs."""
 
+import errno
 from functools import partial
 from random import Random
 
@@ -10,7 +11,7 @@ import pytest
 import volgraph
 from tests.support.cluster.unify_bench import FaultyBrick
 from volgraph import testing
-from volgraph.graph import ROOT_GFID, Call, Loc
+from volgraph.graph import ROOT_GFID, Call, Loc, Translator, outcome_unknown
 from volgraph.translators import Afr, Distribute, Memory, Unify
 
 STACKS = {
@@ -56,3 +57,35 @@ def test_exactly_one_concurrent_rename_succeeds(stack, rename):
 
     jobs = [f"job-{number}" for number in range(25)]
     assert testing.run(main, seed=1).value == jobs
+
+
+@pytest.mark.anyio
+async def test_rename_that_raises_enoent_leaves_a_job_that_arrives_after_its_lookup():
+    class Arrives(Translator):
+        async def lookup(self, call, loc):
+            try:
+                return await self.child.lookup(call, loc)
+            finally:
+                if loc.name == b"job" and arrivals:
+                    await vol.write_bytes(arrivals.pop(), b"work")
+
+    arrivals = ["/job"]
+    async with volgraph.open(Arrives("late", [Afr.recommended("top", [Memory(name) for name in "abc"])])) as vol:
+        with pytest.raises(FileNotFoundError):
+            await vol.rename("/job", "/claimed")
+        assert await vol.listdir("/") == ["job"]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("code", [errno.ENOENT, errno.ESTALE])
+async def test_rename_with_unknown_outcome_does_not_raise_enoent(code):
+    class FailsLate(Translator):
+        async def rename(self, call, old, new):
+            await self.child.rename(call, old, new)
+            raise outcome_unknown(volgraph.fail(code))
+
+    async with volgraph.open(FailsLate("late", [Memory("m")])) as vol:
+        await vol.write_bytes("/job", b"work")
+        with pytest.raises(OSError, match="unknown") as caught:
+            await vol.rename("/job", "/claimed")
+        assert (caught.value.errno, volgraph.nothing_changed(caught.value)) == (errno.EIO, False)

@@ -92,6 +92,21 @@ async def test_watch_follows_path_when_it_or_ancestor_or_symlink_is_replaced():
                 assert await reported(changes) == {b"/link/w/\xff"}
 
 
+@pytest.mark.parametrize("is_own", [False, True])
+async def test_put_is_reported_only_under_its_final_name(is_own):
+    async def source():
+        yield bytes(1 << 20)
+        async with vol.watch("/inbox") as later:  # this one lists the temporary file
+            yield bytes(1 << 20)
+            assert (await reported(changes), await reported(later)) == (set(), set())
+
+    async with two_clients() as (vol, other):
+        await vol.mkdir("/inbox")
+        async with vol.watch("/inbox") as changes:
+            await (vol if is_own else other).put("/inbox/job", source())
+            assert await reported(changes) == {"/inbox/job"}
+
+
 async def test_truncating_open_of_watched_file_is_reported():
     async with two_clients() as (vol, other):
         await other.write_text("/f", "1")
