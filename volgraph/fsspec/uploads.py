@@ -18,8 +18,10 @@ from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..copy.trees import CAPABILITY, NEVER_COPIED
+from ..vfs import dirs
 from ..vfs.file import File, Mode
 from ..vfs.put import ACL_KEY, UNSUPPORTED, Upload, sync_directories
+from ..vfs.staging import is_staged_for
 from ..volume import Volume
 
 log = get_logger()
@@ -29,7 +31,6 @@ Fill: TypeAlias = Callable[[File | Upload], Awaitable[object]]
 
 REFUSED = (errno.EACCES, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENAMETOOLONG)
 """The errors by which a volume refuses a step that a write in place does not need."""
-WRITE_ONLY = Mode(readable=False, writable=True, create=False, exclusive=False, truncate=False, append=False)
 LABEL_KEY = "security.selinux"
 
 
@@ -72,13 +73,31 @@ class Overwrite(WholeValue):
     async def _require_replaceable(self, old: Iatt) -> None:
         if not old.is_file:
             raise InPlaceOnly("it is not a regular file")
-        if old.nlink > 1:
+        if old.nlink > 1 and not await self._is_linked_by_trash(old):
             raise InPlaceOnly("it has other hard links")
         if old.mode & (S_ISUID | S_ISGID | S_ISVTX):  # the brick decides whether a write clears them
             raise InPlaceOnly("it has special mode bits")
+        # A rename ignores the file's mode. Its xattrs are listed only to a caller who may read it.
         with ignoring(log, *ABSENT):  # another client has just replaced it
-            file = await self._volume._open_found(self._path, old, WRITE_ONLY)  # a rename would ignore its mode
-            file.drop()
+            (await self._volume._open_found(self._path, old, Mode.parse("r+b"))).drop()
+
+    async def _is_linked_by_trash(self, old: Iatt) -> bool:
+        """A trash links a file just before a rename replaces it. That writer may still be running, or have been killed.
+
+        The link is not the application's, and its sign is that writer's temporary file.
+        """
+        from volgraph.translators.features.trash import DIRECTORY_KEY  # imported late: few files have links
+
+        target, has_trash = self._target, False
+        with ignoring(log, errno.ENODATA, *UNSUPPORTED):
+            has_trash = bool(await self._volume.getxattr("/", DIRECTORY_KEY))
+        if not has_trash:
+            return False
+        entries = (await dirs.entries(self._caller, target.parent, names_only=True)).whole()
+        if any(is_staged_for(entry.name, target.name) for entry in entries):
+            return True
+        now = await self._find(target.loc)  # that writer may have ended before the listing
+        return now is None or now.gfid != old.gfid or now.nlink == 1
 
     async def _begin(self) -> None:
         await super()._begin()

@@ -37,8 +37,11 @@ ABANDONED_NS = 24 * 3600 * 10**9
 
 
 def staged_name(target: bytes, random: Random, ending: bytes = ENDING) -> bytes:
-    tail = target[-TAIL_BYTES:].decode(errors="ignore").encode()
-    return _with_checksum(b"%016x-%s%s" % (random.getrandbits(64), tail, ending))
+    return _with_checksum(b"%016x-%s%s" % (random.getrandbits(64), _tail(target), ending))
+
+
+def _tail(target: bytes) -> bytes:
+    return target[-TAIL_BYTES:].decode(errors="ignore").encode()
 
 
 def placement_name(name: bytes) -> bytes:
@@ -54,6 +57,10 @@ def misplaces_staged(nodes: Iterable[Translator]) -> bool:
 def is_staged(name: bytes) -> bool:
     """Return whether `staged_name` has made this name. The checksum rules out similar ones, such as `NAME.saved`."""
     return name.startswith(PREFIX) and name == _with_checksum(name[len(PREFIX) + 8 :])
+
+
+def is_staged_for(name: bytes, target: bytes) -> bool:
+    return is_staged(name) and placement_name(name) == _tail(target)
 
 
 def _with_checksum(rest: bytes) -> bytes:

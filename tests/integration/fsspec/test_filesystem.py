@@ -1123,13 +1123,12 @@ def test_failed_copy_does_not_remove_replaced_destination(fs: VolumeFileSystem, 
     with pytest.raises(InterruptedError):
         fs.get_file("/f", str(tmp_path / "got"), callback=Replacing())
 
-    async def replaced() -> None:
-        async with fs._copying_to("/put", 0):
-            await fs._vol.rename("/f", "/put")
-            raise InterruptedError
+    async def replacing(target: object) -> None:
+        await fs._vol.rename("/f", "/put")
+        raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        fs.volume._wait(replaced)
+        fs.volume._wait(fs._write_in_place, "/put", 0, replacing, "overwrite")
 
     assert (tmp_path / "got").read_bytes() == b"other"
     assert fs.cat("/put") == b"text"

@@ -1,0 +1,357 @@
+"""`pipe`, `put` and `cp` replace a file atomically, or write in place where a replacement would change more."""
+
+import errno
+import os
+import stat
+import threading
+from contextlib import ExitStack, closing
+from random import Random
+
+import attrs
+import fsspec
+import pytest
+
+import volgraph
+from tests.support.mirrors import memory_mirror, recommended_memory_mirror
+from tests.support.put_scenes import ACL
+from volgraph.graph.features import INLINE_BYTES_MAX
+from volgraph.translators import Distribute, Memory, Shard, Trace, Trash, Unify
+from volgraph.vfs.put import ACL_KEY, Upload
+from volgraph.vfs.staging import staged_name
+
+LARGE = b"n" * (INLINE_BYTES_MAX + 1)
+STACKS = {
+    "recommended": recommended_memory_mirror,
+    "default": memory_mirror,
+    "pool": lambda: Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("names")),
+    "distribute": lambda: Distribute("spread", [Memory("a"), Memory("b")]),
+    "shard": lambda: Shard("shard", [recommended_memory_mirror()]),
+    "trash": lambda: Trash("trash", [memory_mirror()]),
+}
+each_stack = pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
+
+
+@pytest.fixture
+def open_fs(tmp_path):
+    """A function that returns the file system of a stack, which acts as root."""
+
+    def opened(top):
+        volgraph.to_spec(top).save(spec := tmp_path / f"{top.name}.vol")
+        fs = stack.enter_context(closing(fsspec.filesystem("volgraph", spec=str(spec))))
+        act_as(fs, 0)
+        return fs
+
+    with ExitStack() as stack:
+        yield opened
+
+
+@pytest.fixture
+def fs(open_fs):
+    return open_fs(recommended_memory_mirror())
+
+
+@pytest.fixture(params=["pipe", "put", "cp", "write_text"])
+def store(request, tmp_path):
+    """Each call that has the whole contents."""
+
+    def put(fs, path, data):
+        (tmp_path / "source").write_bytes(data)
+        fs.put(str(tmp_path / "source"), path)
+
+    def cp(fs, path, data):
+        fs.volume.write_bytes("/source", data)
+        fs.cp("/source", path)
+
+    return {
+        "pipe": lambda fs, path, data: fs.pipe(path, data),
+        "put": put,
+        "cp": cp,
+        "write_text": lambda fs, path, data: fs.write_text(path, data.decode()),
+    }[request.param]
+
+
+def act_as(fs, uid, groups=()):
+    caller = fs.volume._wrapped._caller
+    caller.call = attrs.evolve(caller.call, uid=uid, gid=uid, groups=groups)
+
+
+def before_publishing(monkeypatch, action):
+    """Await `action(volume)` once, when an upload has checked its target for the last time."""
+    check, actions = Upload._check_target, [action]
+
+    async def check_then_act(upload):
+        await check(upload)
+        while actions:
+            await actions.pop()(upload._volume)
+
+    monkeypatch.setattr(Upload, "_check_target", check_then_act)
+
+
+def refuse(monkeypatch, cls, fop, code):
+    async def refusing(*args):
+        raise volgraph.fail(code)
+
+    monkeypatch.setattr(cls, fop, refusing)
+
+
+def leave_temporary_file(fs, directory, target=b"f"):
+    fs.volume.makedirs(directory, exist_ok=True)
+    fs.volume.write_bytes(f"{directory}/{staged_name(target, Random(0)).decode()}", b"half")
+
+
+# --- replacing --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [None, b"old"], ids=["new", "existing"])
+def test_target_is_unchanged_until_the_value_is_complete(fs, store, old, monkeypatch):
+    async def look(vol):
+        seen.append(await vol.read_bytes("/d/f") if await vol.exists("/d/f") else None)
+
+    seen = []
+    if old:
+        fs.pipe("/d/f", old)
+    before_publishing(monkeypatch, look)
+    store(fs, "/d/f", LARGE)
+    assert (seen, fs.cat("/d/f"), fs.volume.listdir("/d")) == ([old], LARGE, ["f"])
+
+
+@pytest.mark.parametrize("data", [b"", b"small"])
+def test_small_new_file_is_created_with_its_contents_also_in_a_new_directory(fs, store, data, monkeypatch):
+    monkeypatch.setattr(Upload, "begin", lambda _: pytest.fail("a temporary file was used"))
+    store(fs, "/d/e/f", data)
+    assert fs.cat("/d/e/f") == data
+
+
+@each_stack
+def test_replacement_keeps_owner_mode_acl_and_xattrs(open_fs, stack):
+    fs = open_fs(stack())
+    vol, xattrs = fs.volume, {"user.origin": b"camera", "trusted.note": b"", ACL_KEY: ACL}
+    fs.pipe("/f", b"old")
+    vol.chown("/f", 1000, 2000)
+    for name, value in xattrs.items():
+        vol.setxattr("/f", name, value)
+    before = vol.stat("/f")
+    fs.pipe("/f", b"new")
+    after = vol.stat("/f")
+
+    assert after.st_ino != before.st_ino
+    assert (fs.cat("/f"), after.st_uid, after.st_gid, after.st_mode) == (b"new", 1000, 2000, before.st_mode)
+    assert {name: vol.getxattr("/f", name) for name in xattrs} == xattrs
+
+
+def test_symlink_is_followed_even_if_it_dangles(fs):
+    fs.symlink("/f", "/link")
+    for data in (b"first", b"second"):
+        fs.pipe("/link", data)
+        assert (fs.islink("/link"), fs.cat("/f")) == (True, data)
+
+
+def test_full_volume_keeps_old_file_and_frees_the_space(open_fs):
+    fs = open_fs(Memory("m", size_limit=3 << 20))
+    fs.pipe("/f", old := b"o" * (2 << 20))
+    with pytest.raises(OSError, match="No space") as caught:
+        fs.pipe("/f", bytes(2 << 20))
+    assert (caught.value.errno, fs.volume.listdir("/"), fs.cat("/f")) == (errno.ENOSPC, ["f"], old)
+
+
+def test_readers_see_whole_values_beside_two_writers_and_a_trash(open_fs):
+    fs = open_fs(Trash("trash", [recommended_memory_mirror()]))
+    values, seen = [b"a" * 5000, b"b" * 7000], set()
+    fs.pipe("/f", values[0])
+    writers = [threading.Thread(target=lambda v=value: [fs.pipe("/f", v) for _ in range(20)]) for value in values]
+    for writer in writers:
+        writer.start()
+    while any(writer.is_alive() for writer in writers):
+        seen.add(fs.cat_file("/f"))
+    assert seen <= set(values)
+
+
+def test_link_that_a_killed_writer_has_left_in_the_trash_does_not_force_a_write_in_place(open_fs):
+    fs = open_fs(Trash("trash", [recommended_memory_mirror()]))
+    fs.pipe({"/d/f": b"old", "/d/g": b"old"})
+    for name in "fg":
+        fs.link(f"/d/{name}", f"/link-{name}")
+    leave_temporary_file(fs, "/d", b"f")
+    fs.pipe({"/d/f": b"new", "/d/g": b"new"})
+    assert (fs.cat("/link-f"), fs.cat("/link-g")) == (b"old", b"new")
+
+
+# --- writing in place -------------------------------------------------------------------------------------------------
+
+
+def hard_link(fs):
+    fs.link("/d/f", "/other")
+
+
+def set_uid(fs):
+    fs.chmod("/d/f", 0o4755)
+
+
+def locked_directory(fs):
+    fs.volume.chown("/d/f", 1000, 1000)
+    fs.chmod("/d", 0o755)
+    act_as(fs, 1000)
+
+
+def other_owner(fs):
+    act_as(fs, 1000)
+
+
+def foreign_group(fs):
+    fs.volume.chown("/d/f", 1000, 2000)
+    act_as(fs, 1000)
+
+
+def unreadable_xattr(fs):
+    fs.volume.setxattr("/d/f", "user.origin", b"camera")
+    fs.volume.chown("/d/f", 1000, 1000)
+    fs.chmod("/d/f", 0o200)
+    act_as(fs, 1000)
+
+
+@pytest.mark.parametrize(
+    "obstacle", [hard_link, set_uid, locked_directory, other_owner, foreign_group, unreadable_xattr]
+)
+def test_file_that_a_rename_would_change_is_written_in_place(fs, obstacle):
+    def identity():
+        found = fs.volume.stat("/d/f")
+        return found.st_ino, found.st_uid, found.st_gid, found.st_mode
+
+    fs.pipe("/d/f", b"older")
+    fs.chmod("/d", 0o777)
+    fs.chmod("/d/f", 0o666)
+    obstacle(fs)
+    before = identity()
+    fs.pipe("/d/f", b"new")
+    act_as(fs, 0)
+    assert (identity(), fs.cat("/d/f"), fs.volume.listdir("/d")) == (before, b"new", ["f"])
+
+
+@pytest.mark.parametrize("fop", ["rename", "fsync", "fsetxattr"])
+def test_stack_that_lacks_a_step_of_the_replacement_is_written_in_place(open_fs, store, fop, monkeypatch):
+    refuse(monkeypatch, Trace, fop, errno.EOPNOTSUPP)
+    fs = open_fs(Trace("plugin", [Memory("m")]))
+    fs.pipe("/d/f", b"old")
+    fs.volume.setxattr("/d/f", "user.origin", b"camera")
+    store(fs, "/d/f", LARGE)
+    assert (fs.cat("/d/f"), fs.volume.listxattr("/d/f"), fs.volume.listdir("/d")) == (LARGE, ["user.origin"], ["f"])
+
+
+def test_progress_counts_each_byte_once_if_the_value_is_written_again(open_fs, tmp_path, monkeypatch):
+    refuse(monkeypatch, Trace, "rename", errno.EPERM)
+    (tmp_path / "source").write_bytes(LARGE)
+    open_fs(Trace("plugin", [Memory("m")])).put_file(
+        str(tmp_path / "source"), "/f", callback=(seen := fsspec.Callback())
+    )
+    assert seen.value == seen.size == len(LARGE)
+
+
+def test_refused_write_keeps_the_old_file(open_fs, monkeypatch):
+    refuse(monkeypatch, Trace, "writev", errno.EPERM)
+    fs = open_fs(Trace("plugin", [Memory("m")]))
+    fs.volume.mknod("/f")
+    fs.volume.truncate("/f", 3)
+    with pytest.raises(PermissionError):
+        fs.pipe("/f", b"new")
+    assert (fs.cat("/f"), fs.volume.listdir("/")) == (bytes(3), ["f"])
+
+
+@each_stack
+def test_read_only_file_in_own_directory_gives_eacces(open_fs, stack):
+    fs = open_fs(stack())
+    fs.mkdir("/d")
+    fs.chmod("/d", 0o777)
+    act_as(fs, 1000)
+    fs.pipe("/d/f", b"old")
+    fs.chmod("/d/f", 0o444)
+    with pytest.raises(PermissionError) as caught:
+        fs.pipe("/d/f", b"new")
+    assert (caught.value.errno, fs.cat("/d/f")) == (errno.EACCES, b"old")
+
+
+def test_directory_and_fifo_are_never_replaced(fs):
+    fs.mkdir("/d")
+    fs.volume.mknod("/fifo", stat.S_IFIFO | 0o666)
+    with pytest.raises(IsADirectoryError):
+        fs.pipe_file("/d", b"data")
+    with pytest.raises(OSError, match="fifo"):
+        fs.pipe_file("/fifo", b"data")
+    assert {each["name"]: each["type"] for each in fs.ls("/")} == {"/d": "directory", "/fifo": "other"}
+
+
+def test_open_writes_in_place(fs):
+    fs.pipe("/f", b"old")
+    before = fs.info("/f")["ino"]
+    with fs.open("/f", "wb") as file:
+        file.write(b"new")
+    assert (fs.info("/f")["ino"], fs.cat("/f")) == (before, b"new")
+
+
+# --- mode "create" ----------------------------------------------------------------------------------------------------
+
+
+@each_stack
+def test_create_loses_to_a_file_that_appears_after_the_last_check(open_fs, stack, monkeypatch):
+    fs = open_fs(stack())
+    before_publishing(monkeypatch, lambda vol: vol.write_bytes("/d/f", b"rival"))
+    with pytest.raises(FileExistsError):
+        fs.pipe_file("/d/f", LARGE, mode="create")
+    fs.pipe_file("/d/g", LARGE, mode="create")
+
+    assert (fs.cat("/d/f"), fs.cat("/d/g"), fs.info("/d/g")["nlink"]) == (b"rival", LARGE, 1)
+    assert sorted(fs.volume.listdir("/d")) == ["f", "g"]
+
+
+@pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
+def test_create_refuses_any_existing_entry(fs, data):
+    fs.pipe("/file", b"old")
+    fs.mkdir("/directory")
+    fs.symlink("/none", "/dangling")
+    for path in ("/file", "/directory", "/dangling", "/"):
+        with pytest.raises(FileExistsError):
+            fs.pipe_file(path, data, mode="create")
+    assert sorted(fs.volume.listdir("/")) == ["dangling", "directory", "file"]
+
+
+def test_create_is_exclusive_without_hard_links(open_fs, monkeypatch):
+    refuse(monkeypatch, Trace, "link", errno.EPERM)
+    fs = open_fs(Trace("plugin", [memory_mirror()]))
+    fs.pipe_file("/f", LARGE, mode="create")
+    before_publishing(monkeypatch, lambda vol: vol.write_bytes("/g", b"rival"))
+    with pytest.raises(FileExistsError):
+        fs.pipe_file("/g", LARGE, mode="create")
+    assert fs.cat("/*") == {"/f": LARGE, "/g": b"rival"}
+
+
+# --- temporary files --------------------------------------------------------------------------------------------------
+
+
+def test_listings_and_copies_omit_temporary_files(fs, tmp_path):
+    fs.pipe("/d/day.csv", b"1\n")
+    leave_temporary_file(fs, "/d", b"day.csv")
+    fs.get("/d/", str(tmp_path / "copy"), recursive=True)
+
+    assert fs.ls("/d", detail=False) == fs.find("/d") == fs.glob("/d/*") == ["/d/day.csv"]
+    assert list(fs.walk("/d")) == [("/d", [], ["day.csv"])]
+    assert (fs.du("/d"), list(fs.get_mapper("/d")), os.listdir(tmp_path / "copy")) == (2, ["day.csv"], ["day.csv"])
+
+
+@pytest.mark.parametrize("in_transaction", [False, True], ids=["plain", "transaction"])
+@pytest.mark.parametrize(("path", "maxdepth"), [("/", None), ("/", 3), ("/*", None), ("/*", 3)])
+def test_recursive_removal_removes_temporary_files(fs, path, maxdepth, in_transaction):
+    for directory in ("/", "/d", "/d/e"):
+        leave_temporary_file(fs, directory)
+    with ExitStack() as stack:
+        if in_transaction:
+            stack.enter_context(fs.transaction)
+        fs.rm(path, recursive=True, maxdepth=maxdepth)
+    assert fs.volume.listdir("/") == []
+
+
+def test_other_removals_leave_a_running_put_alone(fs):
+    fs.pipe("/d/old.tmp", b"")
+    leave_temporary_file(fs, "/d")
+    fs.rm("/d/*.tmp")
+    with pytest.raises(OSError, match="unfinished writes") as caught, fs.transaction:
+        fs.rmdir("/d")
+    assert (caught.value.errno, len(fs.volume.listdir("/d"))) == (errno.ENOTEMPTY, 1)
