@@ -35,10 +35,12 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import read_in_full
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import PATH_KEY, REMEMBERED_KEY, SYNC_DIR_ONLY_KEY, SYNC_FOR_KEY
+from volgraph.vfs.staging import is_staged
 
 from .missed_changes import ALIKE_NS
 
@@ -239,6 +241,36 @@ async def sync_pool_directory(
             outcomes = needed
     losses = [each for each in outcomes if each.errno == errno.EIO]  # first, because each is reported only once
     return reply_of_all(losses or outcomes)
+
+
+async def sync_replacement(node: Translator, call: Call, file: Iatt, old: Loc) -> None:
+    """Sync a file and its entry, before a pool renames it over another and syncs that rename.
+
+    Otherwise the rename would outlast the file in a power loss, where a plain file system keeps the old version.
+    """
+    if is_staged(old.name):  # `put` has synced both
+        return
+    with ignoring(log, errno.ENOSYS, *NEVER_SYNCED, *ABSENT):  # if it is absent, it has migrated, which syncs it
+        if file.is_file:
+            await node.fsync(call, Fd(file.gfid), 0)
+        await node.fsyncdir(call.with_xdata({SYNC_FOR_KEY: bytes(file.gfid)}), Fd(old.parent, is_dir=True), 0)
+
+
+async def is_durable_at(node: Translator, call: Call, gfid: Gfid, loc: Loc) -> bool:
+    """Sync the directory of `loc` on a node, and return whether the entry refers to `gfid`.
+
+    A pool requires this of a rename before it removes the replaced file from another node. The lookup comes last,
+    because a server may have lost power, and with it the entry, before the sync. `call` must be internal, so that the
+    report of that loss is left for the application's fsync.
+    """
+    try:
+        with ignoring(log, errno.ENOSYS, *NEVER_SYNCED):
+            await node.fsyncdir(call.with_xdata({SYNC_FOR_KEY: bytes(gfid)}), Fd(loc.parent, is_dir=True), 0)
+        return (await node.lookup(call, Loc(parent=loc.parent, name=loc.name))).iatt.gfid == gfid
+    except OSError as error:
+        if error.errno in ABSENT:
+            return False
+        raise
 
 
 def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:

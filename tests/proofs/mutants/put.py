@@ -8,7 +8,9 @@ from tests.proofs.mutants.detectors import Mutant
 from tests.proofs.mutants.fencing import by_assertion
 from tests.proofs.mutants.strict import returning, wrapping
 from tests.support import put_scenes
+from tests.support.cluster import replacing_renames
 from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.cluster.unify import backlog, entry_ops, transaction
 from volgraph.vfs.put import Upload, sync_directories
 
 
@@ -87,5 +89,23 @@ PUT = (
         "a temporary file that a scrub has removed counts as renamed",
         wrapping(Upload, "_may_be_scrubbed", never),
         by_scene("scrub_next_day rival lost_reply"),
+    ),
+    Mutant(
+        "U8",
+        "a pool removes the replaced file before its namespace is synced",
+        returning(entry_ops, "may_follow", True),
+        by_assertion("acked-writes-kept", replacing_renames.during_rename),
+    ),
+    Mutant(
+        "U9",
+        "a pool completes an interrupted rename without a sync",
+        returning(transaction, "may_follow", True),
+        by_assertion("acked-writes-kept", replacing_renames.after_recovery),
+    ),
+    Mutant(
+        "U10",
+        "a pool replays the removal of a replaced file without a sync",
+        returning(backlog, "_sync_replacements"),
+        by_assertion("acked-writes-kept", replacing_renames.after_replay),
     ),
 )

@@ -3,6 +3,7 @@
 import errno
 from collections.abc import Awaitable, Callable
 from itertools import product
+from random import Random
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.support.cluster.distribute_bench import (
     placement_violations,
 )
 from tests.support.cluster.unify_bench import FaultPlan, error_of
-from tests.support.storage.memory_stores import copied
+from tests.support.storage.memory_stores import copied, write_back
 from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -107,6 +108,45 @@ async def test_interrupted_rename_neither_loses_nor_resurrects_files(
             assert await visible_tree(left) == files
         assert not data_files(left)
     assert had_both == (new_on != 0 and replaced_on not in (None, 0))
+
+
+@pytest.mark.parametrize(("old_on", "new_on", "replaced_on"), [each for each in PLACES if each[2] is not None])
+async def test_power_loss_during_replacing_rename_keeps_a_version(old_on: int, new_on: int, replaced_on: int) -> None:
+    """Each child has written back everything, or only what was synced."""
+    disks, old, new = await arranged(old_on, new_on, replaced_on)
+    write_back(disks)
+
+    def rename(bench: Bench) -> Awaitable[object]:
+        return bench.rename(old, new)
+
+    for state in (*await crash_states(disks, rename), await after(disks, rename)):
+        for kept in product(("all", "synced"), repeat=3):
+            left = copied(state)
+            for store, keep in zip(left, kept, strict=True):
+                store.lose(keep, Random(0))
+            async with distributed(disks=left) as bench:
+                assert await bench.read(new) in (b"moved", b"replaced"), kept
+                assert b"moved" in (await bench.tree()).values(), kept
+
+
+async def test_unsynced_file_that_replaces_one_on_another_child_survives_power_loss() -> None:
+    disks, old, new = await arranged(0, 0, 1)
+    write_back(disks)
+    async with distributed(disks=disks) as bench:
+        await bench.write(old, b"unsynced")
+        await bench.rename(old, new)
+    for store in disks:
+        store.lose("synced", Random(0))
+    assert await visible_tree(disks) == {new: b"unsynced"}
+
+
+async def test_interrupted_rename_is_synced_before_next_client_removes_replaced_file() -> None:
+    disks, old, new = await arranged(0, 0, 1)
+    write_back(disks)
+    for state in await crash_states(disks, lambda bench: bench.rename(old, new)):
+        left = await after(state, lambda bench: bench.rename(new, "other"))
+        left[0].lose("synced", Random(0))
+        assert (await visible_tree(left)).keys() & {new, "other"}
 
 
 NEXT_ACCESS: dict[str, Callable[[Bench, str], Awaitable[object]]] = {

@@ -18,6 +18,13 @@ def copied(stores: T) -> T:
     return copies
 
 
+def write_back(stores: list[MemoryStore]) -> None:
+    """Make everything on the stores durable."""
+    for store in stores:
+        for _, inode in store.walk():
+            inode.pin()
+
+
 @asynccontextmanager
 async def opened(store: MemoryStore) -> AsyncIterator[tuple[Memory, FopBench]]:
     memory = Memory("brick", store=store)

@@ -29,8 +29,9 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph.errors import ABSENT
-from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.errors import ABSENT, outcome_unknown
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.translators.common.cluster import is_durable_at, sync_replacement
 
 from .dir_heal import layout_of, lookup_directory, path_on, read_layout, settle_layout
 from .file_ops import open_file, opened
@@ -403,7 +404,8 @@ async def _rename_file(
     """Rename a file that was last seen on `place`.
 
     At every moment the file is reachable under one of its names, and the new name refers to either the replaced file or
-    this one. So nothing is lost, whenever this client crashes.
+    this one. So nothing is lost, whenever this client crashes. Against a power loss, the new name is synced before
+    another child removes the replaced file.
     """
     before, after = await child_for_new(children, old), await child_for_new(children, new)
     locks = [file_lock(place, gfid)]
@@ -423,9 +425,12 @@ async def _rename_file(
             await clear_hidden(children, call, existing, new)
             left_at_new = {replaced, *existing.others} - {place, after}
             if replaced is not place:
+                await sync_replacement(place, children.own_call(), found.iatt, old)
                 await mark_replaced(children, replaced, existing.gfid, found.gfid)
         if after is place:
             renamed = await place.rename(call, old, new)
+            if replaced in left_at_new and not await _is_synced(children, place, found.gfid, new):
+                left_at_new.remove(replaced)  # it stays hidden, as after a crash
         elif replaced is None:
             renamed = await with_link(children, after, new, found.iatt, place, lambda: place.rename(call, old, new))
         else:
@@ -435,6 +440,15 @@ async def _rename_file(
         await remove_name(call, left_at_old, old)
     children.known[found.gfid].place = place
     return renamed
+
+
+async def _is_synced(children: Children, child: Translator, gfid: Gfid, new: Loc) -> bool:
+    """Sync a rename that a child has applied, and return whether it is known to be durable."""
+    try:
+        return await is_durable_at(child, children.own_call(), gfid, new)
+    except OSError as error:
+        log_ignored(log, error)
+        return False
 
 
 async def _replace_beside_link(
@@ -485,11 +499,15 @@ async def _replace_elsewhere(
     own, at_old, at_new = as_root(call), _place(old), _place(new)
     await _link_over(children, own, place, found, at_new)
     try:
+        if not await is_durable_at(place, children.own_call(), found.gfid, new):
+            raise fail(errno.ENOTCONN, f"{place.name} lost its power or its lock during the rename")
         there = await replaced.rename(call.with_xdata(None), old, new)  # checks the caller's permission
     except OSError as error:
         if error.errno != errno.ENOTCONN:  # after ENOTCONN it may have happened, and the new name must lead to a file
             await place.unlink(own, at_new)
         raise
+    if not await _is_synced(children, replaced, found.gfid, new):  # the replaced file could return, and hide this one
+        raise outcome_unknown(fail(errno.EIO, f"{replaced.name} cannot sync the rename"))
     here = await place.unlink(own, at_old)
     return Renamed(found.iatt, here.preparent, here.postparent, there.pre_new_parent, there.post_new_parent)
 

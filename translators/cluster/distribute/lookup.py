@@ -32,7 +32,7 @@ from volgraph.graph.errors import ABSENT, with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.common.cluster import LINK_MODE, version_of
+from volgraph.translators.common.cluster import LINK_MODE, is_durable_at, version_of
 
 from . import dir_heal
 from .dir_heal import gfid_at
@@ -464,6 +464,8 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         if gfid is None:
             continue
         was_replaced = await _is_replaced(children, child, gfid, found.gfid)
+        if was_replaced and not await is_durable_at(found.place, children.own_call(), found.gfid, at):
+            raise fail(errno.ENOTCONN, f"{found.place.name} lost its power or its lock during a rename")
         if was_replaced or await _is_replaced(children, found.place, found.gfid, gfid):
             await child.unlink(own, at)
             rule = f"an interrupted rename left it behind the file on {found.place.name}"

@@ -47,7 +47,7 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import DISPLACED_KEY
-from volgraph.translators.common.cluster import with_tag
+from volgraph.translators.common.cluster import is_durable_at, with_tag
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .access import join_access
@@ -506,6 +506,7 @@ async def _replay_object(members: Members, directory: Gfid, gfid: Gfid, backlog:
     targets = [missed_op.to for missed_op in backlog.values() if missed_op.to is not None]
     latest_ns = max(missed_op.written_ns for missed_op in backlog.values())
     async with locked(members, tuple(loc for loc in names if loc.parent in known)):
+        await _sync_replacements(members, gfid, names)
         entry = await _at(members, members.namespace, Loc(gfid))
         for name, missed_op in sorted(backlog.items(), key=lambda each: each[1].to is None):  # renames first
             for child in members.children_up:
@@ -519,6 +520,17 @@ async def _replay_object(members: Members, directory: Gfid, gfid: Gfid, backlog:
             if not members.is_offline(missed_op.disk):
                 members.change.resolve(None)
                 await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
+
+
+async def _sync_replacements(members: Members, gfid: Gfid, names: Collection[Loc]) -> None:
+    """Sync each name that another object has taken in the namespace, since its client may have crashed before that."""
+    for parent, name in dict.fromkeys((loc.parent, loc.name) for loc in names):
+        loc = Loc(parent=parent, name=name)
+        successor = await _at(members, members.namespace, loc)
+        if successor is None or successor.gfid == gfid:
+            continue
+        if not await is_durable_at(members.namespace, members.own_call(), successor.gfid, loc):
+            raise fail(errno.EAGAIN, f"{members.name}: the namespace has lost a rename")
 
 
 async def _replay_permissions(members: Members, child: Translator, entry: Iatt, held: Iatt) -> None:

@@ -40,10 +40,11 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.features import InlineFile
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, LOST_KEY, fresh_gfid_xdata
-from volgraph.translators.common.cluster import first_error
+from volgraph.translators.common.cluster import first_error, sync_replacement
 from volgraph.translators.common.missed_changes import check_expected, expected_by
 
 from .attrs import LACKING, NO_SPACE, merged
@@ -75,7 +76,7 @@ from .members import Members, failed_as_offline
 from .membership import read_draining
 from .ondisk import is_empty
 from .scheduler import Scheduler
-from .transaction import change_names, finish, undo_move
+from .transaction import change_names, finish, may_follow, undo_move
 from .under_afr import forget_blame, pre_image_request, require_lost, with_pre_images
 
 log = get_logger("unify")
@@ -497,7 +498,7 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
 
 # --- rename -----------------------------------------------------------------------------------------------------------
 # A rename is applied first in the namespace, then on the data child (for a directory, on all children). A replaced file
-# goes last.
+# goes last, once the namespace's rename is durable.
 #
 # The intent has both names and the gfid of the replaced object. Once the namespace has applied the rename, every client
 # sees the object under its new name. The data is found by gfid, whichever name it still has on the child.
@@ -523,6 +524,8 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
                 raise each.failure  # an afr above needs the description of the previous object
         if target is not None:
             await follow_open_files(members, target.gfid)
+            if source.data_child is not None:
+                await sync_replacement(source.data_child, members.own_call(), source.iatt, old)
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
         await free_names(members, renaming, new, ours)
         await _backlog_rename(members, old, new, source, target)
@@ -578,6 +581,7 @@ async def _move(
     if source.is_dir:
         for moves in members.move_logs.values():
             moves[source.gfid] = new
+    await _require_durable(members, source.gfid, intent)
     outcomes = await fan_out(renaming, Translator.rename, call, old, new)
     is_committed = any(each.ok for each in outcomes) if source.is_dir else target is not None
     if is_committed:
@@ -598,6 +602,19 @@ async def _move(
                 return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await remove_intent(members, source.gfid)
     return _reply(moved, source, held)
+
+
+async def _require_durable(members: Members, gfid: Gfid, intent: Intent) -> None:
+    """Raise unless the children may follow the namespace. The intent then stays, and the next access resolves it."""
+    try:
+        if await may_follow(members, gfid, intent):
+            return
+    except OSError as error:
+        if error.errno == errno.ENOTCONN:
+            raise
+        # ENOSPC or EROFS would claim that nothing was renamed.
+        raise outcome_unknown(fail(errno.EIO, f"{members.name}: the namespace cannot sync the rename")) from error
+    raise fail(errno.ENOTCONN, f"{members.name}: the namespace lost its power or its lock during the rename")
 
 
 async def _defer_renames(

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
+from volgraph.translators.common.cluster import is_durable_at
 
 from .attrs import LACKING, NO_SPACE, only_data_child, require_conclusive
 from .backlog import (
@@ -36,7 +37,8 @@ from .membership import verify_members
 # The caller holds the entry locks. The stored state decides the outcome:
 #
 # - Create, link or unlink: if the data child has the name, the name stays. Otherwise it is removed from the namespace.
-# - Rename: if the namespace has applied it, the children follow. Otherwise nothing has happened.
+# - Rename: if the namespace has applied it, the children follow. Otherwise nothing has happened. The namespace is
+#   synced before a child removes a replaced object.
 # - Migration: the location record says which copy is authoritative, and the other copy is removed.
 #
 # A disk that is full, or whose files are being rescued, applies a rename later, from the backlog.
@@ -49,7 +51,8 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
     if intent.disks:
         await _keep_one_copy(members, gfid, intent)
     elif intent.is_move:
-        if await _gfid_at(members, members.namespace, intent.loc) == gfid:
+        is_renamed = await _gfid_at(members, members.namespace, intent.loc) == gfid
+        if is_renamed and await may_follow(members, gfid, intent):
             await _move_on_storage(members, gfid, intent.old_loc, intent.loc, intent.replaced)
     elif (
         not await _is_on_storage(members, gfid, intent.loc)
@@ -59,6 +62,15 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
         rule = "no disk has the file after an interrupted operation"
         await members.decisions.repair(members.namespace, intent.loc, "removed", rule)
     await remove_intent(members, gfid)
+
+
+async def may_follow(members: Members, gfid: Gfid, intent: Intent) -> bool:
+    """Return whether the children may apply a rename that the namespace has applied.
+
+    One that replaces an object must first be durable. Otherwise a power loss could bring back the entry of the replaced
+    file without its data.
+    """
+    return intent.replaced == NULL_GFID or await is_durable_at(members.namespace, members.own_call(), gfid, intent.loc)
 
 
 async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
