@@ -713,10 +713,11 @@ async def suggesting_similar_path(volume: Volume, where: VolumePath) -> AsyncIte
 async def suggest_mkdir(volume: Volume, new: VolumePath, error: OSError) -> None:
     """If a new path failed because its directory is missing, say so in the error's message."""
     path = new.path.rstrip("/")
-    if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
-        error.strerror = NOT_MADE
-    elif error.errno == errno.ENOENT and not await volume.exists(posixpath.dirname(path)):
-        error.strerror = NOT_MADE_ABOVE
+    with best_effort(log):
+        if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
+            error.strerror = NOT_MADE
+        elif error.errno == errno.ENOENT and not await volume.exists(posixpath.dirname(path)):
+            error.strerror = NOT_MADE_ABOVE
 
 
 async def _meant(volume: Volume, path: str) -> str:
@@ -725,7 +726,9 @@ async def _meant(volume: Volume, path: str) -> str:
     for depth, name in enumerate(names, 1):
         below = posixpath.join(here, name)
         if not await _is_there(volume, below):
-            like = _like(name, await volume.listdir(here))
+            like = ""
+            with best_effort(log):  # a failed listing must not replace the error
+                like = _like(name, await volume.listdir(here))
             found = posixpath.join(here, like, *names[depth:])
             return found if like and await _is_there(volume, found) else ""
         here = below

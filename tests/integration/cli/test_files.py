@@ -1,5 +1,6 @@
 """ls, cat, stat, cp, rm, mkdir, mv through `main`, on a mirror of directories."""
 
+import errno
 import os
 import shutil
 import stat
@@ -228,6 +229,22 @@ def test_failed_file_command_names_path_in_one_line(run: Runner, arguments: tupl
         for path in ("/here", "/café/x"):
             vol.write_text(path, "text")
     assert run(*arguments) == (1, "", f"volgraph: {message}\n")
+
+
+@pytest.mark.parametrize(
+    ("query", "arguments"), [("listdir", ("cat", "m.vol:/absent")), ("exists", ("mv", "m.vol:/absent", "m.vol:/new"))]
+)
+def test_failed_search_for_a_hint_keeps_the_error(run: Runner, monkeypatch, query, arguments) -> None:
+    real = getattr(volgraph.Volume, query)
+
+    async def refuse_root(volume, path):
+        if path == "/":
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        return await real(volume, path)
+
+    monkeypatch.setattr(volgraph.Volume, query, refuse_root)
+    status, _, error = run(*arguments)
+    assert (status, error.endswith(f": {os.strerror(errno.ENOENT)}\n")) == (1, True), error
 
 
 @pytest.mark.parametrize(

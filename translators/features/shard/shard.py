@@ -254,9 +254,9 @@ class Shard(Translator, Placed, ChangeSource):
         finally:
             try:
                 await lock(LockCommand.SET, LockType.UNLOCK)
-            except OSError as error:
+            except OSError as error:  # it must not replace the result of the change
                 if error.errno not in (*ABSENT, errno.ENOTCONN):  # with these errors the lock is gone anyway
-                    raise
+                    log.warning("%s: cannot release a lock, which may block other clients: %s", self.name, error)
 
     def _run_shielded(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         """Run a change to a file as a task, so that it releases its lock even if the caller is cancelled."""

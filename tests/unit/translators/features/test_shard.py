@@ -25,6 +25,7 @@ from volgraph.graph import (
     Gfid,
     Graph,
     Loc,
+    LockType,
     NewAttributes,
     Translator,
     Written,
@@ -104,6 +105,22 @@ async def stored_sizes(brick: Translator, name: bytes) -> tuple[int, Size, int]:
     assert found.xdata is not None
     size = Size.unpacked(found.xdata[SIZE_KEY], found.iatt.gfid)
     return int.from_bytes(found.xdata[BLOCK_SIZE_KEY], "big"), size, found.iatt.size
+
+
+async def test_failed_unlock_does_not_fail_an_applied_change(caplog: pytest.LogCaptureFixture) -> None:
+    class FailingUnlock(Translator):
+        async def finodelk(self, call, domain, target, command, lock):
+            reply = await self.child.finodelk(call, domain, target, command, lock)
+            if lock.type == LockType.UNLOCK:
+                raise OSError(errno.EIO, "injected")
+            return reply
+
+    async with volgraph.open(shard(FailingUnlock("failing", [Memory("brick")]))) as vol:
+        await vol.write_bytes("/f", b"x" * 3 * BLOCK)
+        async with vol.open("/f", "r+") as file:
+            await file.truncate(BLOCK + 1)
+        assert await vol.read_bytes("/f") == b"x" * (BLOCK + 1)
+    assert any(record.levelname == "WARNING" for record in caplog.records)
 
 
 async def test_block_layout_matches_glusterfs() -> None:

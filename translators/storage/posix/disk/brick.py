@@ -19,6 +19,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
@@ -607,9 +608,9 @@ class Brick:
 
         A directory's new handle is staged before the rename and committed after it. A failed rename therefore changes
         nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone, so all later
-        steps run even if one of them fails.
+        steps run even if one of them fails, and their errors are marked as an unknown outcome.
         """
-        (old_parent, old_name), (new_parent, new_name) = old, new
+        (_, old_name), (_, new_name) = old, new
         self.metadata.sync_earlier_move(source)
         staged = self.handles.stage(source.gfid, new) if source.is_dir and source.gfid != NULL_GFID else None
         try:
@@ -626,6 +627,14 @@ class Brick:
             self.metadata.rename_failed(source)
             raise
         try:
+            self._after_move(source, target, staged, old, new)
+        except OSError as error:
+            raise outcome_unknown(error) from None
+        if failed is not None:
+            raise failed
+
+    def _after_move(self, source: Found, target: Found | None, staged: bytes | None, old: Place, new: Place) -> None:
+        try:
             if target is not None:
                 self.name_gone(target, new)
         finally:
@@ -635,11 +644,9 @@ class Brick:
                     self.handles.commit(source.gfid, staged)
             finally:
                 if source.gfid != NULL_GFID:
-                    self._track_renamed_handle(source, old_parent, new_parent)
+                    self._track_renamed_handle(source, old[0], new[0])
                     at = where(self.fd, handle_name(source.gfid))
                     self.ballast.lend(partial(self.metadata.after_rename, source, at, old, new))
-        if failed is not None:
-            raise failed
 
     def _track_renamed_handle(self, source: Found, old_parent: Gfid, new_parent: Gfid) -> None:
         """Have both directories sync a handle. That of a file has not changed, and may already be durable."""
