@@ -1,4 +1,4 @@
-"""The stored formats that 0.4.0 introduced, each in version 1.
+"""The stored formats that 0.4.0 introduced, each in version 1. `test_released_records.py` has those of 0.5.0.
 
 Each test lets that release write a record, checks the stored bytes, and then has the current code act on it. Keys and
 paths are spelled out, so that they do not follow a change of the source.
@@ -225,9 +225,10 @@ def test_released_run_record_distinguishes_kill_from_snapshot(release, pair, eve
 
 
 @as_root
-def test_fsync_reports_write_that_released_heal_has_superseded(release, tmp_path):
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_fsync_reports_write_that_released_heal_has_superseded(releases, version, tmp_path):
     """`a` loses the write with its power. The release changes the file there, and overwrites the intact copy on `b`."""
-    ports = {name: free_port() for name in "ab"}
+    release, ports = releases(version), {name: free_port() for name in "ab"}
     with ExitStack() as stack:
 
         def serve(name):

@@ -38,6 +38,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 from volgraph.translators.cluster.afr import recommended_options
 
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = COMMITS
+SINCE_SECOND, SINCE_THIRD, SINCE_FOURTH = (tuple(COMMITS)[start:] for start in (1, 2, 3))
 
 
 @pytest.fixture
@@ -52,11 +53,13 @@ def writer_and_reader(release, direction):
 
 
 each_release = pytest.mark.parametrize("version", COMMITS)
-since_third = pytest.mark.parametrize("version", [THIRD, FOURTH, FIFTH])
-since_fourth = pytest.mark.parametrize("version", [FOURTH, FIFTH])
+since_third = pytest.mark.parametrize("version", SINCE_THIRD)
+since_fourth = pytest.mark.parametrize("version", SINCE_FOURTH)
 both_directions = pytest.mark.parametrize(
     ("version", "direction"),
-    [(FOURTH, "upgrade"), nightly(FOURTH, "downgrade"), (FIFTH, "upgrade"), (FIFTH, "downgrade")],
+    nightly_except(
+        product(SINCE_FOURTH, ["upgrade", "downgrade"]), ci=[*product(SINCE_FOURTH, ["upgrade"]), (SIXTH, "downgrade")]
+    ),
 )
 
 
@@ -305,12 +308,12 @@ MIRRORED = {
         ("ac", "bd"),
         "bd",
         "ac",
-        versions=(SECOND, THIRD, FOURTH, FIFTH),
+        versions=SINCE_SECOND,
     ),
     "shard": replace(
         MIRROR,
         volumes=MIRROR.volumes + volume("top", "features/shard", {"shard-block-size": "4MB"}, "mirror"),
-        versions=(SECOND, THIRD, FOURTH, FIFTH),
+        versions=SINCE_SECOND,
     ),
 }
 POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")}
@@ -552,7 +555,7 @@ def key_paths(value, prefix=""):
 
 
 @pytest.mark.parametrize(("command", "status"), [("status", 0), ("heal --info", 1)])
-@pytest.mark.parametrize("version", [SECOND, THIRD, FOURTH, FIFTH])
+@pytest.mark.parametrize("version", SINCE_SECOND)
 def test_json_output_keeps_its_keys(release, command, status, tmp_path):
     """0.1.0 prints no JSON."""
     spec = MIRROR.create(tmp_path, "sidecar")
@@ -613,9 +616,9 @@ def above_mirror(directory, type_name, options, others=""):
 @pytest.mark.parametrize(
     ("version", "place", "option"),
     [
-        *((version, "above", "key-file") for version in (THIRD, FOURTH, FIFTH)),
+        *((version, "above", "key-file") for version in SINCE_THIRD),
         (THIRD, "replica", "passphrase-file"),
-        *(nightly(version, "replica", "passphrase-file") for version in (FOURTH, FIFTH)),
+        *(nightly(version, "replica", "passphrase-file") for version in SINCE_FOURTH),
     ],
 )
 def test_released_encrypted_volume_is_read_healed_and_written(release, place, option, tmp_path, run):
@@ -681,7 +684,7 @@ def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
     assert_whole(spec, types=types, top="b")
 
 
-@pytest.mark.parametrize("version", [THIRD, soak(FOURTH), nightly(FIFTH)])
+@pytest.mark.parametrize("version", [THIRD, soak(FOURTH), soak(FIFTH), nightly(SIXTH)])
 @pytest.mark.parametrize("option", [None, nightly("key-file"), "passphrase-file"])
 def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
     def objects():
@@ -736,7 +739,10 @@ def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_
 
 
 @pytest.mark.parametrize(
-    ("version", "option"), [(FOURTH, None), nightly(FOURTH, "key-file"), nightly(FIFTH, None), (FIFTH, "key-file")]
+    ("version", "option"),
+    nightly_except(
+        product(SINCE_FOURTH, [None, "key-file"]), ci=[(FOURTH, None), (FIFTH, "key-file"), (SIXTH, "key-file")]
+    ),
 )
 def test_released_offsite_history_is_restored_and_continued(release, option, tmp_path, run):
     def state_at(time, checkout, to):
@@ -770,7 +776,7 @@ def test_released_offsite_history_is_restored_and_continued(release, option, tmp
     assert_same_files(state_at(first, release, "/first-again"), expanded(OLD_FILES))
 
 
-@each_layout({"afr": replace(MIRROR, versions=(THIRD, FOURTH, FIFTH))}, both_formats=["afr"])
+@each_layout({"afr": replace(MIRROR, versions=SINCE_THIRD)}, both_formats=["afr"])
 def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout, metadata, tmp_path):
     spec = layout.create(tmp_path, metadata)
     release.play(session(spec, [("write_bytes", path, b"old") for path in ("/written", "/edited")]))
@@ -808,7 +814,9 @@ def owner_and_client(request, release):
     return (release, CURRENT) if request.param == "old owner" else (CURRENT, release)
 
 
-with_control_socket = pytest.mark.parametrize("version", [SECOND, nightly(THIRD), nightly(FOURTH), FIFTH])
+with_control_socket = pytest.mark.parametrize(
+    "version", [SECOND, nightly(THIRD), nightly(FOURTH), nightly(FIFTH), SIXTH]
+)
 
 
 @with_control_socket
@@ -857,8 +865,9 @@ def served_mirror(directory, *servers, mirror=None):
             (THIRD, "client"),
             (FOURTH, "a b"),
             (FIFTH, "a client"),
+            (SIXTH, "a client"),
         ],
-        nightly=[(FOURTH, "client"), (FIFTH, "a b"), (FIFTH, "client")],
+        nightly=[(FOURTH, "client"), (FIFTH, "a b"), (SIXTH, "a b"), (SIXTH, "client")],
     ),
 )
 def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, run):
@@ -890,8 +899,8 @@ def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, 
 @pytest.mark.parametrize(
     ("version", "old"),
     nightly_except(
-        product([THIRD, FOURTH, FIFTH], ["leaves", "inner", "client"]),
-        ci=[(THIRD, "leaves"), (THIRD, "inner"), (FOURTH, "leaves"), (FIFTH, "client")],
+        product(SINCE_THIRD, ["leaves", "inner", "client"]),
+        ci=[(THIRD, "leaves"), (THIRD, "inner"), (FOURTH, "leaves"), (SIXTH, "client")],
     ),
 )
 def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
@@ -912,9 +921,7 @@ def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
         assert {path.name: path.read_text() for path in (tmp_path / leaf / "tree").iterdir()} == files
 
 
-@pytest.mark.parametrize(
-    ("version", "old"), [(SECOND, "server"), *product([THIRD, FOURTH, FIFTH], ["server", "client"])]
-)
+@pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), *product(SINCE_THIRD, ["server", "client"])])
 def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old, tmp_path):
     server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
     text = ""
@@ -1067,9 +1074,9 @@ with volgraph.open_sync(spec) as vol:
 @pytest.mark.parametrize(
     ("version", "old"),
     soak_except(
-        product([FOURTH, FIFTH], ["a b", "b c", "a b c", "c"]),
-        ci=[(FOURTH, "a b"), (FIFTH, "a b"), (FIFTH, "c")],
-        nightly=[(FOURTH, "c"), (FIFTH, "a b c")],
+        product(SINCE_FOURTH, ["a b", "b c", "a b c", "c"]),
+        ci=[(FOURTH, "a b"), (FIFTH, "a b"), (SIXTH, "a b"), (SIXTH, "c")],
+        nightly=[(FOURTH, "c"), (FIFTH, "c"), (SIXTH, "a b c")],
     ),
 )
 def test_mixed_version_clients_and_servers_share_recommended_mirror(release, old, tmp_path, run):
@@ -1122,9 +1129,7 @@ def released_volume(release, cluster, directory):
     return spec
 
 
-@pytest.mark.parametrize(
-    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD, FOURTH, FIFTH], [OLD_MIRROR, OLD_POOL])]
-)
+@pytest.mark.parametrize(("version", "cluster"), [(FIRST, OLD_MIRROR), *product(SINCE_SECOND, [OLD_MIRROR, OLD_POOL])])
 def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
     lost = released_volume(release, cluster, tmp_path)
     assert run_command("init", "new.vol", *"abc", cwd=tmp_path).returncode == 0

@@ -42,6 +42,17 @@ def test_released_client_works_through_a_relay(releases, tmp_path):
 
 
 @pytest.mark.parametrize("old", ["relay", "leaves"])
+def test_tree_works_with_a_released_server_that_knows_relays(releases, tmp_path, old):
+    checkouts = {"relay": CURRENT, "leaves": CURRENT, old: releases("0.5.0")}
+    with strict_tree(tmp_path, **checkouts) as spec, volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/file", DATA)
+        (tmp_path / "client.vol").write_text(spec)
+        releases("0.5.0").python(APPEND, tmp_path / "client.vol")
+        assert vol.health().verdict == "healthy"
+    assert {(tmp_path / name / "file").read_bytes() for name in "abc"} == {DATA + b"+" * 4096}
+
+
+@pytest.mark.parametrize("old", ["relay", "leaves"])
 def test_tree_with_a_released_server_is_refused(releases, tmp_path, old):
     checkouts = {"relay": CURRENT, "leaves": CURRENT, old: releases("0.4.0")}
     with strict_tree(tmp_path, **checkouts) as spec:

@@ -5,7 +5,7 @@ It reads commands from stdin, records each in its history, and exits at EOF:
 - `run` waits until the mirror uses all replicas, and starts the workloads unless they are running.
 - `pause` lets each workload finish its step. Files stay open. Its result is the number of lock-free reads by kind.
 
-Each period in which the mirror does not use a replica is recorded as `offline`. This module also runs on 0.4.0.
+Each period in which the mirror does not use a replica is recorded as `offline`. Releases since 0.4.0 run this module.
 """
 
 import errno
