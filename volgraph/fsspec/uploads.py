@@ -108,6 +108,10 @@ class Overwrite(WholeValue):
         if (old.uid, old.gid) != (new.uid, new.gid):
             await self._file.set_attributes(NewAttributes(uid=old.uid, gid=old.gid))
 
+    def _mode_was_refused(self, error: OSError) -> None:
+        if self._file._opened.mode != self._old_mode:  # a store without modes shows the same one for all files
+            raise InPlaceOnly("its mode cannot be kept") from error
+
     async def _keep_attributes(self) -> None:
         await self._concurrently(self._keep_xattrs, super()._keep_attributes)
 

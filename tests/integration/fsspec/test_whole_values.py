@@ -227,13 +227,15 @@ def test_file_that_a_rename_would_change_is_written_in_place(fs, obstacle):
     assert (identity(), fs.cat("/d/f"), fs.volume.listdir("/d")) == (before, b"new", ["f"])
 
 
-@pytest.mark.parametrize("fop", ["rename", "fsync", "fsetxattr"])
+@pytest.mark.parametrize("fop", ["rename", "fsync", "fsetxattr", "fsetattr"])
 def test_stack_that_lacks_a_step_of_the_replacement_is_written_in_place(open_fs, store, fop, monkeypatch):
     refuse(monkeypatch, Trace, fop, errno.EOPNOTSUPP)
     fs = open_fs(Trace("plugin", [Memory("m")]))
     fs.pipe("/d/f", b"old")
     fs.volume.setxattr("/d/f", "user.origin", b"camera")
+    before = fs.info("/d/f")["mode"]
     store(fs, "/d/f", LARGE)
+    assert fs.info("/d/f")["mode"] == before
     assert (fs.cat("/d/f"), fs.volume.listxattr("/d/f"), fs.volume.listdir("/d")) == (LARGE, ["user.origin"], ["f"])
 
 
