@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
+from functools import partial
 from typing import ParamSpec, TypeVar
 
+from volgraph.graph import host
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime import log_queue
 
@@ -33,18 +34,30 @@ class Connection:
         self.portal = portal
         self.closed = self._is_closing = False
         self._when_closed = when_closed
-        volume._caller.finalize = portal.finalize
+        self.earlier_portals: list[OtherLoop] = []
+        """The loops that were still writing dropped files when this volume replaced theirs."""
+        self.finalize = volume._caller.finalize = partial(portal.finalize, client=volume._caller.client)
         finalize_in_order(self, volume)  # its owner's `__del__` may still use it
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process was forked from the one that connected."""
-        return os.getpid() != self.portal.process
+        return host.process_key() != self.portal.process
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make a call that sees what the dropped files held."""
+        return self._wait_after((*self.earlier_portals, self.portal), function, *args, **kwargs)
+
+    def _report(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make a call that must work in an outage, when a dropped file may be waiting for the quorum."""
+        return self._wait_after((), function, *args, **kwargs)
+
+    def _wait_after(
+        self, portals: Iterable[OtherLoop], function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         try:
-            if self.portal.cleanups:  # a call sees what a dropped file held
-                self.portal.finish_cleanups()
+            for portal in portals:
+                portal.finish_cleanups()
             return self.portal.wait(function, *args, **kwargs)
         except KeyboardInterrupt:  # the files that the application now closes must not wait for the quorum again
             self._end_waits(Front.give_up)
@@ -55,6 +68,11 @@ class Connection:
             with ignoring(log, errno.ENOTCONN):  # the loop has closed
                 self.portal._soon(lambda: end(front))
 
+    def _finish_own_cleanups(self) -> None:
+        """Wait for this volume's dropped files. Those of another volume on the loop may be waiting for the quorum."""
+        if any(each.client == self._wrapped._caller.client for each in list(self.portal.cleanups)):
+            self.portal.finish_cleanups()
+
     def close(self) -> None:
         """Write the queued log records and all buffers, then close the volume. In a forked child, do nothing."""
         if self._is_closing or self.is_inherited:
@@ -64,10 +82,11 @@ class Connection:
             steps.callback(log_queue.wait_for_delivery)
             if self._when_closed is not None:
                 steps.callback(self._when_closed)
-            steps.callback(self._wait, self._wrapped.aclose)
+            steps.callback(self._report, self._wrapped.aclose)
+            steps.callback(self._finish_own_cleanups)
             try:
                 self._end_waits(Front.close)
-                self.portal.finish_cleanups()
+                self._finish_own_cleanups()
                 for _ in range(log_queue.DEPTH_MAX):
                     log_queue.wait_for_delivery(LAST_RECORDS_SECONDS)
             finally:

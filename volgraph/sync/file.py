@@ -11,7 +11,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter, index
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast
@@ -47,6 +47,7 @@ class OwningVolume(Protocol):
     """What a file needs from its volume's connection."""
 
     portal: OtherLoop
+    finalize: partial[None]
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
@@ -59,7 +60,7 @@ _below: dict[ref[Any], object] = {}
 
 
 def finalize_in_order(layer: R, below: object) -> R:
-    """Keep `below` reachable while `layer` is, and return the layer.
+    """Record that `layer` wraps `below`, keep that reachable while the layer is, and return the layer.
 
     The garbage collector finalizes a cycle in any order, and would close a buffer before its text layer has written to
     it. The callback is not Python code, in which Ctrl-C would be lost.
@@ -358,12 +359,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         self._wait_after_writes(lock.__aexit__, None, None, None)
 
     def _open_layers(self) -> list[BufferedFile | io.TextIOWrapper]:
-        found = []
-        for each in self._layers:
-            with suppress(ValueError):  # the layer was detached
-                if (layer := each()) is not None and not layer.closed:
-                    found.append(layer)
-        return found
+        return [layer for each in self._layers if (layer := each()) is not None and _is_open(layer)]
 
     def _flush_layers(self) -> None:
         """Write the buffered data. A readable text layer has none, and flushing it would spoil its `tell`."""
@@ -404,7 +400,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
         if self._owner.is_inherited:
             self._wrapped._mark_closed()  # the parent still has it open
         elif self._left_behind is not None:
-            self._owner.portal.finalize(self._write_left_behind, self._wrapped._mode.writable)
+            self._owner.finalize(self._write_left_behind, self._wrapped._mode.writable)
         else:
             handled = None
             try:
@@ -414,7 +410,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
                 keep_interrupt(error, handled, self._wrapped._caller.front)
                 raise
             except BaseException:  # an interrupt, perhaps before anything was done
-                self._owner.portal.finalize(self._wrapped.close)
+                self._owner.finalize(self._wrapped.close)
                 raise
 
     __del__ = object.__init__
@@ -455,17 +451,34 @@ def layers_above(files: Sequence[object]) -> list[io.IOBase]:
     """Return the I/O objects stacked on these files, lowest first: `FileSync`, buffers, compression and text.
 
     fsspec and applications add such wrappers without notifying the file. They buffer data that would be lost on exit
-    without `close`, so they are found through the garbage collector.
+    without `close`, so they are found through the garbage collector. That skips the objects which `gc.freeze` has
+    frozen, so volgraph's own layers come from its records.
     """
-    found: list[io.IOBase] = []
+    found: dict[int, io.IOBase] = {}
     level: Sequence[Any] = files
     kinds = io.IOBase, getattr(sys.modules.get("zipfile"), "ZipFile", io.IOBase)  # it too closes when it is dropped
     while level:
         holders = gc.get_referrers(*level)
         holders += gc.get_referrers(*(each for each in holders if type(each) is dict))  # via an object's __dict__
-        level = [each for each in holders if issubclass(type(each), kinds) and each not in found]
-        found += level
-    return found
+        holders += _recorded_layers_on(level)
+        layers = {id(each): each for each in holders if issubclass(type(each), kinds) and id(each) not in found}
+        found |= layers
+        level = list(layers.values())
+    return list(found.values())
+
+
+def _recorded_layers_on(level: Sequence[object]) -> list[io.IOBase]:
+    """Return the open layers that `finalize_in_order` has recorded directly above these objects."""
+    ids = set(map(id, level))
+    layers = [each() for each, below in _below.copy().items() if id(below) in ids]
+    return [layer for layer in layers if layer is not None and _is_open(layer)]
+
+
+def _is_open(layer: io.IOBase) -> bool:
+    try:
+        return not layer.closed
+    except ValueError:  # the layer was detached
+        return False
 
 
 def immutable_chunks(data: ReadableBuffer) -> Iterator[bytes]:
@@ -578,7 +591,7 @@ class Layers:
             return raw
         writer = Writer if self.encoding is None else BufferedWriter
         kind = BufferedRandom if "+" in self.mode else BufferedReader if raw.readable() else writer
-        buffer = cast(BufferedFile, buffered(kind, raw, self.buffer))
+        buffer = cast(BufferedFile, finalize_in_order(buffered(kind, raw, self.buffer), raw))
         raw._layers = (ref(buffer),)
         if self.encoding is None:
             return buffer

@@ -26,7 +26,7 @@ from ..errors import CLOSED, StrPath, Unpicklable, duplicate
 from ..forking import PerProcess
 from ..vfs.file import File
 from ..vfs.file_ops import warn_of_buffer_size
-from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
+from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating, reporting
 from ..vfs.put import Upload
 from ..vfs.sources import Source, is_buffer, pieces
 from ..volume import WATCHED_ENTRIES_MAX, Volume
@@ -275,7 +275,7 @@ class VolumeSync(Unpicklable, Blocking):
                     return await self._wrapped.admin.current()
             return self._wrapped.status()
 
-        return self._wait(current)
+        return self._target()._report(current)
 
     @contextmanager
     def profile(self) -> Iterator[Profile]:
@@ -342,5 +342,5 @@ class VolumeSync(Unpicklable, Blocking):
     heal = calling_back(Volume.heal)
     reconfigure = blocking(Volume.reconfigure)
     pending = blocking(Volume.pending)
-    probe = blocking(Volume.probe)
-    health = blocking(Volume.health)
+    probe = reporting(Volume.probe)
+    health = reporting(Volume.health)

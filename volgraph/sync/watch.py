@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import AnyStr, Generic, Self
 
-from ..vfs.portal import Target
 from ..vfs.watch import Changes
+from .connection import Connection
 
 
 class ChangesSync(Generic[AnyStr]):
     """The changes that `VolumeSync.watch` reports: `for paths in changes`. Any thread may iterate."""
 
-    def __init__(self, changes: Changes[AnyStr], volume: Target) -> None:
+    def __init__(self, changes: Changes[AnyStr], volume: Connection) -> None:
         self._changes: Changes[AnyStr] = changes
         self._volume = volume
 
@@ -25,4 +25,4 @@ class ChangesSync(Generic[AnyStr]):
 
     def get(self, timeout: float | None = None) -> set[AnyStr]:
         """Wait for the next set of paths. It is empty after `timeout` seconds, or once the block has been left."""
-        return self._volume._wait(self._changes.get, timeout)
+        return self._volume._wait(self._volume.portal.idling, self._changes.get, timeout)

@@ -300,10 +300,12 @@ class Caller:
         return all_settled(releases)
 
     async def _flush_and_release(self, call: Call, fd: Fd, name: StrPath) -> None:
+        must_flush = _is_writable(fd) or fd in self.locking  # a needless flush could wait for the quorum
         self.locking.discard(fd)
         try:
             await self.changes_ended()
-            await self.top.flush(call, fd)
+            if must_flush:
+                await self.top.flush(call, fd)
         except OSError as error:
             level = logging.WARNING if _is_writable(fd) else logging.DEBUG
             log.log(level, "flush of an unclosed file failed: %s", at_path(error, self.named(name)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import functools
-import os
 import sys
 import threading
 from asyncio import AbstractEventLoop
@@ -16,8 +15,8 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from contextvars import Context
 from importlib.util import find_spec
 from inspect import isawaitable
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, Concatenate, Generic, NamedTuple, ParamSpec, Protocol, TypeVar
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import anyio
 
@@ -73,11 +72,15 @@ def loop_options() -> dict[str, bool]:
     return {"use_uvloop": find_spec("uvloop") is not None}
 
 
+_portals: WeakValueDictionary[AbstractEventLoop, OtherLoop] = WeakValueDictionary()
+
+
 async def await_on(
     loop: asyncio.AbstractEventLoop, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Await `function(*args, **kwargs)` on another thread's loop. Raise RuntimeError if that loop is closed."""
-    work = function(*args, **kwargs)
+    portal = _portals.get(loop)
+    work = function(*args, **kwargs) if portal is None else portal._counted(function, *args, **kwargs)
     try:
         future = asyncio.run_coroutine_threadsafe(work, loop)
     except RuntimeError:
@@ -96,16 +99,35 @@ def _detached(error: BaseException) -> BaseException:
     return error
 
 
+class _Cleanup(NamedTuple):
+    """The work of a finalizer."""
+
+    work: Callable[[], Awaitable[None]]
+    ended: threading.Lock
+    """Released at its end."""
+    client: str
+    """The `Caller.client` of a dropped file. Several volumes may share a loop."""
+
+
 class OtherLoop:
     """An asyncio loop that runs in another thread. A call costs a fifth of one through anyio's portal."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.process = os.getpid()
-        self.cleanups: deque[tuple[Callable[[], Awaitable[None]], threading.Lock]] = deque()
-        """The work of finalizers, each with a lock to release at its end. The first one stays here while it runs."""
+        self.process = host.process_key()
+        self.cleanups: deque[_Cleanup] = deque()
+        """The first one stays here while it runs."""
+        self.when_idle: set[Callable[[], None]] = set()
+        """Called on the loop whenever it becomes idle."""
+        self._calls = 0  # changed only on the loop, where no interrupt can skip the decrement
         self._cleaning: asyncio.Task[None] | None = None
         self._is_overdue = False
+        _portals[loop] = self
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call and no cleanup is in progress."""
+        return not self._calls and not self.cleanups
 
     def wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Await `function(*args, **kwargs)` on the loop and return the result. Interrupting this thread cancels it.
@@ -122,11 +144,8 @@ class OtherLoop:
         results: list[R] = []
         errors: list[BaseException] = []
 
-        async def run() -> R:
-            return await function(*args, **kwargs)
-
         def start() -> None:
-            tasks.append(self.loop.create_task(run()))
+            tasks.append(self.loop.create_task(self._counted(function, *args, **kwargs)))
             tasks[0].add_done_callback(end)
 
         def end(task: asyncio.Task[R]) -> None:
@@ -148,7 +167,7 @@ class OtherLoop:
                 tasks[0].cancel()
 
         try:
-            if os.getpid() != self.process:
+            if host.process_key() != self.process:
                 raise OSError(errno.ENOTCONN, FORKED)
             if running_loop() is self.loop:
                 raise OSError(errno.EDEADLK, OWN_CALLBACK)
@@ -163,7 +182,7 @@ class OtherLoop:
             if self.loop.is_closed():
                 for task in tasks:  # created during the loop's last iteration, so it will never run
                     task.get_coro().close()
-            elif os.getpid() == self.process and running_loop() is not self.loop:
+            elif host.process_key() == self.process and running_loop() is not self.loop:
                 with ignoring(log, errno.ENOTCONN):  # the loop has just closed
                     self._soon(cancel)
             raise
@@ -182,16 +201,44 @@ class OtherLoop:
 
         return self.wait(called)
 
-    def finalize(self, work: Callable[[], Awaitable[None]], has_data: bool = False) -> None:
+    async def _counted(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        self._calls += 1
+        try:
+            return await function(*args, **kwargs)
+        finally:
+            self._calls -= 1
+            self._notify_if_idle()
+
+    async def idling(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Within a call, wait for an event that may never come. The loop counts as idle meanwhile."""
+        self._calls -= 1
+        try:
+            self._notify_if_idle()
+            return await function(*args, **kwargs)
+        finally:
+            self._calls += 1
+
+    def notify_soon(self) -> None:
+        """Have `when_idle` called again if the loop is idle. This is safe in a finalizer on any thread."""
+        if self.when_idle and host.process_key() == self.process:
+            with suppress(RuntimeError):  # the loop has closed
+                self.loop.call_soon_threadsafe(self._notify_if_idle, context=Context())
+
+    def _notify_if_idle(self) -> None:
+        if self.when_idle and self.is_idle:
+            for callback in self.when_idle.copy():
+                callback()
+
+    def finalize(self, work: Callable[[], Awaitable[None]], has_data: bool = False, client: str = "") -> None:
         """Start the cleanup of a dropped object, after all earlier ones. This is safe in a finalizer on any thread.
 
         If it writes data, wait for a limited time: a forked worker may exit next, without running any more code.
         """
-        if os.getpid() != self.process:
+        if host.process_key() != self.process:
             return
         ended = threading.Lock()
         ended.acquire()
-        self.cleanups.append((work, ended))
+        self.cleanups.append(_Cleanup(work, ended, client))
         try:
             self.loop.call_soon_threadsafe(self._start_cleanups, context=Context())
         except RuntimeError:  # the loop has closed, and with it all files
@@ -216,12 +263,13 @@ class OtherLoop:
     async def _run_cleanups(self) -> None:
         while self.cleanups:
             try:
-                await self.cleanups[0][0]()
+                await self.cleanups[0].work()
             except Exception as error:
                 log.warning("what the buffer of an unclosed file held is lost: %s", error)
             finally:
                 self._is_overdue = False
-                self.cleanups.popleft()[1].release()
+                self.cleanups.popleft().ended.release()
+        self._notify_if_idle()
 
     def _soon(self, call: Callable[[], object]) -> None:
         try:
@@ -274,7 +322,7 @@ class LoopThread(OtherLoop):
 
     def stop(self) -> None:
         """Stop the loop and cancel its remaining tasks. In a forked child or under gevent this does nothing."""
-        if os.getpid() == self.process and not _threads_are_greenlets():
+        if host.process_key() == self.process and not _threads_are_greenlets():
             with ignoring(log, errno.ENOTCONN):
                 self._soon(self._stop.set)
             if running_loop() is not self.loop:
@@ -315,6 +363,19 @@ class blocking(Generic[A, P, R]):
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             target = owner._target()
             return target._wait(self._method, target._wrapped, *args, **kwargs)
+
+        return call
+
+
+class reporting(blocking[A, P, R]):
+    """Like `blocking`, for a method of a volume that reports its state, and so never waits for dropped files."""
+
+    def __get__(self, owner: Any, kind: type | None = None) -> Callable[P, R]:
+        @functools.wraps(self._method)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            connection = owner._target()
+            report: R = connection._report(self._method, connection._wrapped, *args, **kwargs)
+            return report
 
         return call
 

@@ -1,16 +1,19 @@
 """A blocking volume connects once in each process: after a fork, or lazily."""
 
 import errno
+import shutil
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from textwrap import dedent
 from types import SimpleNamespace
 
 import pytest
 
 import volgraph
 from tests.support.mirror_kinds import RECOMMENDED
+from tests.support.scenarios.serving import served_mirror
 from tests.support.scripts import run_script
 from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Client, Memory
@@ -102,6 +105,57 @@ def test_fork_hooks_run_once_in_a_child_that_was_forked_in_c(tmp_path):
             volgraph.connect_sync(volgraph.translators.Memory("m")).close()
     """
     assert run_script(tmp_path, PRELUDE, "import volgraph.graph.host", code) == "hook\n"
+
+
+def test_worker_with_the_pid_of_its_exited_ancestor_connects(tmp_path):
+    own_pids = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*own_pids, "true"], capture_output=True).returncode:
+        pytest.skip("needs a pid namespace")
+    code = """
+        if launcher := os.fork():  # this is init, which inherits the daemon
+            os.waitpid(launcher, 0)
+            sys.exit(os.wait()[1] != 0)
+        import fsspec
+        launcher, vol = os.getpid(), volgraph.connect_sync("data.vol")
+        (fs := fsspec.filesystem("volgraph", spec="data.vol")).pipe("/f", b"")
+        if os.fork():
+            os._exit(0)
+        while os.path.exists(f"/proc/{launcher}"):
+            os.sched_yield()
+        with open("/proc/sys/kernel/ns_last_pid", "w") as last:  # as if the pids had wrapped around
+            last.write(str(launcher - 1))
+        if os.fork():
+            sys.exit(os.wait()[1] != 0)
+        print(os.getpid() == launcher, vol.listdir("/"), fs.find("/"))
+    """
+    with served_mirror(tmp_path):
+        argv = [*own_pids, sys.executable, "-c", dedent(PRELUDE) + dedent(code)]
+        done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS)
+    assert (done.returncode, done.stdout) == (0, "True ['f'] ['/f']\n"), done.stderr
+
+
+def test_child_with_its_parents_pid_connects(spec):
+    """The first processes of two pid namespaces both have pid 1."""
+    code = """
+        os.getpid = lambda pid=os.getpid(): pid
+        vol = volgraph.connect_sync("m.vol")
+        file = vol.open("/f", "w")
+        os.wait() if os.fork() else [attempt(vol.listdir, "/"), attempt(file.write, b"child")]
+    """
+    assert run_script(spec.parent, PRELUDE, code).split() == ["['f']", "ENOTCONN"]
+
+
+def test_child_keeps_the_connection_that_an_earlier_fork_hook_has_made(spec):
+    code = """
+        import os
+        files = []
+        os.register_at_fork(after_in_child=lambda: files.append(vol.open("/f", "w")))
+    """
+    use = """
+        vol = volgraph.connect_sync("m.vol")
+        os.wait() if os.fork() else attempt(files[0].write, b"child")
+    """
+    assert run_script(spec.parent, code, PRELUDE, use) == "5\n"
 
 
 def test_lazy_volume_raises_enotconn_until_it_can_connect(tmp_path):
