@@ -163,10 +163,10 @@ class PendingWrite:
         self.is_whole = False
         if "w" in self.mode:
             self._is_gone = True
-            self.leave()
         else:
-            self.discard()
+            self._remove_temp(was_made=False)
             self.volume._wait(sync_entry, self.volume._wrapped, self.path)
+        self.leave()
 
     def discard(self) -> None:
         self._require_own_process()
@@ -174,6 +174,10 @@ class PendingWrite:
         if self.file is not None:
             with best_effort(log), suppress(ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
                 self.file.close()
+        self._remove_temp(was_made)
+        self.leave()
+
+    def _remove_temp(self, was_made: bool) -> None:
         try:
             if not self._is_gone:
                 self.volume.unlink(self.temp)
@@ -183,7 +187,6 @@ class PendingWrite:
             if was_made or error.errno == errno.ENOTCONN:  # otherwise this error prevented its creation
                 raise
         self._is_gone = True
-        self.leave()
 
 
 def close_all_layers(held: Iterable[PendingWrite]) -> None:
@@ -207,6 +210,7 @@ class Uncommitted(Writer):
         volume, self._held = held.volume, held
         self.path, self.temp = held.path, held.temp
         buffered(super().__init__, volume._opened(made), BUFFER_BYTES)
+        finalize_in_order(self, self.raw)
         held.file, held.is_whole = self, True
 
     def commit(self) -> None:

@@ -5,6 +5,7 @@ import errno
 import gc
 import gzip
 import os
+import queue
 import threading
 import zipfile
 from contextlib import closing, suppress
@@ -124,6 +125,115 @@ def test_archive_that_is_left_open_is_complete_after_exit(spec, tmp_path):
     assert run_script(tmp_path, code) == ""
     with zipfile.ZipFile(tmp_path / "a/f") as archive:
         assert archive.read("one") == b"1"
+
+
+FROZEN_FILES = {
+    "buffer": ('fs.volume.open("/f", "w", buffering=-1), b"held"', bytes),
+    "text": ('fs.volume.open("/f", "wt"), "held"', bytes),
+    "fsspec": ('fs.open("/f", "w"), "held"', bytes),
+    "gzip": ('fs.open("/f", "w", compression="gzip"), "held"', gzip.decompress),
+}
+FROZEN = """
+    import fsspec, gc, io
+    fs = fsspec.filesystem("volgraph", spec="m.vol")
+    {begin}
+    file, data = {opening}
+    gc.freeze()
+    file.write(data)
+    {end}
+"""
+
+
+@pytest.mark.parametrize("end", ["fs.close()", ""], ids=["close", "exit"])
+@pytest.mark.parametrize(("opening", "decode"), FROZEN_FILES.values(), ids=FROZEN_FILES)
+def test_file_that_is_left_open_is_written_after_gc_freeze(spec, tmp_path, opening, decode, end):
+    assert run_script(tmp_path, FROZEN.format(begin="", opening=opening, end=end)) == ""
+    assert decode((tmp_path / "a/f").read_bytes()) == b"held"
+
+
+def test_transaction_commits_a_file_that_is_left_open_after_gc_freeze(spec, tmp_path):
+    opening, _ = FROZEN_FILES["fsspec"]
+    run_script(tmp_path, FROZEN.format(begin="fs.start_transaction()", opening=opening, end="fs.end_transaction()"))
+    assert (tmp_path / "a/f").read_bytes() == b"held"
+
+
+def test_new_wrapper_of_a_frozen_file_is_written(spec, tmp_path):
+    end = "text = io.TextIOWrapper(file); text.write(' more')"
+    assert run_script(tmp_path, FROZEN.format(begin="", opening=FROZEN_FILES["buffer"][0], end=end)) == ""
+    assert (tmp_path / "a/f").read_bytes() == b"held more"
+
+
+def test_close_skips_a_detached_layer(spec, tmp_path):
+    with volgraph.open_sync(spec) as vol:
+        text = vol.open("/f", "wt")
+        buffer = text.detach()
+        buffer.write(b"held")
+    assert (tmp_path / "a/f").read_bytes() == b"held"
+
+
+# --- reports while a dropped file waits for the quorum ----------------------------------------------------------------
+
+
+@pytest.fixture
+def waiting_spec(spec, monkeypatch):
+    """A mirror whose calls wait for the quorum longer than any test."""
+    monkeypatch.setattr("volgraph.vfs.portal.FINALIZER_SECONDS", 0.01)
+    spec.write_text(spec.read_text().replace("type cluster/afr", "type cluster/afr\n option quorum-wait 3600"))
+    return spec
+
+
+def drop_in_outage(vol, directory, mode):
+    vol.write_bytes("/f", b"old")
+    file = vol.open("/f", mode)
+    if file.writable():
+        file.write(" held")
+    for name in "bc":
+        (directory / name).rename(directory / f"{name}.offline")
+        vol._portal.call(vol.graph.node(name).check_now)
+    del file
+
+
+def end_outage(directory):
+    for name in "bc":
+        (directory / f"{name}.offline").rename(directory / name)
+
+
+def without_hanging(call):
+    results = queue.SimpleQueue()
+    threading.Thread(target=lambda: results.put(call()), daemon=True).start()
+    return results.get(timeout=HANG_SECONDS)
+
+
+@pytest.mark.parametrize("report", ["health", "status", "probe"])
+def test_report_does_not_wait_for_a_dropped_file(waiting_spec, tmp_path, report):
+    def report_of_another_volume():
+        with volgraph.open_sync(waiting_spec) as other:
+            return getattr(other, report)()
+
+    with closing(fsspec.filesystem("volgraph", spec=waiting_spec)) as fs:
+        drop_in_outage(fs.volume, tmp_path, "at")
+        assert without_hanging(lambda: getattr(fs.volume, report)())
+        assert without_hanging(report_of_another_volume)
+        assert fs.volume._portal.cleanups
+        end_outage(tmp_path)
+        assert fs.cat("/f") == b"old held"
+
+
+def test_report_after_a_spec_edit_does_not_wait_for_a_dropped_reader(waiting_spec, tmp_path):
+    with closing(fsspec.filesystem("volgraph", spec=waiting_spec)) as fs:
+        drop_in_outage(fs.volume, tmp_path, "r")
+        waiting_spec.write_text("volume a\n type storage/posix\n option directory a\nend-volume\n")
+        assert without_hanging(lambda: fs.volume.status()).name == "a"
+
+
+def test_only_reports_overtake_a_dropped_file_of_an_earlier_spec(waiting_spec, tmp_path):
+    with closing(fsspec.filesystem("volgraph", spec=waiting_spec)) as fs:
+        drop_in_outage(fs.volume, tmp_path, "at")
+        waiting_spec.write_text(RECOMMENDED.memory_volfile())
+        assert without_hanging(lambda: fs.volume.health()).verdict == "healthy"
+        end_outage(tmp_path)
+        assert fs.ls("/") == []
+        assert (tmp_path / "a/f").read_bytes() == b"old held"
 
 
 # --- volumes ----------------------------------------------------------------------------------------------------------
