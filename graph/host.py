@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from .logs import best_effort, get_logger
 from .runtime.linux_errnos import TABLE
@@ -129,8 +129,35 @@ geteuid: Callable[[], int] = getattr(os, "geteuid", _id_from("VOLGRAPH_UID"))
 getegid: Callable[[], int] = getattr(os, "getegid", _id_from("VOLGRAPH_GID"))
 getgroups: Callable[[], list[int]] = getattr(os, "getgroups", list)
 
+ProcessKey: TypeAlias = tuple[int, int]
+"""The number of known ancestors, and the pid."""
+
+_process_key = _key_before_fork = (0, os.getpid())
+
+
+def process_key() -> ProcessKey:
+    """Identify this process in memory that its descendants inherit. A pid does not, since one of them may reuse it."""
+    global _process_key
+    ancestors, pid = key = _process_key
+    if pid != os.getpid():
+        key = _process_key = (ancestors + 1, os.getpid())
+    return key
+
+
+def _before_fork() -> None:
+    global _key_before_fork
+    _key_before_fork = process_key()
+
+
+def _after_fork_in_child() -> None:
+    global _process_key
+    if process_key() == _key_before_fork:  # the parent has the same pid in another namespace
+        _process_key = (_key_before_fork[0] + 1, os.getpid())
+    notice_fork()
+
+
 _child_hooks: list[Callable[[], object]] = []
-_hooks_pid = os.getpid()
+_hooks_process = process_key()
 """The last process that has run the hooks, or that needs none."""
 _hooks_lock = threading.Lock()
 
@@ -142,17 +169,17 @@ def register_at_fork(*, after_in_child: Callable[[], object]) -> None:
 
 def notice_fork() -> None:
     """Run the hooks if this process was forked and has not run them. uWSGI forks without informing Python."""
-    global _hooks_pid
-    if _hooks_pid != os.getpid():
+    global _hooks_process
+    if _hooks_process != process_key():
         with _hooks_lock:
-            if _hooks_pid != os.getpid():
+            if _hooks_process != process_key():
                 for hook in _child_hooks:
                     hook()
-                _hooks_pid = os.getpid()
+                _hooks_process = process_key()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=notice_fork)
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
 
 
 _umask_lock = threading.Lock()

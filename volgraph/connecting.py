@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import errno
-import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Mapping
@@ -287,7 +286,7 @@ class Connector:
     has_seams: bool
     _graph: Graph | None = field(init=False, default=None)
     """The latest graph. The next one gets its spec, since a forked worker may be unable to read the file."""
-    _process: int = field(init=False, factory=os.getpid)
+    _process: host.ProcessKey = field(init=False, factory=host.process_key)
     _why_unforkable: str = field(init=False, default="")
 
     def connect(self) -> Connection:
@@ -315,7 +314,7 @@ class Connector:
         connection = Connection(volume, keeper.thread, keeper.stop_thread)
         _connections.add(connection)
         if "multiprocessing.util" in sys.modules:
-            _hook_worker_exit(os.getpid())
+            _hook_worker_exit(host.process_key())
         return connection
 
     def remember(self, graph: Graph) -> None:
@@ -338,7 +337,7 @@ class Connector:
         """Connect for a call of the volume. A failure is ENOTCONN, lest a missing brick pass for a missing file."""
         require_native_threads()
         why = "its seams belong to the parent" if self.has_seams else self._why_unforkable
-        if why and os.getpid() != self._process:
+        if why and host.process_key() != self._process:
             raise OSError(errno.ENOTCONN, f"this volume cannot be used in a forked process: {why}")
         try:
             return self.connect()
@@ -502,7 +501,7 @@ def _close_all() -> None:
 
 
 @cache
-def _hook_worker_exit(pid: int) -> None:
+def _hook_worker_exit(process: host.ProcessKey) -> None:
     """Use the exit hook of `multiprocessing`, once per process. Its forked workers skip `atexit`."""
     from multiprocessing import util
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -25,12 +24,14 @@ class PerProcess(Generic[T]):
     """
 
     def __init__(self, create: Callable[[], T]) -> None:
-        self._create = create
-        self._values: dict[int, T] = {}
+        from volgraph.graph.host import process_key  # imported late: every fork imports this module
+
+        self._create, self._process_key = create, process_key
+        self._values: dict[object, T] = {}
 
     def get(self) -> T:
-        pid = os.getpid()
-        return self._values[pid] if pid in self._values else self._values.setdefault(pid, self._create())
+        key = self._process_key()
+        return self._values[key] if key in self._values else self._values.setdefault(key, self._create())
 
 
 def finish_imports() -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import signal
 import sys
 import threading
@@ -49,14 +48,14 @@ class TransactionOwner:
     """
 
     def __init__(self) -> None:
-        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._process, self._thread = host.process_key(), threading.get_ident()
         coroutines = [frame for frame in stack_of(sys._getframe(1)) if frame.f_code.co_flags & CO_COROUTINE]
         self._coroutine = coroutines[-1] if coroutines else None
         self._task = None if running_loop() is None else asyncio.current_task()
 
     @property
     def is_in_this_process(self) -> bool:
-        return self._process == os.getpid()
+        return self._process == host.process_key()
 
     @property
     def has_ended(self) -> bool:

@@ -18,7 +18,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
-from volgraph.graph.host import IS_LINUX
+from volgraph.graph.host import IS_LINUX, process_key
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Connection, Listener, Receiver
@@ -73,7 +73,7 @@ class ControlSockets:
         self._control_sockets: dict[str, ControlSocket] = {}
         """By brick directory, which a reload keeps while it replaces the node."""
         self._server: ControlServer | None = None
-        self._process = os.getpid()
+        self._process = process_key()
 
     async def keep_listening(self, after: float) -> None:
         """Keep the control sockets open. Runs as a daemon task of the graph.
@@ -203,7 +203,7 @@ class ControlSockets:
 
     def _close(self) -> None:
         """Stop accepting clients, and finish the calls in flight."""
-        if os.getpid() != self._process:  # a forked child must not close its parent's sockets
+        if process_key() != self._process:  # a forked child must not close its parent's sockets
             return
         while self._control_sockets:
             self._control_sockets.popitem()[1].close()
