@@ -17,14 +17,14 @@ import sys
 from collections.abc import Iterable
 from types import FrameType
 
-from .runtime.log_queue import defer
+from .runtime.log_queue import defer_first
 
 
 def get_logger(area: str = "") -> logging.Logger:
     """Return the logger `volgraph.AREA`, or `volgraph` itself. It escapes the arguments of its messages."""
     log = logging.getLogger(f"volgraph.{area}" if area else "volgraph")
     log.addFilter(_escape_arguments)  # on each logger, because filters are not inherited
-    log.addFilter(defer)
+    defer_first(log)
     return log
 
 

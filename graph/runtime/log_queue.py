@@ -59,11 +59,18 @@ def _cover_other_loggers() -> None:
 
     def create_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = create(*args, **kwargs)
-        if this_thread.defers and defer not in (logger := logging.getLogger(record.name)).filters:
-            logger.filters = [defer, *logger.filters]
+        if this_thread.defers:
+            defer_first(logging.getLogger(record.name))
         return record
 
     logging.setLogRecordFactory(create_record)
+
+
+def defer_first(logger: logging.Logger) -> None:
+    """Make `defer` the logger's first filter. One that came before it would see a record again at the delivery."""
+    if logger.filters[:1] != [defer]:
+        # A new list, because another thread may be iterating over the old one.
+        logger.filters = [defer, *(each for each in logger.filters if each is not defer)]
 
 
 def defer(record: logging.LogRecord) -> bool:
@@ -84,14 +91,23 @@ def _snapshot(argument: Any) -> Any:
 def _deliver(record: logging.LogRecord, depth: int) -> None:
     _delivery.set(delivery := _Delivery(depth + 1))
     try:
+        logger = logging.getLogger(record.name)
         if depth < DEPTH_MAX:
-            logging.getLogger(record.name).handle(record)
-        elif depth == DEPTH_MAX and logging.lastResort and record.levelno >= logging.lastResort.level:
-            logging.lastResort.handle(record)
+            logger.handle(record)
+        elif depth == DEPTH_MAX:
+            _deliver_to_last_resort(logger, record)
     except Exception:  # from a filter or a handler, and no caller is there to receive it
         print_exc()
     finally:
         delivery.depth = 0
+
+
+def _deliver_to_last_resort(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Bypass the logger's handlers, but not its filters, which may escape or redact the record."""
+    if logging.lastResort is None or record.levelno < logging.lastResort.level:
+        return
+    if passed := logger.filter(record):  # since Python 3.12, a filter may return another record
+        logging.lastResort.handle(passed if isinstance(passed, logging.LogRecord) else record)
 
 
 def _submit(item: Callable[[], object]) -> None:

@@ -70,6 +70,61 @@ def test_dict_config_can_connect_and_open_the_log_file(tmp_path):
     assert logged(tmp_path, code) == ["configured"]
 
 
+FILTERED = """
+    import logging, sys
+    log, seen = logging.getLogger({name!r}), []
+
+    def first_sight(record):
+        seen.append(record.getMessage())
+        return seen.count(seen[-1]) == 1
+
+    {before}
+    import volgraph
+    from volgraph.graph.logs import get_logger
+    from volgraph.translators import Afr, Memory
+
+    get_logger("late")  # as a module of volgraph does when it is imported
+
+    class Noisy(volgraph.Translator):
+        def statfs(self, *args):
+            log.warning("record %d", len(seen))
+            return self.child.statfs(*args)
+
+    logging.basicConfig(stream=sys.stdout, format="%(message)s")
+    with volgraph.open_sync(Noisy("noisy", [Afr.recommended("mirror", [Memory(name) for name in "abc"])])) as vol:
+        vol.statvfs("/")
+        {after}
+        vol.statvfs("/")
+    assert len(seen) == len(set(seen)) > 0, seen
+"""
+
+
+@pytest.mark.parametrize("name", ["volgraph.late", "plugin"])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("log.addFilter(first_sight)", ""),
+        ("", "log.addFilter(first_sight)"),
+        ("", "log.filters.insert(0, first_sight)"),
+        ("", "log.filters = [first_sight]"),
+    ],
+    ids=["before-import", "appended", "prepended", "replaced"],
+)
+def test_loggers_filter_sees_each_record_once(tmp_path, name, before, after):
+    assert run_script(tmp_path, FILTERED.format(name=name, before=before, after=after)).count("record ") == 2
+
+
+def test_last_record_of_a_chain_passes_the_loggers_filters(tmp_path):
+    code = """
+        reply = "trigger"
+        logging.lastResort.setLevel(logging.INFO)
+        logging.getLogger("plugin").addFilter(lambda record: setattr(record, "msg", "filtered %s") or True)
+        log_to(connect())
+        logging.info("trigger")
+    """
+    assert run_script(tmp_path, PRELUDE, code) == "filtered ['trigger']\n"
+
+
 def test_failover_during_a_handlers_write_is_logged_to_the_volume(tmp_path):
     with served_mirror(tmp_path) as servers:
         code = f"""
