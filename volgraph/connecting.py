@@ -493,7 +493,7 @@ def _close_all() -> None:
                 handler.flush()
     for connection in list(_connections):
         try:
-            connection.close()
+            connection.close(is_exiting=True)
         except Exception as error:
             log.warning("a volume was left open, and its last writes may be lost: %s", error)
     stop_threads()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
@@ -73,7 +74,7 @@ class Connection:
         if any(each.client == self._wrapped._caller.client for each in list(self.portal.cleanups)):
             self.portal.finish_cleanups()
 
-    def close(self) -> None:
+    def close(self, is_exiting: bool = False) -> None:
         """Write the queued log records and all buffers, then close the volume. In a forked child, do nothing."""
         if self._is_closing or self.is_inherited:
             return
@@ -91,6 +92,9 @@ class Connection:
                     log_queue.wait_for_delivery(LAST_RECORDS_SECONDS)
             finally:
                 self.closed = True  # only now, or fsspec would open another volume for a handler
-                for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
+                writable = [file for file in self._wrapped._files if file._mode.writable]
+                if writable and is_exiting:  # earlier, that would undo the application's `gc.freeze`
+                    gc.unfreeze()  # the search for wrappers skips frozen objects
+                for layer in layers_above(writable):
                     if not isinstance(layer, FileSync):  # it buffers nothing
                         steps.callback(layer.close)

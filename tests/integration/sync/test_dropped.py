@@ -151,6 +151,12 @@ def test_file_that_is_left_open_is_written_after_gc_freeze(spec, tmp_path, openi
     assert decode((tmp_path / "a/f").read_bytes()) == b"held"
 
 
+def test_foreign_wrapper_that_is_left_open_is_written_at_exit_after_gc_freeze(spec, tmp_path):
+    opening = 'fsspec.open("volgraph://m.vol:/f", "w").open(), "held"'
+    assert run_script(tmp_path, FROZEN.format(begin="", opening=opening, end="")) == ""
+    assert (tmp_path / "a/f").read_bytes() == b"held"
+
+
 def test_transaction_commits_a_file_that_is_left_open_after_gc_freeze(spec, tmp_path):
     opening, _ = FROZEN_FILES["fsspec"]
     run_script(tmp_path, FROZEN.format(begin="fs.start_transaction()", opening=opening, end="fs.end_transaction()"))
