@@ -153,6 +153,54 @@ def test_opened_directory_has_no_pending_post_op(mounts, client):
         os.close(fd)
 
 
+DIRECTORY_CHANGES = {
+    "rename": CHANGES["rename"],
+    "xattr": CHANGES["xattr"],
+    "chmod": lambda path: run("chmod o+w d; chmod o-w d", path.parent),
+    "entry": lambda path: run("touch -r d time; touch d/f; rm d/f; touch -r time d", path.parent),
+}
+
+
+@pytest.mark.parametrize("change", DIRECTORY_CHANGES)
+@pytest.mark.parametrize("writer", [0, 1])
+def test_change_advances_ctime_of_a_new_directory(mounts, writer, change):
+    """Like a post-op, each leaves the other attributes as they were."""
+    (path := mounts[0].path / f"directory-{change}{writer}/d").mkdir(parents=True)
+    before = uncached_ctime(path)
+    advance_file_clock()
+    DIRECTORY_CHANGES[change](mounts[writer].path / path.parent.name / "d")
+    assert writer or path.stat().st_ctime_ns > before
+    wait_until(lambda: path.stat().st_ctime_ns > before, "the invalidation")
+
+
+@pytest.mark.parametrize("stack", ["default disks", "recommended disks", "recommended servers"])
+def test_attributes_stand_still_when_eager_locks_end(tmp_path, stack):
+    options = {"post-op-delay-secs": 0.2}
+    if "recommended" in stack:
+        options |= recommended_options(over_servers="servers" in stack)
+    changes = {
+        "mkdir": os.mkdir,
+        "chmod-directory": lambda path: (path.mkdir(), path.chmod(0o700)),
+        "new-entry": lambda path: (path.mkdir(), (path / "f").touch()),
+        "removed-entry": lambda path: (path.mkdir(), (path / "d").mkdir(), (path / "d").rmdir()),
+        "mkfifo": os.mkfifo,
+        "symlink": lambda path: path.symlink_to("target"),
+        "read-only-create": lambda path: os.close(os.open(path, os.O_CREAT | os.O_EXCL)),
+        "chmod-open-file": lambda path: (path.touch(), exits.enter_context(path.open()), path.chmod(0o600)),
+    }
+    with ExitStack() as exits:
+        spec = exits.enter_context(served(tmp_path, "abc")) if "servers" in stack else bricks("abc")
+        spec += volume("mirror", "cluster/afr", options, *"abc")
+        root, first = exits.enter_context(mounted(tmp_path, spec=spec)).path, {}
+        for name, change in changes.items():
+            change(root / name)
+            st = (root / name).lstat()
+            first[name] = st.st_ctime_ns, st.st_blocks
+        copies = [copy for copy in tmp_path.glob("[abc]/*") if copy.is_file() or copy.is_dir()]
+        wait_until(lambda: not any(map(is_dirty, copies)), "the post-ops")
+        assert {name: (uncached_ctime(root / name), (root / name).lstat().st_blocks) for name in changes} == first
+
+
 @pytest.mark.parametrize("strict", ["off", soak("on")])
 def test_ctime_keeps_rename_that_first_replica_missed(cluster, strict):
     links = {name: cluster.relay(name) for name in cluster.ports}

@@ -131,7 +131,7 @@ class Names:
         await self._confirm_absent(caller, node, name, errno.EEXIST)
         loc = Loc(parent=node.gfid, name=name)
         made = await self.session.top.mknod(
-            self.session.creating(caller), loc, _initial_mode(caller, mode), device, umask
+            self.session.creating(caller.full), loc, _initial_mode(caller, mode), device, umask
         )
         return await self._created(caller, made.iatt, node, name, mode)
 
@@ -141,7 +141,7 @@ class Names:
         await self.self_copy.check_entry(caller, node, name, creates=True)
         await self._confirm_absent(caller, node, name, errno.EEXIST)
         made = await self.session.top.mkdir(
-            self.session.creating(caller), Loc(parent=node.gfid, name=name), mode, umask
+            self.session.creating(caller.full), Loc(parent=node.gfid, name=name), mode, umask
         )
         return await self._created(caller, made.iatt, node, name)
 
@@ -149,7 +149,7 @@ class Names:
         name, target = abi.two_names(body)
         await self._confirm_absent(caller, node, name, errno.EEXIST)
         made = await self.session.top.symlink(
-            self.session.creating(caller), target, Loc(parent=node.gfid, name=name), 0
+            self.session.creating(caller.full), target, Loc(parent=node.gfid, name=name), 0
         )
         return await self._created(caller, made.iatt, node, name)
 
@@ -191,7 +191,7 @@ class Names:
         top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
         fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
         how = kept | os.O_CREAT | (os.O_EXCL if caller.is_vouched_for else flags & os.O_EXCL)
-        call = self.session.creating(caller)
+        call = self.session.creating(caller.brief)  # the close expires these attributes
         made = await top.create(call, loc, how, _initial_mode(caller, mode) & 0o7777, umask, fd)
         fd.gfid = made.iatt.gfid
         iatt = made.iatt
@@ -420,12 +420,12 @@ class Attributes:
         if not valid or (valid & abi.SET_KILL_SUIDGID and new.mode is None):
             iatt = await self._clear_set_id(caller, node, iatt)
         await self.session.sync_inode(node)
-        # This ctime precedes the post-op. That of an open file expires when the file is closed.
-        return self.session.attributes(node, iatt, cached=bool(node.opened))
+        # This ctime precedes the post-op. That of a writer's file expires when the file is closed.
+        return self.session.attributes(node, iatt, cached=node.has_writer)
 
     async def _set(self, caller: Caller, node: Node, new: NewAttributes) -> Changed:
         if node.opened:
-            return await self.session.top.fsetattr(caller.full, node.opened[-1].fd, new)
+            return await self.session.top.fsetattr(_last_change(caller.full, node), node.opened[-1].fd, new)
         return await self.session.top.setattr(_last_change(caller.full, node), node.loc, new)
 
     async def before_direct_write(self, caller: Caller, node: Node) -> None:
@@ -530,7 +530,7 @@ class Attributes:
         start = abi.SETXATTR.size + len(raw) + 1
         values = {_settable(raw): body[start : start + size]}
         if node.opened:
-            await self.session.top.fsetxattr(caller.brief, node.opened[-1].fd, values, flags)
+            await self.session.top.fsetxattr(_last_change(caller.brief, node), node.opened[-1].fd, values, flags)
         else:
             await self.session.top.setxattr(_last_change(caller.brief, node), node.loc, values, flags)
         node.ask_again()
@@ -548,7 +548,7 @@ class Attributes:
         call = self.session.callers.of((0, 0, caller.brief.pid)).brief if name == CAPABILITY else caller.brief
         with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():
             if node.opened:
-                await self.session.top.fremovexattr(call, node.opened[-1].fd, name)
+                await self.session.top.fremovexattr(_last_change(call, node), node.opened[-1].fd, name)
             else:
                 await self.session.top.removexattr(_last_change(call, node), node.loc, name)
         node.ask_again()
@@ -557,8 +557,8 @@ class Attributes:
 
 
 def _last_change(call: Call, node: Node) -> Call:
-    """Return the call for a change by path. If the file is not open, no close will end its eager lock."""
-    return call if node.opened or node.is_directory else call.with_xdata({FINAL_CTIME_KEY: 1})
+    """Return the call for a change of attributes. If the file has no writer, no close will end its eager lock."""
+    return call if node.has_writer or node.is_directory else call.with_xdata({FINAL_CTIME_KEY: 1})
 
 
 def _time(given: int, now: int, seconds: int, ns: int) -> int | None:

@@ -29,7 +29,7 @@ Place: TypeAlias = tuple[int, bytes]
 DEPTH_MAX = 1000
 """Limit on the depth of a path. It breaks the cycles that another client's renames can cause in cached entries."""
 RECENT_NS = 3_000_000_000
-"""An object that is first seen this soon after a change may still be under an eager lock."""
+"""For this long after a change, an object may still be under an eager lock."""
 EVICTED_MAX = 1_000_000
 """The number of objects whose file handles stay valid after the kernel has forgotten them. The oldest expire first."""
 
@@ -95,13 +95,20 @@ class Node:
 
     _volume_ctime_ns: int | None = None
     _reported_ctime_ns: int = 0
-    """The ctime that the volume last returned, and the one that the kernel got for it."""
+    """The volume's ctime at the last reported step, and the one that the kernel got for it."""
+    _directory_mtime_ns: int | None = None
+    """A directory's mtime at that step. None for a file, and once a later change is known."""
     _rest: int = 0
     """A hash of the other attributes, without the times."""
 
     @property
     def loc(self) -> Loc:
         return Loc(self.gfid)
+
+    @property
+    def has_writer(self) -> bool:
+        """Whether it is open for writing. Its eager lock is then left to the writer, until the close."""
+        return any(file.writable for file in self.opened)
 
     @property
     def may_have_dirty_pages(self) -> bool:
@@ -115,17 +122,20 @@ class Node:
     def ctime_ns(self, iatt: Iatt, time_ns: Callable[[], int]) -> int:
         """Return the ctime to report. It advances whenever the volume's differs from its previous one.
 
-        No step is hidden, because a mirror's bookkeeping looks exactly like a rename or an edit that restores the
-        mtime. A step back comes from another replica, which has a slower clock or has missed a rename.
+        No step of a file is hidden, because a mirror's bookkeeping looks exactly like a rename or an edit that restores
+        the mtime. A step back comes from another replica, which has a slower clock or has missed a rename.
         """
         ctime_ns = iatt.st.st_ctime_ns
         if self._volume_ctime_ns is None:
             self._reported_ctime_ns = ctime_ns
             self.ctime_is_provisional = abs(time_ns() - ctime_ns) < RECENT_NS
+        elif self.was_last_reported(iatt):
+            return self._reported_ctime_ns
         elif ctime_ns != self._volume_ctime_ns:
             self._reported_ctime_ns = max(ctime_ns, self._reported_ctime_ns + 1)
             self.ctime_is_provisional = True
         self._volume_ctime_ns, self._rest = ctime_ns, _rest_of(iatt)
+        self._directory_mtime_ns = iatt.mtime_ns if self.is_directory else None
         return self._reported_ctime_ns
 
     @property
@@ -134,24 +144,35 @@ class Node:
 
         tar and git record the first fstat after an open. Later ones leave the lock to a process that keeps writing.
         """
-        if self.is_directory:  # the kernel asks after every create, so this is left to opendir
+        if self.is_directory:  # see `was_last_reported`
             return False
         if not self.places:  # it is unlinked
             return False
-        if self.opened:
+        if self.has_writer:
             return self.newly_opened and (self.written or self.ctime_is_provisional)
         return self.ctime_is_provisional
 
     def was_last_reported(self, iatt: Iatt) -> bool:
-        return iatt.st.st_ctime_ns == self._volume_ctime_ns and _rest_of(iatt) == self._rest
+        """Return whether the kernel has got these attributes, apart from the post-op of a directory.
+
+        A stat cannot end a directory's eager lock, because the kernel also asks between any two creates. So a step of
+        its ctime counts as the post-op if it closely follows the last one, and nothing else indicates a change: neither
+        the mtime, which shows changed entries, nor a request, a new name or a notification (see `ask_again`).
+        """
+        if self._volume_ctime_ns is None or _rest_of(iatt) != self._rest:
+            return False
+        step = iatt.st.st_ctime_ns - self._volume_ctime_ns
+        may_be_post_op = 0 < step < RECENT_NS and iatt.st.st_mtime_ns == self._directory_mtime_ns
+        return step == 0 or may_be_post_op
 
     def differs_in_time(self, iatt: Iatt) -> bool:
-        """Return whether `iatt` differs only in its times from what the volume last returned."""
+        """Return whether `iatt` differs only in its times from what was last reported."""
         return iatt.st.st_ctime_ns != self._volume_ctime_ns and _rest_of(iatt) == self._rest
 
     def ask_again(self) -> None:
-        """Forget that the object has no ACL, label or capabilities, because it may have acquired them."""
+        """Record that the object may have changed: it may have an ACL, label or capabilities, and a new ctime."""
         self.no_acl_until = self.no_capability_until = 0.0
+        self._directory_mtime_ns = None
 
 
 def _rest_of(iatt: Iatt) -> int:
@@ -233,13 +254,18 @@ class Nodes:
         if seen is not node:
             if seen is not None:
                 self.leave(place)
-            self._seen[place] = node
-            node.places += (place,)
+            self._add_place(node, place)
         if not node.is_directory:
             files = parent.files = parent.files or {}
             files.pop(name, None)
             files[name] = node
         return node
+
+    def _add_place(self, node: Node, place: Place) -> None:
+        self._seen[place] = node
+        node.places += (place,)
+        if node.is_directory:  # unless it is new, it was renamed
+            node.ask_again()
 
     def _added(self, iatt: Iatt) -> Node:
         """Add a node. In the unlikely case that another object has its ID, use the next free one."""
@@ -262,6 +288,7 @@ class Nodes:
             named = self._seen.get((node.number, name)) if name and gfid != NULL_GFID else node
             if named is not None:
                 named.named_until = 0.0
+                named.ask_again()
 
     def gone(self, parent: Node, name: bytes) -> None:
         """Record that this directory entry no longer exists."""
@@ -273,9 +300,7 @@ class Nodes:
             return  # renaming between two links to one file keeps both
         self.leave((old_parent.number, old))
         self.gone(new_parent, new)
-        place = new_parent.number, new
-        self._seen[place] = node
-        node.places += (place,)
+        self._add_place(node, (new_parent.number, new))
 
     def leave(self, place: Place) -> None:
         if (node := self._seen.pop(place, None)) is not None:

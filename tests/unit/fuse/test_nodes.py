@@ -3,7 +3,7 @@
 import pytest
 
 from volgraph.fuse import abi
-from volgraph.fuse.inodes import Nodes
+from volgraph.fuse.inodes import RECENT_NS, Nodes
 from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Iatt, Stat
 
 
@@ -70,6 +70,38 @@ def test_ctime_advances_with_every_step_of_the_volume(nodes: Nodes) -> None:
     node = nodes.found(iatt(9), nodes.root, b"f")
     reported = [node.ctime_ns(iatt(9, st_ctime_ns=each), lambda: 0) for each in (50, 50, 60, 20, 20, 30, 70)]
     assert reported == [50, 50, 60, 61, 61, 62, 70]
+
+
+def directory(ctime: int, mtime: int = 50) -> Iatt:
+    return iatt(9, st_mode=0o40755, st_ctime_ns=ctime, st_mtime_ns=mtime)
+
+
+@pytest.mark.parametrize(
+    ("later", "reported"),
+    [(directory(60), 50), (directory(60, mtime=60), 60), (directory(50 + RECENT_NS), 50 + RECENT_NS)],
+    ids=["post-op", "new entry", "late step"],
+)
+def test_directory_hides_only_a_prompt_step_with_the_same_mtime(nodes: Nodes, later: Iatt, reported: int) -> None:
+    node = nodes.found(directory(50), nodes.root, b"d")
+    assert [node.ctime_ns(each, lambda: 0) for each in (directory(50), later, later)] == [50, reported, reported]
+
+
+@pytest.mark.parametrize(
+    "learn",
+    [
+        lambda nodes: nodes.changed(directory(0).gfid, b""),
+        lambda nodes: nodes.changed(ROOT_GFID, b"d"),
+        lambda nodes: nodes.changed(NULL_GFID, b""),
+        lambda nodes: nodes.moved(nodes.root, b"d", nodes.root, b"e"),
+        lambda nodes: nodes.found(directory(60), nodes.root, b"e"),
+    ],
+    ids=["object notified", "name notified", "reconnected", "renamed", "seen under a new name"],
+)
+def test_hidden_step_of_a_directory_is_reported_once_a_change_is_known(nodes: Nodes, learn) -> None:
+    node = nodes.found(directory(50), nodes.root, b"d")
+    assert [node.ctime_ns(directory(each), lambda: 0) for each in (50, 60)] == [50, 50]
+    learn(nodes)
+    assert node.ctime_ns(directory(60), lambda: 0) == 60
 
 
 def test_abi_packs_negative_times_and_matches_kernel_struct_sizes() -> None:
