@@ -155,7 +155,7 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
         reported = diagnose(cluster)
         if len(cluster.below) > 1:
             for child in cluster.below:
-                if absence := _absence(cluster, child, [each for each in reported if each.node == child.name]):
+                if absence := _absence(cluster, child, reported):
                     found.append(absence)
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
     if found:
@@ -167,15 +167,17 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
 
 
 def _absence(cluster: Translator, child: Translator, reported: Sequence[Problem]) -> Problem | None:
-    """Describe a child that is quarantined or offline. `reported` is what the cluster reports about it."""
-    if quarantine := [problem for problem in reported if problem.impact is Impact.QUARANTINED]:
+    """Describe a child that is quarantined or offline. `reported` is all that the cluster reports."""
+    about_child = [problem for problem in reported if problem.node == child.name]
+    if quarantine := [problem for problem in about_child if problem.impact is Impact.QUARANTINED]:
         code, reason, remedies = quarantine[0].code, quarantine[0].message, remedies_in(quarantine)
     elif child.state is not State.UP:
-        offered = [problem for problem in reported if problem.impact is Impact.OFFLINE]
+        offered = [problem for problem in about_child if problem.impact is Impact.OFFLINE]
         code, reason, remedies = Code.OFFLINE, down_reason(child) or "down", remedies_in([*causes(child), *offered])
     else:
         return None
-    return Problem(code, child.name, f"{cluster.name} works without {child.name}: {reason}", remedies)
+    works = "has no majority" if any(problem.code == Code.NO_MAJORITY for problem in reported) else "works"
+    return Problem(code, child.name, f"{cluster.name} {works} without {child.name}: {reason}", remedies)
 
 
 def not_up(top: Translator, waited: float, spec: SpecWords) -> OSError:

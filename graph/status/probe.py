@@ -33,7 +33,7 @@ from ..features import features_of
 from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
 from ..linking.placement import placement_of
-from ..logs import get_logger, ignoring
+from ..logs import best_effort, get_logger, ignoring
 from ..replies import Space
 from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
@@ -123,7 +123,7 @@ async def _probe_leaf(leaf: Translator, problems: list[Problem]) -> Probe:
     began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
     reply = await checked(leaf, f"read the root of {name}", lambda: leaf.lookup(Call(), ROOT_LOC), problems)
     if reply is None:
-        return Probe()
+        return Probe(behind=await _status_behind_unreadable(leaf))
     latency = max(0, clock.time_ns() - began) / 1e9
     if (reply.xdata or {}).get(SUSPECT_KEY):
         problems.append(Problem(Code.SUSPECT, name, f"{name} was in use when it lost power or was copied"))
@@ -134,6 +134,15 @@ async def _probe_leaf(leaf: Translator, problems: list[Problem]) -> Probe:
     if space is None:
         return Probe((), latency, behind=behind)
     return Probe((), latency, space.blocks * space.frsize, space.room, behind, out_of_inodes=space.out_of_inodes)
+
+
+async def _status_behind_unreadable(leaf: Translator) -> NodeStatus | None:
+    """Return the status of a served volume that is up but cannot read its root, as a mirror without a majority."""
+    behind = None
+    if features_of(leaf).native_server and leaf.state is State.UP:
+        with best_effort(log):  # the leaf is already reported as unchecked
+            behind = await status_behind(leaf)
+    return behind if behind is not None and behind.is_up else None
 
 
 async def _space(leaf: Translator) -> Space | None:

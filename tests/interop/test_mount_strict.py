@@ -9,10 +9,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.support.cases import nightly
-from tests.support.gluster.mounts import errno_of, mounted
+from tests.support.gluster.mounts import RECOMMENDED, errno_of, mounted, prepare_workdir, volgraph
 from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
+from tests.support.scenarios.unfilled import lose_majority
 from tests.support.waiting import wait_until
 from volgraph.translators.common.terms import DIRTY_KEY
 
@@ -102,3 +103,15 @@ def test_reads_do_not_wait_for_the_locks_of_a_silent_writer(cluster):
     assert not (root / "absent").exists()
     for directory in ("a", "a/d"):  # a reader that had got the lock would have recovered them
         assert any(os.getxattr(cluster.root / directory, DIRTY_KEY))
+
+
+def test_mount_without_a_majority_of_filled_replicas_is_down(tmp_path):
+    lose_majority(prepare_workdir(tmp_path, RECOMMENDED) / "mirror.vol")
+    (tmp_path / "unplugged").rename(tmp_path / "b")
+    with mounted(tmp_path, spec=RECOMMENDED.replace("subvolumes", "option self-heal-daemon off\nsubvolumes")) as mount:
+        assert volgraph("status", mount.path).returncode == 0
+        mount.lose_b()
+        wait_until(lambda: "mirror is down" in mount.log, "the event")
+        status, listed = volgraph("status", mount.path), volgraph("status")
+        assert (status.returncode, status.stdout.split(":")[0]) == (1, "down")
+        assert listed.returncode == 1

@@ -6,7 +6,7 @@ def _files(directory, names):
 
 
 SAMPLE = [
-    *_files("integration/admin", "health tree_status"),
+    *_files("integration/admin", "health no_majority tree_status"),
     *_files("integration/cli", "forget hints required_replicas unchecked_claims"),
     *_files("unit/admin", "heal unchecked"),
     *_files("unit/translators/cluster/afr/membership", "accept forget pair"),

@@ -18,8 +18,8 @@ from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, m
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.graph.status import Code, Remedy, one_line
-from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
+from volgraph.graph.status import Code, Impact, Problem, Remedy, one_line
+from volgraph.graph.status.diagnosis import causes, diagnose, down_reason, quarantines, remedies_in
 from volgraph.graph.translator import exporting_server, implementation_of
 from volgraph.graph.transparency import look_through
 
@@ -60,15 +60,24 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
             if not ((membership := implementation_of(mirror, Membership)) and membership.logs_outages):
                 _log_outages(mirror, lost.setdefault(mirror, set()))
         for node in dict.fromkeys([*mirrors, look_through(graph.top)]):
-            remedies = _ways_back(node) if node.state is State.DOWN else ()
-            if node.state is State.DOWN and not (node in down and down[node].issuperset(remedies)):
-                down.setdefault(node, set()).update(remedies)  # log again for a new one, as after a wrong password
-                log_down(node.name, one_line(node.down_reason or "down", remedies, spec))
-            elif node.state is State.UP and node in down:
-                del down[node]
-                log_up(node.name)
+            if (outage := _outage(node)) is None:
+                if node.state is State.UP and node in down:
+                    del down[node]
+                    log_up(node.name)
+            elif node not in down or not down[node].issuperset(outage.remedies):
+                # A new remedy is logged again, as after a wrong password.
+                down.setdefault(node, set()).update(outage.remedies)
+                log_down(node.name, one_line(outage.message, outage.remedies, spec))
         changed()
         await graph.next_change()
+
+
+def _outage(node: Translator) -> Problem | None:
+    """Return why a node is unavailable. A mirror without a majority of filled replicas is, although it is up."""
+    if node.state is State.DOWN:
+        return Problem(Code.OFFLINE, node.name, node.down_reason or "down", _ways_back(node), Impact.OFFLINE)
+    problems = diagnose(look_through(node, fops=())) if node.state is State.UP else ()
+    return next((problem for problem in problems if problem.code == Code.NO_MAJORITY), None)
 
 
 def _log_outages(mirror: Translator, lost: set[str]) -> None:
@@ -261,7 +270,8 @@ def _status(graph: Graph, mirrors: Iterable[Translator]) -> str:
     """Return a one-line status, such as `photos is up, without b`."""
     members = [member for node in mirrors for member in members_of(node).values()]
     missing = [member.name for member in members if member.configured and not member.active]
-    return f"{graph.top.name} is {graph.top.state.value}" + (f", without {', '.join(missing)}" if missing else "")
+    state = State.DOWN if _outage(graph.top) else graph.top.state
+    return f"{graph.top.name} is {state.value}" + (f", without {', '.join(missing)}" if missing else "")
 
 
 # --- idle shutdown of a process that was started only to serve clients ------------------------------------------------

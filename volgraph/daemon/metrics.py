@@ -17,13 +17,13 @@ from volgraph.graph.logs import visible
 from volgraph.graph.profile import BOUNDS, FopStats, Snapshot, slow_replicas
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 
-from ..admin.health import VERDICTS, Health
+from ..admin.health import VERDICTS, Health, missing_majority
 from .traffic import RECENT_SECONDS, Traffic, TrafficHistory
 
 NODE_METRICS: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_up": (
-        "1 if the node is up and not quarantined",
-        lambda node: int(node.is_active),
+        "1 if the node is up, is not quarantined, and has any majority that it needs",
+        lambda node: int(node.is_active and missing_majority(node) is None),
     ),
     "volgraph_pending": ("objects that a mirror has to heal", lambda node: node.pending),
     "volgraph_conflicts": (

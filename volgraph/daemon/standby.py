@@ -25,7 +25,7 @@ from volgraph.graph.status.text import counted
 from volgraph.graph.status.tree import NodeStatus, node_from_json, nodes_of, same_state
 
 from ..admin.encoding import decoded
-from ..admin.health import Health, judge
+from ..admin.health import Health, judge, missing_majority
 from ..sharing.fingerprint import Description, described, difference
 from ..sharing.remote_admin import RemoteAdmin
 from ..sharing.rpc import ask
@@ -213,10 +213,13 @@ class StatusEvents:
             self._log_availability(node)
 
     def _log_availability(self, node: NodeStatus) -> None:
-        if not node.is_up and node.name not in self._down:
+        outage = missing_majority(node)
+        is_down = not node.is_up or outage is not None
+        if is_down and node.name not in self._down:
             self._down.add(node.name)
-            log_down(node.name, one_line(node.reason, remedies_in(_causes(node)), self.spec))
-        elif node.is_up and node.name in self._down:
+            reason, causes = (node.reason, _causes(node)) if outage is None else (outage.message, [outage])
+            log_down(node.name, one_line(reason, remedies_in(causes), self.spec))
+        elif not is_down and node.name in self._down:
             self._down.remove(node.name)
             log_up(node.name)
 

@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import json
 import os
 import shlex
 import shutil
@@ -20,6 +21,7 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.init import fill, refused, remote, snapshot, succeeds
 from tests.support.paths import ROOT
+from volgraph.admin.health import Health
 from volgraph.cli.deploy import layout, units
 from volgraph.translators.cluster.afr import recommended_options
 
@@ -418,7 +420,8 @@ STUBS = {
     ' re*) : >"$2"; echo "$1 $2" >>calls; [ $1 != reload ] || ! grep -q refused etc/volgraph/data/data.vol;; esac',
     "systemd-escape": "echo disk.mount",
     "chattr": 'pwd >"$DESTDIR/immutable"; chmod 700 "$(pwd)"',
-    "volgraph": 'case $1 in stat) mkdir "$BRICK/.glusterfs";; status) [ ! -e "$DESTDIR/down" ];; esac',
+    "volgraph": 'case $1 in stat) mkdir "$BRICK/.glusterfs";;'
+    ' status) [ ! -e "$DESTDIR/down" ] || { cat "$DESTDIR/down"; false; };; esac',
     "ssh": 'cd /; echo "$1" >"$DESTDIR/host"; sh -c "$2"',
     "getent": 'case $2 in a) echo "192.0.2.1 STREAM a";; *[.:]*) echo "$2 STREAM";; *) exit 2;; esac',
     "ip": 'case $3 in *1) echo "local $3 dev lo";; *) echo "$3 dev eth0";; esac',
@@ -514,6 +517,20 @@ def test_other_servers_are_installed_only_if_the_volume_opens_with_them(install,
 
     assert (install(), replicas(ETC / "data.vol")) == ((0, [f"reload {SERVE}", f"reload {KEEP}"]), "abcde")
     assert "try-restart" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("state", "status", "installed"), [("up", 0, "abcde"), ("down", 1, "abc")])
+def test_missing_majority_stops_only_a_spec_that_does_not_open(install, members, state, status, installed):
+    """`status` exits with 1, but this host's server may be the one that restores the majority."""
+    deploy(*members)
+    install()
+    tree = volgraph.NodeStatus("mirror", "cluster/afr", state, children=(volgraph.NodeStatus("a", "brick", "up"),))
+    Path("root/down").write_text(json.dumps(Health("down", "down", tree).as_json(), indent=2))
+    Path("root", SERVE).unlink()
+    assert install() == (0, [f"restart {SERVE}", f"reload {KEEP}"])
+
+    succeeds(*GROW)
+    assert (install()[0], replicas(ETC / "data.vol")) == (status, installed)
 
 
 def test_group_reads_only_the_files_of_clients_until_it_is_revoked(install, members):

@@ -16,6 +16,7 @@ from volgraph.translators import Memory
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 SPEC = SpecWords("m.vol")
 BLANK = (Problem("blank", "b", "it is empty", impact=Impact.QUARANTINED),)
+NO_MAJORITY = (Problem("no-majority", "m", "only a is filled"),)
 
 
 def mirror(top=None, **b):
@@ -38,6 +39,7 @@ def events(caplog):
         ([mirror(state="down"), *[mirror(problems=BLANK)] * 3, mirror()], ["lost", "kept-out", "back"]),
         ([mirror(problems=BLANK), mirror()], []),
         ([mirror({"state": "down"})] * 2 + [mirror()], ["down", "up"]),
+        ([mirror({"problems": NO_MAJORITY})] * 2 + [mirror()], ["down", "up"]),
         ([mirror({"versions": count}) for count in (1, 1, 0, 1)], ["versions", "versions"]),
         ([mirror(misses=2)] * 4, ["failing"]),
         ([mirror({"conflicts": 1}, misses=1)] * 4, []),

@@ -115,11 +115,15 @@ note_local_brick() { [ -n "$4" ] || has_local_brick=true; }
 
 servers_in() { grep remote-host "$1" || true; }
 
+opens() { # a mirror that waits for a majority of filled replicas is down but opens, and this host may have one
+    "$volgraph" status --wait 20 --format json "./$spec" | grep -q '^  "state": "up"'
+}
+
 check_new_servers() { # a spec that omits a member, or lists too many others, would not be served after a reboot
     [ -z "$no_start" ] && [ "$option" != --existing ] && ! $has_local_brick || return 0
     [ -n "$clients" ] && [ -e "$etc/$spec" ] && ! is_edited "$spec" || return 0
     [ "$(servers_in "$spec")" != "$(servers_in "$etc/$spec")" ] || return 0
-    "$volgraph" status --wait 20 "./$spec" >/dev/null && return
+    opens && return
     "$volgraph" status "./$spec" >&2 && return
     fail "the volume does not open with the servers in the new $spec, so nothing was installed" \
         "first start the servers that it lists, and forget those that it omits"

@@ -80,6 +80,7 @@ class ResyncMarkers:
     def _record(self, child: int, marker: ResyncMarker | None) -> None:
         self._members[child].resync = marker
         self._members.refresh()
+        self._afr.graph.node_changed()  # a strict mirror may have lost or regained its majority
 
     async def written(self) -> None:
         while self.writes:
