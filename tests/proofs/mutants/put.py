@@ -106,6 +106,6 @@ PUT = (
         "U10",
         "a pool replays the removal of a replaced file without a sync",
         returning(backlog, "_sync_replacements"),
-        by_assertion("acked-writes-kept", replacing_renames.after_replay),
+        by_assertion("acked-writes-kept", partial(replacing_renames.after_replay, shared=True)),
     ),
 )
