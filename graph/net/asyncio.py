@@ -22,13 +22,13 @@ from ..runtime.futures import ReplyFuture, running_loop
 from ..runtime.markers import MarkerFiles
 from ..types import Buffer
 from .base import (
-    RECEIVE_BYTES,
     SEND_BUFFER_BYTES_MAX,
     SEND_HIGH_WATER,
     SEND_LOW_WATER,
     Connection,
     Listener,
     Peer,
+    ReceiveBuffer,
     Receiver,
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, unregister_socket
@@ -36,6 +36,8 @@ from .unix import listening, peer_of, require_unix_sockets
 
 NEXT_ADDRESS_SECONDS = 0.25
 """How long a connection attempt runs before that to the host's next address begins (RFC 8305). trio does the same."""
+
+_arriving = ReceiveBuffer()
 
 
 def _errno_of(error: OSError) -> int | None:
@@ -237,7 +239,7 @@ class LoopListener:
 
 
 class LoopConnection(asyncio.BufferedProtocol):
-    """A connection on an asyncio loop. It reuses one receive buffer."""
+    """A connection on an asyncio loop. Its transport must call `buffer_updated` right after `get_buffer`."""
 
     def __init__(
         self,
@@ -249,7 +251,6 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._receiver = receiver
         self._accept = accept
         self._transport: asyncio.Transport | None = None
-        self._arriving = memoryview(bytearray(RECEIVE_BYTES))
         self._outgoing: list[Buffer] = []
         self._outgoing_bytes = 0
         self._delivering = False  # inside `Receiver.received`, whose replies are batched
@@ -288,12 +289,12 @@ class LoopConnection(asyncio.BufferedProtocol):
             self._receiver = self._accept(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._arriving
+        return _arriving.view
 
     def buffer_updated(self, nbytes: int) -> None:
         assert self._receiver is not None
         self._delivering = True
-        self._receiver.received(self._arriving[:nbytes])
+        self._receiver.received(_arriving.view[:nbytes])
         self._delivering = self._sent = False
         if self._outgoing and not self._flush_scheduled:
             self._flush()

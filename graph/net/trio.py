@@ -13,13 +13,13 @@ from ..errors import fail
 from ..logs import get_logger
 from ..types import Buffer
 from .base import (
-    RECEIVE_BYTES,
     SEND_BUFFER_BYTES_MAX,
     SEND_HIGH_WATER,
     SEND_LOW_WATER,
     Connection,
     Listener,
     Peer,
+    ReceiveBuffer,
     Receiver,
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
@@ -28,6 +28,8 @@ from .unix import peer_of
 log = get_logger("network")
 
 BACKLOG = 128
+
+_arriving = ReceiveBuffer()
 
 
 async def connect(host: str, port: int, receiver: Receiver) -> Connection:
@@ -159,16 +161,27 @@ class TrioConnection:
             receiver.lost(self._error)
 
     async def _receive(self, receiver: Receiver) -> None:
-        arriving = memoryview(bytearray(RECEIVE_BYTES))
+        # trio's `recv_into` yields after it has read, and another connection could then overwrite the buffer.
+        reader = stdlib_socket(self._socket.family, self._socket.type, self._socket.proto, self._socket.fileno())
         try:
-            while count := await self._socket.recv_into(arriving):
-                receiver.received(arriving[:count])
+            reader.setblocking(False)
+            while True:
+                await lowlevel.wait_readable(reader)
+                try:
+                    count = reader.recv_into(_arriving.view)
+                except BlockingIOError:  # a spurious wakeup
+                    continue
+                if not count:
+                    return
+                receiver.received(_arriving.view[:count])
                 if not self._reading.is_set():  # an unconditional `wait` would cost a loop iteration
                     await self._reading.wait()
         except OSError as error:
             self._error = self._error or error
         except Exception:  # in a system task, a receiver's exception would crash the process
             log.exception("%s: dropped", self.peer)
+        finally:
+            reader.detach()  # `_socket` owns the descriptor
 
     async def _send(self, receiver: Receiver) -> None:
         much = False

@@ -27,12 +27,14 @@ from typing import Any
 from ..errors import fail
 from ..logs import get_logger
 from ..types import Buffer
-from .base import SEND_HIGH_WATER, SEND_LOW_WATER
+from .base import RECEIVE_BYTES, SEND_HIGH_WATER, SEND_LOW_WATER
 
 log = get_logger("network")
 
 SEND_BYTES = 256 * 1024
 """The size of one send. Windows would buffer one of any size, which hides both backpressure and progress."""
+FIRST_RECEIVE_BYTES = 16 * 1024
+"""A pending read needs a buffer of its own, which grows to `RECEIVE_BYTES` once it has been filled."""
 ACCEPT_RETRY_SECONDS = 0.1
 ERRNOS = {
     52: errno.EADDRINUSE,  # ERROR_DUP_NAME
@@ -125,6 +127,7 @@ class WindowsTransport(asyncio.Transport):
         super().__init__({"socket": connected, "peername": peer})
         self._loop, self._socket, self._protocol = loop, connected, protocol
         self._proactor = _proactor_of(loop)
+        self._arriving = memoryview(bytearray(FIRST_RECEIVE_BYTES))
         self._reading: asyncio.Future[int] | None = None
         self._writing: asyncio.Future[int] | None = None
         self._outgoing: deque[memoryview] = deque()
@@ -151,7 +154,7 @@ class WindowsTransport(asyncio.Transport):
         if self._reading is not None or self._paused or self.is_closing():
             return
         try:
-            self._reading = reading = self._proactor.recv_into(self._socket, self._protocol.get_buffer(-1))
+            self._reading = reading = self._proactor.recv_into(self._socket, self._arriving)
         except OSError as error:
             self._close(error)
         else:
@@ -159,8 +162,11 @@ class WindowsTransport(asyncio.Transport):
 
     def _received(self, count: int) -> None:
         if count:
+            memoryview(self._protocol.get_buffer(count))[:count] = self._arriving[:count]
             self._protocol.buffer_updated(count)
-            self._reading = None  # only now, since the receiver may resume reading while it uses the buffer
+            if count == len(self._arriving) < RECEIVE_BYTES:
+                self._arriving = memoryview(bytearray(RECEIVE_BYTES))
+            self._reading = None  # only now, since the receiver may resume reading
             self._read()
         else:
             self._eof_received = True

@@ -121,10 +121,13 @@ async def test_server_refuses_connections_before_its_last_descriptors(stack):
     resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE, (64, 64))
     async with volgraph.open(client(server), wait=HANG_SECONDS) as vol:
         await vol.write_bytes("/f", b"data")
-        for _ in range(64):
+        files = await until_refused(lambda _: vol.open("/f", "r+"))
+        for _ in range(32):
             last = stack.enter_context(socket.create_connection(("127.0.0.1", server.port), HANG_SECONDS))
         assert last.recv(1) == b""
         await vol.truncate("/f", 1)
+        for file in files:
+            await file.close()
     assert contents("a") == {"f": b"d"}
 
 

@@ -8,17 +8,17 @@ import pytest
 
 from tests.support.protocol.authority import Authority
 from volgraph.graph.net.base import RECEIVE_BYTES
-from volgraph.graph.net.tls import PIECE_BYTES, RECORD_BYTES, TlsConnection
+from volgraph.graph.net.tls import PIECE_BYTES, RECORD_BYTES, STALLED_MAX, AcceptedTls, TlsConnection
 from volgraph.translators.protocol.auth import tls_context
 
 
 class Side:
     """A TLS layer, with the ciphertext that it has sent and the chunks that it has delivered."""
 
-    def __init__(self, context, host):
+    def __init__(self, context, host, tls=None):
         self.sent, self.chunks = bytearray(), []
         self.below = Mock(send=lambda buffers: self.sent.extend(b"".join(buffers)))
-        self.tls = TlsConnection(context, host)
+        self.tls = tls or TlsConnection(context, host)
         self.tls.receiver = Mock(received=lambda data: self.chunks.append(bytes(data)))
         self.tls.begin(self.below)
 
@@ -97,3 +97,40 @@ def test_send_now_reaches_the_socket(sides):
     client.tls.send_now()
 
     client.below.send_now.assert_called_once()
+
+
+# --- peers without a login --------------------------------------------------------------------------------------------
+
+
+def accepted(files, stalled):
+    """Return a client that has written its hello, and a server that limits its input."""
+    context = tls_context(True, *files)
+    client, server = Side(tls_context(False, *files), "127.0.0.1"), Side(context, None, AcceptedTls(context, stalled))
+    server.tls.received_bytes_max = RECORD_BYTES
+    return client, server
+
+
+def test_only_the_oldest_stalled_handshakes_are_closed(files):
+    stalled = {}
+    waiting, complete, *others = (accepted(files, stalled) for _ in range(STALLED_MAX + 3))
+    for client, server in (waiting, complete, *others):
+        client.transmit(server, 7)
+        server.transmit(client)
+    complete[0].transmit(complete[1], 7)
+    for client, server in others:
+        server.tls.received(client.sent[:-1])
+
+    assert [server for _, server in (waiting, complete, *others) if server.below.close.called] == [others[0][1]]
+    assert complete[1].tls.certified_name == "host"
+
+
+@pytest.mark.parametrize("data", [b"\x16\x03\x01\x00\x04\x01\x02\x00\x00", bytes(RECORD_BYTES + 1)], ids=len)
+def test_peer_that_announces_or_sends_too_much_is_closed_and_leaves_no_cycle(files, data):
+    _, server = accepted(files, {})
+    receiver = server.tls.receiver
+    server.tls.received(data)
+    server.tls.lost(None)
+
+    server.below.close.assert_called_once()
+    assert receiver.lost.call_args.args[0].errno == errno.EMSGSIZE
+    assert not {id(receiver), id(server.below)} & set(map(id, vars(server.tls).values()))

@@ -1,7 +1,7 @@
 """Which clients may attach to a served volume, and which calls work before that. In virtual time."""
 
 import errno
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Memory, Server
 from volgraph.translators.protocol.client.handshake import fetch_spec
 from volgraph.translators.protocol.server import server as server_module
-from volgraph.translators.protocol.server.session import HANDSHAKE_SECONDS, RECORD_SECONDS
+from volgraph.translators.protocol.server.session import ANONYMOUS_BYTES_MAX, HANDSHAKE_SECONDS, RECORD_SECONDS
 from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
@@ -117,8 +117,7 @@ def test_clients_beyond_limit_are_refused(backend: str, monkeypatch: pytest.Monk
     monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 3)
 
     async def test(world: ServedBrick) -> None:
-        peers = [await RawPeer(world.network, f"host{number}").connect() for number in range(4)]
-        await peers[3].wait_closed()
+        peers = [await RawPeer(world.network, f"host{number}").connect() for number in range(3)]
         assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
         op_ret, op_errno, options = await peers[2].attach()
         assert (op_ret, op_errno) == (-1, errno.EUSERS)
@@ -128,6 +127,109 @@ def test_clients_beyond_limit_are_refused(backend: str, monkeypatch: pytest.Monk
         assert (await peers[2].attach())[0] == 0
 
     run_with_server(test, backend)
+
+
+# --- connections without a login -------------------------------------------------------------------------------------
+
+
+def test_oldest_unattached_connection_gives_way(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 4)
+
+    async def test(world: ServedBrick) -> None:
+        peers = [await RawPeer(world.network).connect() for _ in range(4)]
+        await peers[0].attach()
+        await anyio.sleep(server_module.GRACE_SECONDS + 1)
+        assert (await (await RawPeer(world.network).connect()).attach())[0] == 0
+        await anyio.sleep(1)
+        assert [peer.closed for peer in peers] == [False, True, False, False]
+
+    run_with_server(test, backend)
+
+
+def test_idle_connection_gives_way_at_the_limit_on_open_files(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "soft_limit", lambda: 64)
+
+    async def test(world: ServedBrick) -> None:
+        monkeypatch.setattr(server_module, "is_available", lambda use: len(world.server._sessions) <= 2)
+        idle = [await RawPeer(world.network).connect() for _ in range(2)]
+        await anyio.sleep(server_module.GRACE_SECONDS + 1)
+        async with world.connected():
+            assert [peer.closed for peer in idle] == [True, False]
+
+    run_with_server(test, backend)
+
+
+async def flood(world: ServedBrick, greeting: bytes) -> None:
+    while True:
+        (await RawPeer(world.network).connect()).send(greeting)
+        await anyio.sleep(0.05)
+
+
+@pytest.mark.parametrize("greeting", [b"", b"\x80"])
+def test_flood_does_not_keep_out_a_client(backend: str, monkeypatch: pytest.MonkeyPatch, greeting: bytes) -> None:
+    monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 16)
+
+    async def test(world: ServedBrick) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(flood, world, greeting)
+            for _ in range(5):
+                await anyio.sleep(1.5)
+                assert (await (await RawPeer(world.network).connect()).attach())[0] == 0
+            tasks.cancel_scope.cancel()
+
+    run_with_server(test, backend)
+
+
+def test_slow_clients_of_a_burst_do_not_evict_each_other(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each retries long before another could attach."""
+    monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 4)
+
+    async def attach_and_leave(world: ServedBrick) -> None:
+        while True:
+            peer = await RawPeer(world.network).connect()
+            with anyio.move_on_after(1):
+                await peer.wait_closed()
+            with suppress(EOFError):
+                assert (await peer.attach())[0] == 0
+                return peer.close()
+            await anyio.sleep(0.2)
+
+    async def test(world: ServedBrick) -> None:
+        with anyio.fail_after(15):
+            async with anyio.create_task_group() as tasks:
+                for _ in range(12):
+                    tasks.start_soon(attach_and_leave, world)
+
+    run_with_server(test, backend)
+
+
+def test_input_is_limited_only_until_the_client_attaches(backend: str) -> None:
+    ping = rpc.plain_call(1, rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"")
+
+    async def test(world: ServedBrick) -> None:
+        anonymous, attached = [await RawPeer(world.network).connect() for _ in range(2)]
+        await attached.attach()
+        for peer in (anonymous, attached):
+            peer.send(ping * (ANONYMOUS_BYTES_MAX // len(ping) + 1))
+        await anyio.sleep(1)
+        assert (anonymous.closed, attached.closed) == (True, False)
+
+    run_with_server(test, backend)
+
+
+def test_peer_that_does_not_read_gets_no_pile_of_specs(backend: str, tmp_path: Path) -> None:
+    (tmp_path / "large.vol").write_text("#" * 100_000)
+    body = handshake.getspec_request("any")
+
+    async def test(world: ServedBrick) -> None:
+        assert len((await fetch_spec(world.network.at("client"), "server", "any", PORT)).text) == 100_000
+        peer = await RawPeer(world.network).connect()
+        peer.stop_reading()
+        peer.send(rpc.plain_call(1, rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.GETSPEC, body) * 50)
+        await anyio.sleep(1)
+        assert not world.server._sessions
+
+    run_with_server(test, backend, volume_filename=str(tmp_path / "large.vol"))
 
 
 # --- the spec --------------------------------------------------------------------------------------------------------

@@ -115,6 +115,7 @@ def test_burst_of_calls_yields_to_other_tasks(backend: str) -> None:
     async def test(world: ServedBrick) -> None:
         connection = CountingConnection()
         session = Session(world.server, connection, 77)
+        session.is_anonymous = False
         ping = rpc.plain_call(1, rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"")
         session.received(ping * 300)
         assert connection.count == 64
