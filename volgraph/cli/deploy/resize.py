@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
+import re
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
@@ -26,7 +27,7 @@ from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN
 from volgraph.volspec import Spec, load, parse
 
 from ..common import UsageError, report
-from ..init_specs import USER, Member, Specs, parse_member, with_names, with_ports
+from ..init_specs import Member, Specs, parse_member, with_names, with_ports
 from . import units
 from .layout import REMOVED, SERVERS, Bundle, create_directory, install_commands
 from .plan import CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, volume_name
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from .authority import Authority
 
 STAGING = ".new"
-PASSWORD = f"auth.login.{USER}.password"
+LOCK_OUT = Remedy('to end that, finish the steps above, and then follow "Lock out a host" in the deployment guide')
 APPLICATIONS = "Applications that open the spec themselves must reload it too, or restart."
 
 
@@ -247,16 +248,22 @@ def _client_of(deployment: Deployment, member: Member) -> tuple[str, dict[str, s
     directory = host_name(member.host)
     bundle = deployment.servers[directory]
     specs = _server_specs(deployment.root / SERVERS / directory, bundle)
-    servers = [each for spec in specs for each in spec.volumes.values() if PASSWORD in each.option_map]
+    servers = [each for spec in specs for each in spec.volumes.values() if _logins(each.option_map)]
     options = servers[0].option_map if len(servers) == 1 and servers[0].subvolumes else {}
-    password = options.get(PASSWORD)
     is_same = bundle.directories == [member.directory] and options.get("listen-port", str(PORT)) == str(member.port)
-    if password is not None and is_same:
+    if options and is_same:
+        user, password = _logins(options)[-1]  # the newest, if the operator is replacing one
         export, listed = servers[0].subvolumes[0].text, {place: name for name, place in deployment.replicas.items()}
         if directory in listed or export not in deployment.spec.volumes:
             address = {"remote-host": f"{member.host}:{member.port}", "remote-subvolume": export}
-            return listed.get(directory, export), address | {"username": USER, "password": password}
+            return listed.get(directory, export), address | {"username": user, "password": password}
     raise already_a_server(member)
+
+
+def _logins(options: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the users of a server, with their passwords."""
+    matches = ((re.fullmatch(r"auth\.login\.(.+)\.password", key), value) for key, value in options.items())
+    return [(found[1], password) for found, password in matches if found]
 
 
 def already_a_server(member: Member) -> OSError:
@@ -300,7 +307,9 @@ def shrink(root: Path, names: Sequence[str]) -> None:
         print(deployment.on_client("forget", name))
     print("\nOnly then install the new spec, with the last script on every client:")
     print(*deployment.installs(remaining), sep="\n")
-    print(f"\n{APPLICATIONS} The removed bricks keep their files.")
+    print(f"\n{APPLICATIONS} The removed bricks keep their files.", flush=True)
+    hosts = ", ".join(bundle.host for bundle in removed.values())
+    report(f"warning: a removed host keeps its access to the whole volume: {hosts}", [LOCK_OUT])
 
 
 def _take_server(deployment: Deployment, name: str) -> Bundle:
