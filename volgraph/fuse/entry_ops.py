@@ -287,21 +287,28 @@ class Names:
             await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
         except OSError as error:
             is_refused = isinstance(error, PermissionError)
-            if (is_refused or error.errno in ABSENT) and not is_outcome_unknown(error):
-                undoer = self.session.callers.root_for(caller) if is_refused else caller
-                await self._undo_link(undoer, Loc(moved.gfid, target.gfid, new))
-            raise
+            if is_outcome_unknown(error) or not (is_refused or error.errno in ABSENT):
+                raise
+            undoer = self.session.callers.root_for(caller) if is_refused else caller
+            if await self._undo_link(undoer, Loc(moved.gfid, target.gfid, new)):
+                raise
         nodes.moved(node, old, target, new)
         await self.session.sync_entries(target, node)
         return b""
 
-    async def _undo_link(self, caller: Caller, new: Loc) -> None:
+    async def _undo_link(self, caller: Caller, new: Loc) -> bool:
         """Undo the link if the old name cannot be removed, as when another client has moved the file first.
 
-        The link is kept if it is the file's last one.
+        Return False if it is the file's last link. It is then kept, so the rename has happened.
         """
-        if (await self.session.lookup(caller, new)).nlink > 1:
+        try:
+            if (await self.session.lookup(caller, new)).nlink <= 1:
+                return False
             await self.session.top.unlink(caller.brief, new)
+        except OSError as error:
+            if error.errno not in ABSENT:  # its errno could claim that nothing has changed
+                raise fail(errno.EIO, "undoing the link of a rename") from error
+        return True
 
     async def _refuse_existing(self, caller: Caller, loc: Loc) -> None:
         try:

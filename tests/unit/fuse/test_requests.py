@@ -5,6 +5,7 @@ import logging
 import os
 import stat
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -371,7 +372,7 @@ async def test_noreplace_rename_works_between_directories_stale_on_different_rep
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("meanwhile", "left"), [("rename", {"/theirs"}), ("unlink", {"/ours"})])
-async def test_noreplace_rename_racing_other_client_leaves_one_entry(meanwhile, left):
+async def test_noreplace_rename_racing_other_client_leaves_one_entry_and_fails_only_if_that_is_theirs(meanwhile, left):
     class Overtaken(Translator):
         async def link(self, call, old, new):
             made = await self.child.link(call, old, new)
@@ -383,6 +384,6 @@ async def test_noreplace_rename_racing_other_client_leaves_one_entry(meanwhile, 
     async with fake_kernel(Overtaken("overtaken", [brick])) as mount:
         await mount.create("job")
         body = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
-        with pytest.raises(Refused, match="ENOENT"):
+        with nullcontext() if left == {"/ours"} else pytest.raises(Refused, match="ENOENT"):
             await mount.request(Request.RENAME2, body + b"job\0ours\0")
         assert brick.image().keys() - {"/"} == left
