@@ -192,8 +192,7 @@ class TrioConnection:
                         self._socket.shutdown(trio.socket.SHUT_WR)
                         return
                     await self._wait_for_more()
-                outgoing, self._outgoing = b"".join(self._outgoing), []
-                left = memoryview(outgoing)
+                left, self._outgoing = memoryview(b"".join(self._outgoing)), []
                 while left:
                     count = await self._socket.send(left)
                     left = left[count:]
@@ -202,6 +201,7 @@ class TrioConnection:
                     if much and self._unsent <= SEND_LOW_WATER:
                         much = False
                         receiver.drained()
+                del left  # even an empty view would keep the data while the connection is idle
         except OSError as error:
             self._abort(error)
 

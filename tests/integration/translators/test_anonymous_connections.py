@@ -43,6 +43,16 @@ def test_connection_costs_less_than_64_kib(files, loop, uses_tls, name):
         assert (server.resident_bytes() - before) // COUNT < 64 * 1024
 
 
+def test_reply_that_was_sent_is_not_kept_on_trio(tmp_path):
+    (tmp_path / "large.vol").write_text("#" * 100_000)
+    with crowds.crowded_server("trio", volume_filename=str(tmp_path / "large.vol")) as server:
+        server.crowd(25, crowds.fetch_the_spec)
+        before = server.resident_bytes()
+        server.crowd(COUNT, crowds.fetch_the_spec)
+
+        assert (server.resident_bytes() - before) // COUNT < 64 * 1024
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize(("loop", "uses_tls"), [("asyncio", False), ("uvloop", True), ("trio", True)])
 async def test_burst_of_clients_gets_past_idle_connections(files, loop, uses_tls):

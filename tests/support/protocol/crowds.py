@@ -14,7 +14,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Client
 from volgraph.translators.protocol.auth import tls_context
 from volgraph.translators.protocol.wire import handshake, rpc
-from volgraph.translators.protocol.wire.xdr import WORD, mark
+from volgraph.translators.protocol.wire.xdr import WORD, Records, mark
 
 SERVER = """
 import resource, sys, anyio
@@ -120,6 +120,13 @@ def send_most_of_a_record(size):
 
 def announce_a_large_record(server, peer):
     server.secured(peer).sendall(WORD.pack(mark(64 * 1024)) + b"x")
+
+
+def fetch_the_spec(server, peer):
+    body, records = handshake.getspec_request("any"), Records()
+    peer.sendall(rpc.plain_call(1, rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.GETSPEC, body))
+    while not records.feed(data := peer.recv(1 << 16)):
+        assert data
 
 
 def send_half_a_hello(server, peer):
