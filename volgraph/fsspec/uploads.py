@@ -18,9 +18,10 @@ from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
 from ..copy.trees import CAPABILITY, NEVER_COPIED
+from ..errors import TRIES_MAX
 from ..vfs import dirs
 from ..vfs.file import File, Mode
-from ..vfs.put import ACL_KEY, UNSUPPORTED, Upload, sync_directories
+from ..vfs.put import ACL_KEY, NOT_PERMITTED, UNSUPPORTED, Upload, sync_directories
 from ..vfs.staging import is_staged_for
 from ..volume import Volume
 
@@ -29,8 +30,6 @@ log = get_logger()
 Fill: TypeAlias = Callable[[File | Upload], Awaitable[object]]
 """Writes the whole value to an empty file. It may be called again, for another file."""
 
-REFUSED = (errno.EACCES, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENAMETOOLONG)
-"""The errors by which a volume refuses a step that a write in place does not need."""
 LABEL_KEY = "security.selinux"
 
 
@@ -39,6 +38,10 @@ class InPlaceOnly(Exception):
 
 
 class WholeValue(Upload):
+    """An upload whose data can be produced again, so that its caller can fall back to a write in place."""
+
+    _volume: Volume
+
     async def store(self, fill: Fill) -> None:
         """Run all steps. After an error, the temporary file is gone unless the volume is offline."""
         try:
@@ -62,7 +65,7 @@ class WholeValue(Upload):
         try:
             yield
         except OSError as error:
-            if error.errno in REFUSED and not self._may_be_stored:
+            if error.errno in NOT_PERMITTED and not self._may_be_stored:
                 raise InPlaceOnly(error.strerror) from error
             raise
 
@@ -82,22 +85,25 @@ class Overwrite(WholeValue):
             (await self._volume._open_found(self._path, old, Mode.parse("r+b"))).drop()
 
     async def _is_linked_by_trash(self, old: Iatt) -> bool:
-        """A trash links a file just before a rename replaces it. That writer may still be running, or have been killed.
+        """Return whether all other links are a trash's, which links a file just before a rename replaces it.
 
-        The link is not the application's, and its sign is that writer's temporary file.
+        That writer may still be running, or have been killed. Either way it has a temporary file.
         """
         from volgraph.translators.features.trash import DIRECTORY_KEY  # imported late: few files have links
 
-        target, has_trash = self._target, False
+        volume, target, has_trash = self._volume, self._target, False
         with ignoring(log, errno.ENODATA, *UNSUPPORTED):
-            has_trash = bool(await self._volume.getxattr("/", DIRECTORY_KEY))
+            has_trash = bool(await volume.getxattr("/", DIRECTORY_KEY))
         if not has_trash:
             return False
+        in_trash = 0
         entries = (await dirs.entries(self._caller, target.parent, names_only=True)).whole()
-        if any(is_staged_for(entry.name, target.name) for entry in entries):
-            return True
-        now = await self._find(target.loc)  # that writer may have ended before the listing
-        return now is None or now.gfid != old.gfid or now.nlink == 1
+        if any(is_staged_for(entry.name, target.name) for entry in entries):  # far cheaper than a search of the trash
+            for item in await volume.list_trash(self._path):
+                with ignoring(log, *ABSENT):
+                    in_trash += (await volume.lstat(item.location)).st_ino == old.gfid.ino
+        now = await self._find(target.loc)  # that writer may have ended meanwhile
+        return now is None or now.gfid != old.gfid or now.nlink <= 1 + in_trash
 
     async def _begin(self) -> None:
         await super()._begin()
@@ -116,19 +122,31 @@ class Overwrite(WholeValue):
         await self._concurrently(self._keep_xattrs, super()._keep_attributes)
 
     async def _keep_xattrs(self) -> None:
-        if self._target.iatt is None:
-            return
-        wanted = {name: value for name, value in (await self._old_xattrs()).items() if _is_kept(name)}
-        if wanted:
-            present = await self._file.xattrs()  # a label that is already right may not be settable
-            for name in wanted:
-                if wanted[name] != present.get(name):
-                    await self._file.set_xattrs({name: wanted[name]})
+        old = await self._old_xattrs(self._target.iatt)
+        wanted = {name: value for name, value in old.items() if _is_kept(name)}
+        present = await self._file.xattrs() if wanted else {}
+        for name, value in wanted.items():
+            if present.get(name) == value:  # a label that is already right may not be settable
+                continue
+            if name in present and name != LABEL_KEY:  # a plugin's nonce or checksum, or a default that was changed
+                raise InPlaceOnly(f"the stack gives a new file its own {name}")
+            await self._file.set_xattrs({name: value})
 
-    async def _old_xattrs(self) -> Mapping[str, bytes]:
-        with ignoring(log, errno.ENOENT, errno.ENODATA, *UNSUPPORTED):
-            return await self._volume._getxattr(self._path, None, True)
-        return {}
+    async def _old_xattrs(self, old: Iatt | None) -> Mapping[str, bytes]:
+        """Return the xattrs of `old`, or of the file that has replaced it. Its directory may have been renamed."""
+        caller = self._caller
+        for _ in range(TRIES_MAX):
+            if old is None:
+                return {}
+            try:
+                return (await caller.wind(caller.top.getxattr, caller.call, Loc(old.gfid), None)).values
+            except OSError as error:
+                if error.errno in (errno.ENODATA, *UNSUPPORTED):
+                    return {}
+                if error.errno not in ABSENT:
+                    raise
+            old = await self._find(self._target.loc)
+        raise fail(errno.ESTALE)
 
 
 def _is_kept(xattr: str) -> bool:

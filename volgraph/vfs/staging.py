@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import posixpath
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from random import Random
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ReadyReply, Translator, host
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Graph, Iatt, Loc, ReadyReply, Translator, host
 from volgraph.graph.admin import Remote
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import INTERNAL_PID, entries_of
@@ -27,26 +28,49 @@ log = get_logger()
 
 PREFIX = b".volgraph-put-"
 STAGED_GLOB = f"{PREFIX.decode()}{'[0-9a-f]' * 24}-*"
-TAIL_OFFSET = len(PREFIX) + 25  # after the digits and a hyphen
-TAIL_BYTES = 64
-"""How much of the target's name is kept, because pools and mirrors may place a file by its name."""
+TARGET_OFFSET = len(PREFIX) + 25  # after the digits and a hyphen
+HEAD_BYTES, TAIL_BYTES = 32, 64
+"""How much of a long target's name is kept, because pools and mirrors may place a file by its prefix or suffix."""
+NAME_TRIES = 256
+"""How many random names are tried for one that hashes to the target's child."""
 ENDING = b".tmp"
 """Hides the file from globs such as `*.csv`. The checksum covers it, so earlier releases recognize the name."""
 ABANDONED_NS = 24 * 3600 * 10**9
 """How long a temporary file must have been idle before a scrub removes it."""
 
 
+class HashesNames(ABC):
+    """A node that chooses a file's child by a hash of its whole name, which other clients must compute alike."""
+
+    @abstractmethod
+    def _hashed_child(self, directory: Gfid, name: bytes) -> Translator | None:
+        """Return the child for a name without any I/O, or None if that is unknown."""
+
+
+def choose_staged_name(graph: Graph, directory: Gfid, target: bytes) -> bytes:
+    """Return a name that this graph places where it places the target, so that it needs no other child online."""
+    ending = b"" if misplaces_staged(graph.nodes) else ENDING  # the file could get too few replicas
+    wanted = {node: node._hashed_child(directory, target) for node in graph.nodes if isinstance(node, HashesNames)}
+    for _ in range(NAME_TRIES):
+        name = staged_name(target, graph.seams.random, ending)
+        if all(node._hashed_child(directory, name) is child for node, child in wanted.items()):
+            break
+    return name
+
+
 def staged_name(target: bytes, random: Random, ending: bytes = ENDING) -> bytes:
-    return _with_checksum(b"%016x-%s%s" % (random.getrandbits(64), _tail(target), ending))
+    return _with_checksum(b"%016x-%s%s" % (random.getrandbits(64), _shortened(target), ending))
 
 
-def _tail(target: bytes) -> bytes:
-    return target[-TAIL_BYTES:].decode(errors="ignore").encode()
+def _shortened(target: bytes) -> bytes:
+    if len(target) > HEAD_BYTES + TAIL_BYTES:
+        target = target[:HEAD_BYTES] + target[-TAIL_BYTES:]
+    return target.decode(errors="ignore").encode()
 
 
 def placement_name(name: bytes) -> bytes:
     """Return the name by which to place a file: for a temporary one, what it keeps of its target's name."""
-    return name[TAIL_OFFSET:].removesuffix(ENDING) if is_staged(name) else name
+    return name[TARGET_OFFSET:].removesuffix(ENDING) if is_staged(name) else name
 
 
 def misplaces_staged(nodes: Iterable[Translator]) -> bool:
@@ -60,7 +84,7 @@ def is_staged(name: bytes) -> bool:
 
 
 def is_staged_for(name: bytes, target: bytes) -> bool:
-    return is_staged(name) and placement_name(name) == _tail(target)
+    return is_staged(name) and placement_name(name) == _shortened(target)
 
 
 def _with_checksum(rest: bytes) -> bytes:

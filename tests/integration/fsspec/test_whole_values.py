@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL
+from volgraph.graph import Loc
 from volgraph.graph.features import INLINE_BYTES_MAX
 from volgraph.translators import Distribute, Memory, Shard, Trace, Trash, Unify
 from volgraph.vfs.put import ACL_KEY, Upload
@@ -96,7 +97,8 @@ def refuse(monkeypatch, cls, fop, code):
 
 def leave_temporary_file(fs, directory, target=b"f"):
     fs.volume.makedirs(directory, exist_ok=True)
-    fs.volume.write_bytes(f"{directory}/{staged_name(target, Random(0)).decode()}", b"half")
+    fs.volume.write_bytes(path := f"{directory}/{staged_name(target, Random(0)).decode()}", b"half")
+    return path
 
 
 # --- replacing --------------------------------------------------------------------------------------------------------
@@ -166,14 +168,47 @@ def test_readers_see_whole_values_beside_two_writers_and_a_trash(open_fs):
     assert seen <= set(values)
 
 
-def test_link_that_a_killed_writer_has_left_in_the_trash_does_not_force_a_write_in_place(open_fs):
-    fs = open_fs(Trash("trash", [recommended_memory_mirror()]))
+def test_link_that_a_killed_writer_has_left_in_the_trash_does_not_force_a_write_in_place(open_fs, monkeypatch):
+    async def rename(self, call, old, new):
+        if outages:
+            raise outages.pop()
+        return await self.child.rename(call, old, new)
+
+    outages = []
+    monkeypatch.setattr(Trace, "rename", rename)
+    fs = open_fs(Trash("trash", [Trace("below", [recommended_memory_mirror()])]))
     fs.pipe({"/d/f": b"old", "/d/g": b"old"})
-    for name in "fg":
-        fs.link(f"/d/{name}", f"/link-{name}")
-    leave_temporary_file(fs, "/d", b"f")
+    fs.link("/d/g", "/own-link")
+    leave_temporary_file(fs, "/d", b"g")
+    temporary = leave_temporary_file(fs, "/d", b"f")
+    outages.append(volgraph.fail(errno.ENOTCONN))
+    with pytest.raises(OSError, match="not connected"):
+        fs.volume.rename(temporary, "/d/f")
+    before = fs.info("/d/f")
     fs.pipe({"/d/f": b"new", "/d/g": b"new"})
-    assert (fs.cat("/link-f"), fs.cat("/link-g")) == (b"old", b"new")
+
+    assert before["nlink"] == 2
+    assert fs.info("/d/f")["ino"] != before["ino"]
+    assert fs.cat("/own-link") == b"new"
+
+
+def test_xattrs_are_kept_if_the_directory_is_renamed_during_the_upload(fs):
+    async def fill(target):
+        await fs._vol.rename("/d", "/e")
+        await target.write(b"new")
+
+    fs.pipe("/d/f", b"old")
+    fs.volume.setxattr("/d/f", "user.origin", b"camera")
+    fs.volume._wait(fs._store, "/d/f", 3, fill)
+    assert (fs.cat("/e/f"), fs.volume.getxattr("/e/f", "user.origin")) == (b"new", b"camera")
+
+
+def test_file_can_be_emptied_on_a_full_volume(open_fs, monkeypatch):
+    fs = open_fs(Memory("m"))
+    fs.pipe("/f", b"old")
+    refuse(monkeypatch, Upload, "begin", errno.ENOSPC)
+    fs.pipe("/f", b"")
+    assert fs.cat("/f") == b""
 
 
 # --- writing in place -------------------------------------------------------------------------------------------------
@@ -237,6 +272,30 @@ def test_stack_that_lacks_a_step_of_the_replacement_is_written_in_place(open_fs,
     store(fs, "/d/f", LARGE)
     assert fs.info("/d/f")["mode"] == before
     assert (fs.cat("/d/f"), fs.volume.listxattr("/d/f"), fs.volume.listdir("/d")) == (LARGE, ["user.origin"], ["f"])
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV, errno.EINVAL, errno.ENOSYS])
+def test_refused_rename_falls_back_to_a_write_in_place(open_fs, code, monkeypatch):
+    refuse(monkeypatch, Trace, "rename", code)
+    fs = open_fs(Trace("plugin", [memory_mirror()]))
+    for data in (b"old", b"new"):
+        fs.pipe("/f", data)
+    assert (fs.cat("/f"), fs.volume.listdir("/")) == (b"new", ["f"])
+
+
+def test_xattr_that_a_plugin_gives_each_new_file_is_never_copied_to_another(open_fs, monkeypatch):
+    """It may be the key with which the file's data was encoded."""
+
+    async def create(self, call, loc, flags, mode, umask, fd):
+        made = await self.child.create(call, loc, flags, mode, umask, fd)
+        await self.child.setxattr(call, Loc(made.iatt.gfid), {"user.key": b"%d" % made.iatt.gfid.ino}, 0)
+        return made
+
+    monkeypatch.setattr(Trace, "create", create)
+    fs = open_fs(Trace("plugin", [Memory("m")]))
+    for data in (LARGE, b"new"):
+        fs.pipe("/f", data)
+        assert (fs.cat("/f"), int(fs.volume.getxattr("/f", "user.key"))) == (data, fs.info("/f")["ino"])
 
 
 def test_progress_counts_each_byte_once_if_the_value_is_written_again(open_fs, tmp_path, monkeypatch):

@@ -370,13 +370,25 @@ async def test_replica_count_follows_the_final_name(name, holders):
         assert await holders_of(mirror.children, name) == holders
 
 
-@pytest.mark.parametrize(("name", "holder"), [("a.jpg", "b"), ("a.jpg.part", "b"), ("a.txt", "c"), ("a.tmp", "a")])
+@pytest.mark.parametrize(
+    ("name", "holder"), [("a.jpg", "b"), ("a.jpg.part", "b"), ("a.txt", "c"), ("img_" + "x" * 200, "b"), ("a.tmp", "a")]
+)
 async def test_pool_places_by_the_final_name(name, holder):
     disks = [Memory(each) for each in "abc"]
-    pool = Unify("pool", disks, namespace=Memory("names"), scheduler="switch", cases="*.tmp:a;*.jpg:b")
+    pool = Unify("pool", disks, namespace=Memory("names"), scheduler="switch", cases="*.tmp:a;*.jpg:b;img_*:b")
     async with volgraph.open(pool) as vol:
         await vol.put(name, b"data")
         assert await holders_of(disks, name) == holder
+
+
+async def test_distribute_creates_the_temporary_file_on_the_child_of_the_final_name():
+    """Otherwise a replacement would need another child to be online, and leave a link file."""
+    disks = [Memory(each) for each in "abcd"]
+    async with volgraph.open(Distribute("spread", disks)) as vol:
+        for number in range(12):
+            await vol.put(f"/{number}", b"data")
+        entries = [path for disk in disks for path in disk.image() if path[1:].isdigit()]
+        assert len(entries) == 12
 
 
 async def holders_of(bricks, name):

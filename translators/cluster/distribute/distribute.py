@@ -63,6 +63,7 @@ from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import MISSED_KEY, PARTIAL_JOURNAL_KEY
 from volgraph.translators.common.cluster import reply_of_all, sync_pool_directory, total_space
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
+from volgraph.vfs.staging import HashesNames
 
 from . import dir_ops, entry_ops
 from .admin import DistributeAdmin
@@ -81,7 +82,7 @@ from .file_ops import (
     wherever,
     write,
 )
-from .layout import RSYNC_NAMES, FreeSpace
+from .layout import RSYNC_NAMES, FreeSpace, child_for
 from .locks import InnerLocks
 from .lookup import find, found_by_gfid, hinted_lookup, place_of
 from .members import OWN_PREFIX, Children, are_offline
@@ -111,7 +112,7 @@ pattern = kinds.OptionType("regular expression", _is_pattern, _is_pattern)
 
 
 @attrs.define(eq=False)
-class Distribute(Translator, Placed):
+class Distribute(Translator, Placed, HashesNames):
     """Place each file on one child, chosen by the hash of its name. Each directory is on all children.
 
         volume photos-dht
@@ -195,6 +196,10 @@ class Distribute(Translator, Placed):
 
     async def start(self) -> None:
         self.dht.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
+
+    def _hashed_child(self, directory: Gfid, name: bytes) -> Translator | None:
+        known = self.dht.known.known(directory)
+        return child_for(known.layout, self.dht.hash_of(name)) if known is not None and known.layout else None
 
     def features(self, inherited: Features) -> Features:
         if len(self.children) > 1:
