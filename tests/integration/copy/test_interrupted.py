@@ -141,6 +141,7 @@ def test_fsspec_spares_existing_file_if_new_cannot_fit(
     old.write_bytes(b"old")
     with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
         fs.pipe({"/long": long.read_bytes(), "/old": b"old"})
+        fs.link("/old", "/link")  # so that it is written in place
         monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
         source, target = {
             "put": (str(long), "/old"),
@@ -162,6 +163,7 @@ def test_fsspec_reports_overwritten_file_as_incomplete(how: str, tmp_path: Path)
     (tmp_path / "f").write_bytes(b"n" * MEBI)
     with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
         fs.pipe("/f", b"n" * MEBI)
+        fs.link("/f", "/link")  # so that it is written in place
         source, target = (str(tmp_path / "f"), "/f")[:: 1 if how == "put_file" else -1]
         with pytest.raises(OSError, match=f"broken off\n{target} is left incomplete"):
             getattr(fs, how)(source, target, callback=Failing())
