@@ -99,14 +99,16 @@ interop: $(READY)
 portable: $(READY)
 	@HYPOTHESIS_PROFILE=ci tests/portable/run ci $(VENV) $(JOBS) $(ARGS)
 
-# What CI leaves out for time: the cases marked `nightly`, the rest of `test-layers`, and all of `test-unit` under Wine.
-# Every part runs even if one fails. pytest exits with 5 if ARGS select nothing in a part.
+# What CI leaves out for time: the cases marked `nightly`, the rest of `test-layers`, the benchmark of replicators,
+# and all of `test-unit` under Wine. Every part runs even if one fails.
+# pytest exits with 5 if ARGS select nothing in a part.
 nightly: $(READY)
 	@export HYPOTHESIS_PROFILE=ci; status=0; \
 	for tests in '--ignore tests/interop --ignore tests/portable' '$(INTEROP_TESTS)'; do \
 	    $(PYTEST) $(NIGHTLY) -o faulthandler_timeout=600 $$tests $(ARGS) $(if $(ARGS),|| [ $$? = 5 ]) || status=1; \
 	done; \
 	$(PYTEST) --layers=all $(ARGS) $(if $(ARGS),|| [ $$? = 5 ]) || status=1; \
+	$(if $(ARGS),,$(BIN)/python -m tests.proofs.replicators || status=1;) \
 	tests/portable/run nightly $(VENV) $(JOBS) $(ARGS) || status=1; \
 	exit $$status
 

@@ -277,3 +277,6 @@ class ReadsDeposedTail(Transaction):
         if name in READS and tail and tail.state is State.UP:
             return await getattr(tail, name)(call, *args)
         return await super().run(name, call, args)
+
+
+BUGS = (SkipsEqualSize, KeepsRemovedFiles, SkipsTruncate, SkipsSync, CopiesOneRequest, ListsOnePage, ReadsDeposedTail)

@@ -1,6 +1,7 @@
 """The testing kit: translator conformance, replication under faults, and crash consistency.
 
     testing.check_translator(lambda child: Meter("meter", [child]))         # the one check that a plugin needs
+    testing.check_replicator(lambda bricks: Quorum("quorum", bricks))       # the one check that a replicator needs
     testing.check_conformance(lambda child: Meter("meter", [child]))        # the contract of every fop
     testing.check_in_mirror(lambda child: Meter("meter", [child]))          # in a mirror, through outages and heals
     testing.check_against_directory(lambda child: Meter("meter", [child]))  # random operations against a directory
@@ -14,6 +15,7 @@
 Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Names are imported on first use.
 
 - `translator`: `check_translator`, which runs the checks below in the stacks of `positions`.
+- `replicator_check`: `check_replicator`, which runs those that apply to a replicator.
 - `conformance`: the contract of each fop.
 - `in_mirror`: a translator as a leg of a mirror and above one. `restart` rebuilds a stack over its storage.
 - `machine`: a Hypothesis state machine for a whole stack.
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
     from .payloads import payload
     from .rehearsal.report import Rehearsal
     from .rehearsal.search import rehearse
+    from .replicator_check import check_replicator
     from .runtime.loop import run
     from .runtime.network import SimNetwork, simulated
     from .runtime.transcript import SimDeadlock, SimLivelock
@@ -103,6 +106,7 @@ _HOMES = {
     "payload": ".payloads",
     "Rehearsal": ".rehearsal.report",
     "rehearse": ".rehearsal.search",
+    "check_replicator": ".replicator_check",
     "run": ".runtime.loop",
     **dict.fromkeys(("SimNetwork", "simulated"), ".runtime.network"),
     **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".runtime.transcript"),
@@ -122,7 +126,7 @@ _HOMES = {
     **dict.fromkeys(("SweepReport", "check_faults", "check_heal_faults"), ".sweeps.sweep"),
     **dict.fromkeys(("TranslatorStats", "check_translator"), ".translator"),
 }
-_NEED_HYPOTHESIS = (".machine", ".model.runner", ".simulation.strategies", ".translator")
+_NEED_HYPOTHESIS = (".machine", ".model.runner", ".replicator_check", ".simulation.strategies", ".translator")
 
 __all__ = [
     "APPEND",
@@ -174,6 +178,7 @@ __all__ = [
     "check_faults",
     "check_heal_faults",
     "check_in_mirror",
+    "check_replicator",
     "check_simulation",
     "check_stack",
     "check_translator",

@@ -28,6 +28,7 @@ from .simulation.consistency import ConsistencyStats, Story, check_consistency, 
 from .simulation.history import History
 from .simulation.scene import disks_of, read
 from .simulation.simulate import shrunk_report
+from .simulation.stores import Files, MakesStore
 from .sweeps import sweep as sweeps
 from .sweeps.harness import Replicate
 from .sweeps.injection import OK, Fate, FaultInjector, Phase
@@ -136,7 +137,7 @@ def _as_broken(call: str) -> Iterator[None]:
 def hunt(
     factory: stage.Factory | None = None,
     *,
-    store: stage.MakesStore | None = None,
+    store: MakesStore | None = None,
     copies: int = 2,
     clients: int = 2,
     scenes: int = 200,
@@ -153,7 +154,7 @@ def play(
     scene: str,
     factory: stage.Factory | None = None,
     *,
-    store: stage.MakesStore | None = None,
+    store: MakesStore | None = None,
     copies: int = 2,
     seed: int = 0,
     backend: str = "asyncio",
@@ -162,7 +163,7 @@ def play(
     if factory is None and store is None:
         raise ValueError("nothing to play: pass a factory for a translator, or store=...")
     stage.validate_factory(factory, disks_of(copies))
-    story = perform(read(scene, copies), factory, store or stage.Files, copies, seed, backend)
+    story = perform(read(scene, copies), factory, store or Files, copies, seed, backend)
     if story.wrong:
         _options.found = story
     return story

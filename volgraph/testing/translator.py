@@ -28,6 +28,7 @@ from .model.steps import OPERATIONS
 from .positions import AS_REPLICA, POSITIONS, STRICT, WITH_CIPHER, Subject, obstacles
 from .replicators import Replicators, with_left_out
 from .simulation.consistency import check_consistency
+from .simulation.stores import Files
 
 STAGES = ("contracts", "contracts-on-disk", "directory", *POSITIONS, "consistency")
 NEED_CHILDREN = ("contracts-on-disk", "consistency", *(name for name in POSITIONS if name.startswith("above")))
@@ -49,7 +50,7 @@ DECLARATIONS = {
 
 @attrs.frozen
 class TranslatorStats:
-    """What `check_translator` has covered."""
+    """What `check_translator` or `check_replicator` has covered."""
 
     passed: Mapping[str, str]
     """Maps each stage that ran to a summary."""
@@ -231,6 +232,7 @@ class _Checks:
         assert factory is not None
         return check_consistency(
             factory if children else lambda disks: factory(disks[0]),
+            store=Files,  # only puts and removals, because a translator need not append or truncate atomically
             copies=children or 1,
             clients=1 if "two-clients" in self.without else 2,
             **self._arguments(examples),

@@ -5,7 +5,7 @@ import pytest
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
-from volgraph.testing import CheckFailed, check_consistency
+from volgraph.testing import CheckFailed, check_replicator
 
 BLOCKS = code_blocks("docs/guide/replicator.md")
 
@@ -20,5 +20,5 @@ def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
     drawn, shown = tmp_path / "replicator.svg", ROOT / "docs/guide/replicator.svg"
     assert whole_seconds(drawn.read_text()) == whole_seconds(shown.read_text()), f"outdated: cp {drawn} {shown}"
     with pytest.raises(CheckFailed) as caught:
-        check_consistency(lambda bricks: names["Buggy"]("quorum", bricks), copies=3, replay=names["failure"].replay)
+        check_replicator(lambda bricks: names["Buggy"]("quorum", bricks), copies=3, replay=names["failure"].replay)
     assert str(caught.value) == str(names["failure"])

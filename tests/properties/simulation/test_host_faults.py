@@ -14,7 +14,7 @@ from volgraph.graph import ChildDown, Translator
 from volgraph.testing import CheckFailed, Fault, check_consistency, check_simulation, draw_host_faults, simulate
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import OF_HOSTS, Do, Go, Step, afr, brick, node
-from volgraph.testing.simulation.stage import Files
+from volgraph.testing.simulation.stores import Files
 from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 
 

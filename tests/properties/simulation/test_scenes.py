@@ -13,8 +13,9 @@ from tests.support.cases import nightly, soak
 from tests.support.simulation.quorum import Quorum, broken
 from volgraph.testing import CheckFailed, SimLivelock, _options, check_consistency, scenes
 from volgraph.testing.simulation.consistency import perform
-from volgraph.testing.simulation.scene import Done, read, text_of, wrong
-from volgraph.testing.simulation.stage import Files
+from volgraph.testing.simulation.outcomes import Done, wrong
+from volgraph.testing.simulation.scene import read, text_of
+from volgraph.testing.simulation.stores import Files
 from volgraph.translators import Afr
 
 SPLIT_BRAIN = """
@@ -82,7 +83,7 @@ def test_three_replicas_avoid_split_brain_reproducibly():
         ("now one put x", "start with the time in seconds, such as 10, not 'now'"),
         ("0 five put x", "there is no 'five': a client is one, two, three or four, a disk a or b"),
         ("0 c power", "there is no 'c': a client is one, two, three or four, a disk a or b"),
-        ("0 one puts x", "a client does put, get, loses, silent, finds, dies, pauses, resumes or clock, not 'puts'"),
+        ("0 one puts x", "a client does put, get, append, replace, truncate, remove, retries, loses, silent, finds,"),
         ("0 one loses c", "'0 one loses c': name the disk: a or b"),
         ("0 one put x y", "name one key, in letters and digits, such as x"),
         ("0 a explodes", "a disk does power, dies, back, full, room, sick, well, fails, evicts, hangs, exhausted,"),
@@ -242,7 +243,7 @@ def test_command_line_replay_runs_only_that_scene(monkeypatch):
 def test_command_line_example_limit_warns(monkeypatch):
     monkeypatch.setattr(_options, "examples", 2)
 
-    with pytest.warns(UserWarning, match="limits this check to 2 of 80"):
+    with pytest.warns(UserWarning, match="limits this check to 2 of 70"):
         assert check_consistency(store=Quorum, copies=3).scenes == 2
 
 

@@ -10,8 +10,10 @@ from tests.support.cases import nightly
 from tests.support.kit.machines import machine_of
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from volgraph.testing import CheckFailed, check_consistency, check_stack
-from volgraph.testing.simulation.random_scenes import random_scenes, siblings_in
+from volgraph.testing.simulation.consistency import Subject
+from volgraph.testing.simulation.random_scenes import Observed, random_scenes
 from volgraph.testing.simulation.scene import read, text_of
+from volgraph.testing.simulation.stores import Files
 from volgraph.translators import Afr
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
@@ -83,7 +85,8 @@ def test_search_finds_lost_write_of_default_mirror_over_strict_ones(strict_reads
     ],
 )
 def test_random_scenes_destroy_one_subtree_and_only_with_strict_writes(factory, disks, expected):
-    scenes = list(islice(random_scenes(0, disks, siblings_in(factory, disks), ("one", "two"), ()), 1000))
+    cast = Subject.of(factory, None if factory else Files, len(disks), 2, ()).cast
+    scenes = list(islice(random_scenes(0, cast, Observed()), 1000))
 
     assert {"".join(line.who for line in scene if line.does == "destroyed") for scene in scenes} == {"", *expected}
     assert all(read(text_of(scene), len(disks)) == scene for scene in scenes[:50])

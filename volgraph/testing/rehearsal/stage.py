@@ -28,8 +28,10 @@ from .._common import innermost_error, quiet
 from ..runtime.loop import run
 from ..runtime.network import without_groups
 from ..simulation.consistency import Story
-from ..simulation.scene import DESTROYED, LAST, Done, Line, Violation, wrong
-from ..simulation.stage import CONNECT_SECONDS, GIVE_UP_SECONDS, Files, Played, Stage, StoreClient, seeded
+from ..simulation.outcomes import Done, Violation, wrong
+from ..simulation.scene import DESTROYED, LAST, Line
+from ..simulation.stage import CONNECT_SECONDS, GIVE_UP_SECONDS, Played, Stage, StoreClient, seeded
+from ..simulation.stores import Files
 from .deployment import MEMORY, Deployment
 from .situations import Case
 
@@ -174,8 +176,6 @@ class SpecStage(Stage):
             self._offline.add(line.who)
             if line.who in self._bricks:
                 self._bricks[line.who].crash()
-            if line.does == "power":
-                self.hosts[line.who].store.lose("synced", self.hosts[line.who].rng)
         await super()._inject_line(line)
 
     def _disk_reader(self, name: str) -> Translator:

@@ -11,11 +11,13 @@ Simulation of a tree of translators:
 - `failover`: the plans for `progress=True`, and the verdict on each failed fop.
 - `progress`: the cases in which a call may fail although its client reaches a majority.
 
-Scenes, which are short scripts of puts, gets and faults:
+Scenes, which are short scripts of operations and faults:
 
-- `scene`: the text format, and the check of the results.
+- `scene`: the text format.
 - `random_scenes`: draws them.
-- `stage`: runs a scene.
+- `stores`: what their clients use, and the values that they write.
+- `stage`: runs a scene. `triggers` has the faults that wait for a call.
+- `outcomes`: checks the results.
 - `timeline`: renders what happened, as text or as an image.
 - `consistency`: `check_consistency`, which searches for a failing scene.
 

@@ -101,7 +101,7 @@ class Gate:
         return await fop()
 
 
-def _unlocks(args: Iterable[object]) -> bool:
+def unlocks(args: Iterable[object]) -> bool:
     return any(
         arg.type == LockType.UNLOCK if isinstance(arg, Flock) else arg is EntryLockCommand.UNLOCK for arg in args
     )
@@ -171,6 +171,8 @@ class BrickHost:
     """Closed while the disk hangs."""
     writes: list[Write] | None = None
     """If set, it receives each write."""
+    interceptor: Callable[[FopTable], FopTable] | None = None
+    """If set, it sees each call before the disk's own faults do."""
     _snapshot: MemoryStore | None = None
     _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
     _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
@@ -196,6 +198,8 @@ class BrickHost:
         self.node = Memory(self.name, store=self.store)
         self.record_writes(self.node)
         intercept(self.node, self._with_faults)
+        if self.interceptor is not None:
+            intercept(self.node, self.interceptor)
         self.fill(self.full)
         try:
             async with Graph(server_of(self.node), self.seams):
@@ -221,7 +225,7 @@ class BrickHost:
 
     def _with_faults(self, fops: FopTable) -> FopTable:
         def faulty(name: str, /, *args: Any, **kwargs: Any) -> Any:
-            if name in self._failing and not _unlocks(args):
+            if name in self._failing and not unlocks(args):
                 raise fail(self._failing[name], f"{name} on {self.name}")
             if name == "lookup":  # batched path resolution cannot wait
                 return fops[name](*args, **kwargs)
@@ -296,6 +300,11 @@ class BrickHost:
     async def stop(self) -> None:
         if self.node is not None:
             self._stop.resolve(None)
+            await self._stopped
+
+    async def stopped(self) -> None:
+        """If the process is exiting, wait until it has."""
+        if self.node is not None and self._stop.settled:
             await self._stopped
 
 

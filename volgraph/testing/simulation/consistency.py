@@ -10,7 +10,8 @@ import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from functools import partial
+from itertools import chain, islice, starmap
 
 import anyio
 import attrs
@@ -19,17 +20,18 @@ from .. import _options
 from .._common import CheckFailed, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
-from . import scene as register
 from . import timeline
 from .host_faults import IN_SCENES, HostFault, select
-from .random_scenes import random_scenes, siblings_in
-from .scene import CLIENTS, DESTROYED, Done, Line, disks_of, read, text_of
-from .stage import Factory, Files, MakesStore, Played, Stage, seeded, validate_factory
+from .outcomes import Done, Violation, wrong
+from .random_scenes import Cast, Observed, random_scenes, siblings_in
+from .scene import CLIENTS, DESTROYED, ERASURES, LAST, OPERATIONS, UNDONE_BY, WRITES, Line, disks_of, read, text_of
+from .stage import Factory, Played, Stage, seeded, validate_factory
+from .stores import Files, MakesStore
 
 # --- playing one scene ------------------------------------------------------------------------------------------------
 
 STEPS_MAX = 2000, 100_000
-"""The livelock limits on task steps: at one instant, and in total. Nine disks and four clients need about a quarter."""
+"""The livelock limits on task steps: at one instant, and for every 20 events. Nine disks need about a quarter."""
 NO_PAUSE = "a retry loop never pauses: wait between attempts, for example with anyio.sleep(1)"
 
 
@@ -71,7 +73,13 @@ class Story:
 
 
 def perform(
-    scene: Sequence[Line], factory: Factory | None, store: MakesStore, copies: int, seed: int, backend: str = "asyncio"
+    scene: Sequence[Line],
+    factory: Factory | None,
+    store: MakesStore,
+    copies: int,
+    seed: int,
+    backend: str = "asyncio",
+    survives_loss: bool = False,
 ) -> Story:
     async def main() -> Played:
         async with anyio.create_task_group() as tasks:
@@ -81,17 +89,19 @@ def perform(
             await stage.stop()
         return played
 
+    at_one_instant, in_total = STEPS_MAX
     try:
         with seeded(seed), quiet():
-            played = run(main, seed, backend, *STEPS_MAX).value
+            played = run(main, seed, backend, at_one_instant, in_total * (1 + len(scene) // 20)).value
     except Exception as raised:
         raised.__notes__.pop()  # drop the list of recent tasks, which are internal and mean nothing to the user
         error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost_error(raised)
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None
-    destroyed = any(line.does == DESTROYED for line in scene)
-    violation = register.wrong(played.done, played.strict, played.losses, destroyed)
-    return Story(scene, played, *(violation or register.Violation("", "")))
+    destroyed = [line for line in scene if line.does == DESTROYED]
+    survives = survives_loss and len(destroyed) == 1
+    violation = wrong(played.done, played.strict, played.losses, bool(destroyed), survives)
+    return Story(scene, played, *(violation or Violation("", "")))
 
 
 # --- fixed scenes for well-known replication bugs ---------------------------------------------------------------------
@@ -190,19 +200,38 @@ def _race_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], St
         yield "; ".join(lines)
 
 
+def _destruction_scenes(disks: str) -> Iterator[str]:
+    """Yield scenes in which a disk is destroyed after a put that all disks, or only that one, could take."""
+    for disk in disks:
+        yield f"0 one put x; 1 one put y; 2 one put z; 3 {disk} {DESTROYED}"
+    for disk in (disks[0], disks[-1]) if len(disks) > 1 else ():
+        yield f"0 one put x; {_each('1 {} fails writev', disks.replace(disk, ''))}; 2 one put x; 3 {disk} {DESTROYED}"
+
+
+def _every_operation(cast: Cast) -> str:
+    """Return a scene without faults. It shows which operations the stack supports, and which calls they make."""
+    path = "d/" * cast.has_directories
+    steps = ["put x", "put x", "get x", "replace x", "truncate x", "remove x", "get x", f"put {path}y", f"get {path}y"]
+    steps += ["append z", "append z", "get z", "replace w"]
+    supported = [step for step in steps if step.split()[0] in (*cast.changes, "get")]
+    return "; ".join(f"{5 * number} one {step}" for number, step in enumerate(supported))
+
+
 def _each(line: str, disks: Iterable[str]) -> str:
     return "; ".join(map(line.format, disks))
 
 
 # --- searching and shrinking ------------------------------------------------------------------------------------------
 
-PLAYS_MAX = 300
+PLAYS_MAX = 400
 """The maximum number of smaller scenes to try while shrinking."""
+SHORT_LINES = 20
+"""A scene with more events is first shrunk by whole features."""
 
 
 @attrs.define
 class ConsistencyStats:
-    """Coverage statistics of a search that found nothing. Without puts and power losses, a pass would mean little."""
+    """Coverage statistics of a search that found nothing. Without changes and faults, a pass would mean little."""
 
     scenes: int = 0
     met: Counter[str] = attrs.field(factory=Counter)
@@ -210,21 +239,54 @@ class ConsistencyStats:
     """The errors with which puts failed."""
     story: Story | None = attrs.field(default=None, repr=False, eq=False)
     """The last scene. After a replay, print it to see the timeline."""
+    _acknowledged: Counter[str] = attrs.field(init=False, factory=Counter, repr=False)
+    _refusals: Counter[tuple[str, str]] = attrs.field(init=False, factory=Counter, repr=False)
+    """The failed operations, by kind and error."""
+    _struck: Counter[str] = attrs.field(init=False, factory=Counter, repr=False)
 
     def add(self, story: Story) -> None:
         self.scenes, self.story = self.scenes + 1, story
-        puts = [each for each in story.played.done if each.does == "put"]
-        power = [line for line in story.scene if line.does == "power"]
+        done, faults = [each for each in story.played.done if each.client != LAST], story.played.faults
+        puts = [each for each in done if each.does == "put"]
+        power = [line for line in faults if line.does == "power"]
         self.met["puts acknowledged"] += sum(put.acked for put in puts)
         self.met["refused"] += sum(not put.acked for put in puts)
         self.errors.update(put.error for put in puts if put.error)
         self.met["losses of power"] += len(power)
         self.met["in the midst of a put"] += sum(
-            any(put.called <= line.seconds <= put.returned for put in puts) for line in power
+            any(put.called <= line.seconds <= put.ended for put in puts) for line in power
         )
+        self._acknowledged.update(each.does for each in done if each.acked)
+        self._refusals.update((each.does, each.error) for each in done if not each.acked)
+        self._struck.update(_fault_name(line) for line in faults if line.does not in (*UNDONE_BY.values(), "resumes"))
+
+    def _never_succeeded(self) -> list[str]:
+        """Return a sentence for each kind of operation that was tried in vain."""
+        sentences: dict[str, str] = {}
+        for (does, error), _ in self._refusals.most_common():
+            if not self._acknowledged[does]:
+                sentences.setdefault(does, f"no {does} succeeded, so none was tested; most failed with {error}")
+        return [*sentences.values()]
 
     def __str__(self) -> str:
-        return f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items())
+        tried = self._acknowledged.copy()
+        for (does, _), times in self._refusals.items():
+            tried[does] += times
+        operations = [f"{does} {self._acknowledged[does]} of {tried[does]}" for does in OPERATIONS if tried[does]]
+        faults = [f"{name} {times}" for name, times in sorted(self._struck.items())]
+        lines = [
+            f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items()),
+            f"acknowledged: {', '.join(operations) or 'nothing'}",
+            f"faults: {', '.join(faults) or 'none'}",
+        ]
+        return "\n".join([*lines, *(f"warning: {sentence}" for sentence in self._never_succeeded())])
+
+
+def _fault_name(line: Line) -> str:
+    name = "client dies" if line.who in CLIENTS and line.does == "dies" else line.does
+    if line.does == "power" and line.what:
+        name = "partial power"
+    return f"{name} at a call" if line.trigger else name
 
 
 def check_consistency(
@@ -234,7 +296,7 @@ def check_consistency(
     copies: int = 2,
     clients: int = 2,
     host_faults: str | Collection[str] = "failed-fop",
-    examples: int = 80,
+    examples: int = 70,
     seed: int = 0,
     replay: str | None = None,
 ) -> ConsistencyStats:
@@ -242,65 +304,117 @@ def check_consistency(
 
         testing.check_consistency(lambda disks: Afr("mirror", disks), copies=3)
 
-    Clients put and get values in `examples` scenes. The first scenes target well-known replication bugs, and the rest
-    are generated from `seed`. An acknowledged put must be visible to all later reads. Raise `CheckFailed` with the
+    Clients change and read keys in `examples` scenes. The first scenes target well-known replication bugs, and the rest
+    are generated from `seed`. An acknowledged change must be visible to all later reads. Raise `CheckFailed` with the
     timeline of the smallest failing scene.
 
-    `factory(disks)` creates the translator over the disks; a put then writes and syncs a file. Alternatively, `store`
-    is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
-    both are given, `store` gets the single `Volume` over the translator.
+    `factory(disks)` creates the translator over the disks; each key is then a file, which clients overwrite, append to,
+    replace, truncate and remove. Alternatively, `store` is your own class, constructed from one `Volume` per disk, with
+    `async put(key, value)`, `async get(key)` and optionally `async remove(key)`. If both are given, `store` gets the
+    single `Volume` over the translator.
 
-    `host_faults` selects the faults of every fourth random scene: "all", or any of "failed-fop", "failed-sync",
-    "power-cut", "rollback", "hung-disk", "no-descriptors" and "clock-jump". Pass `()` for none, which also leaves
-    out the fixed scenes with a failed fop or a wrong clock.
+    `host_faults` adds faults: "all", or any of "failed-fop", "failed-sync", "power-cut", "rollback", "hung-disk",
+    "no-descriptors" and "clock-jump". "failed-fop" includes short calls. Pass `()` for none, which also leaves out the
+    wrong clocks.
 
-    `replay` is one scene, such as `"0 one put x; 10 a power"`. The clients `one` to `four` can do `put KEY`, `get KEY`,
-    `loses DISK`, `silent DISK`, `finds DISK`, `dies`, `pauses`, `resumes` and `clock SECONDS`. The disks `a`, `b` and
-    so on can do `power`, `dies`, `back`, `full`, `room`, `sick`, `fails FOP`, `fails writeback`, `hangs`, `exhausted`,
-    `well`, `evicts`, `snapshot`, `rollback`, `destroyed` and `clock SECONDS`.
-
-    At the end all faults but `destroyed` are cleared, and a client named `last` reads every key.
+    `replay` is one scene, such as `"0 one put x; 1 a power before fsync; 2 one remove x"`. The clients are `one` to
+    `four`, and the disks `a`, `b` and so on; the reference of the checks lists their actions. At the end all faults but
+    `destroyed` are cleared, and a client named `last` reads every key.
     """
     __tracebackhide__ = True
-    if factory is None and store is None:
-        raise ValueError("nothing to check: pass a factory for a translator, or store=...")
-    if not 1 <= clients <= len(CLIENTS):
-        raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
-    disks = disks_of(copies)
-    validate_factory(factory, disks)
-    kinds = select(host_faults, IN_SCENES)
-    search, stats = _options.search(examples, seed, replay), ConsistencyStats()
+    subject = Subject.of(factory, store, copies, clients, host_faults)
+    search = _options.search(examples, seed, replay)
     if search.skipped:
-        return stats
-
-    def tried(scene: Sequence[Line]) -> Story:
-        return perform(scene, factory, store or Files, copies, seed=0)
-
-    if search.replay:
-        story = tried(read(search.replay, copies))
-        if story.wrong:
-            raise _failure(story) from story.fault
-        stats.add(story)
-        return stats
-    fixed = fixed_scenes(copies, clients, tried)
-    if HostFault.FAILED_FOP in kinds:
-        fixed = chain(fixed, _failed_fop_scenes(copies, clients))
-    texts = chain(_quorum_scenes(copies, clients, kinds), _race_scenes(copies, clients, tried))
-    fixed = chain(fixed, (read(text, copies) for text in texts))
-    fixed = islice(fixed, search.examples // 2)  # even a short search tries random scenes
-    drawn = random_scenes(search.seed, disks, siblings_in(factory, disks), CLIENTS[:clients], kinds)
-    for scene in islice(chain(fixed, drawn), search.examples):
-        story = tried(scene)
-        if story.wrong:
-            smallest = _Shrinker(story, tried).found()
-            raise _failure(smallest) from smallest.fault
-        stats.add(story)
-    if search.examples < examples:
+        return ConsistencyStats()
+    stats = subject.check(search)
+    if search.examples < examples and not search.replay:
         warnings.warn(f"the command line limits this check to {search.examples} of {examples} scenes", stacklevel=2)
-    if not stats.met["puts acknowledged"]:
-        ((error, _),) = stats.errors.most_common(1)
-        raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {error} ({stats})")
     return stats
+
+
+@attrs.frozen
+class Subject:
+    """The stack or the store under test, and what its scenes may use."""
+
+    factory: Factory | None
+    store: MakesStore
+    cast: Cast
+
+    @classmethod
+    def of(
+        cls,
+        factory: Factory | None,
+        store: MakesStore | None,
+        copies: int,
+        clients: int,
+        host_faults: str | Collection[str],
+        survives_loss: bool = False,
+    ) -> Subject:
+        """Validate the arguments of a check."""
+        __tracebackhide__ = True
+        if factory is None and store is None:
+            raise ValueError("nothing to check: pass a factory for a translator, or store=...")
+        if not 1 <= clients <= len(CLIENTS):
+            raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
+        disks = disks_of(copies)
+        validate_factory(factory, disks)
+        kinds, groups = select(host_faults, IN_SCENES), siblings_in(factory, disks)
+        changes = (*WRITES, *ERASURES) if store is None else ("put", "remove")
+        cast = Cast(disks, groups, CLIENTS[:clients], kinds, changes, store is None, survives_loss)
+        return cls(factory, store or Files, cast)
+
+    def play(self, scene: Sequence[Line]) -> Story:
+        copies = len(self.cast.disks)
+        return perform(scene, self.factory, self.store, copies, seed=0, survives_loss=self.cast.survives_loss)
+
+    def check(self, search: _options.Search) -> ConsistencyStats:
+        """Play the scenes of a search. Raise `CheckFailed` for the first that fails, after shrinking it."""
+        __tracebackhide__ = True
+        stats, observed = ConsistencyStats(), Observed()
+        if search.replay:
+            story = self.play(self._supported(read(search.replay, len(self.cast.disks))))
+            if story.wrong:
+                raise _failure(story) from story.fault
+            stats.add(story)
+            return stats
+        for scene in islice(self._scenes(search, observed), search.examples):
+            story = self.play(scene)
+            if story.wrong:
+                smallest = _Shrinker(story, self.play).found()
+                raise _failure(smallest) from smallest.fault
+            stats.add(story)
+            observed.add(story.played)
+        if not stats.met["puts acknowledged"]:
+            ((error, _),) = stats.errors.most_common(1)
+            raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {error}\n{stats}")
+        return stats
+
+    def _scenes(self, search: _options.Search, observed: Observed) -> Iterator[list[Line]]:
+        cast, copies, clients = self.cast, len(self.cast.disks), len(self.cast.clients)
+        if "remove" not in self._methods():
+            cast = attrs.evolve(cast, changes=("put",))
+        parse = partial(read, copies=copies)
+        fixed = chain(
+            map(parse, _destruction_scenes(cast.disks)) if cast.survives_loss else (),
+            fixed_scenes(copies, clients, self.play),
+            _failed_fop_scenes(copies, clients) if HostFault.FAILED_FOP in cast.host_faults else (),
+            map(parse, _quorum_scenes(copies, clients, cast.host_faults)),
+            map(parse, _race_scenes(copies, clients, self.play)),
+        )
+        yield parse(_every_operation(cast))
+        yield from islice(fixed, (search.examples - 1) // 2)  # even a short search tries random scenes
+        yield from random_scenes(search.seed, cast, observed)
+
+    def _supported(self, scene: list[Line]) -> list[Line]:
+        __tracebackhide__ = True
+        optional = {line.does for line in scene if line.does in OPERATIONS} - {"put", "get"}
+        if optional and (missing := optional.difference(self._methods())):
+            raise ValueError(f"replay: the store cannot {min(missing)!r}, because it has no such method")
+        return scene
+
+    def _methods(self) -> Collection[str]:
+        """Return the store's operations. That needs an instance, because `store` may be any function that makes one."""
+        return OPERATIONS if self.store is Files else self.play([]).played.methods
 
 
 def _failure(story: Story) -> CheckFailed:
@@ -308,18 +422,46 @@ def _failure(story: Story) -> CheckFailed:
 
 
 class _Shrinker:
-    """Shrinks a scene while it has the same kind of violation: removes lines, then renumbers times as whole seconds."""
+    """Shrinks a scene while it has the same kind of violation: removes lines, and then simplifies those that remain."""
 
     def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story]) -> None:
         self.best, self._tried, self._left = story, tried, PLAYS_MAX
 
     def found(self) -> Story:
+        self._drop_features()
         before = 0
         while before != len(self.best.scene):
             before = len(self.best.scene)
             shrink(list(self.best.scene), self._still_fails)
-        self._still_fails([attrs.evolve(line, seconds=float(number)) for number, line in enumerate(self.best.scene)])
+        self._simplify()
         return self.best
+
+    def _drop_features(self) -> None:
+        """Remove the end, whole kinds of event, and whole keys. Each try of a long scene is expensive."""
+        end = max((done.ended for done in self.best.evidence), default=math.inf)
+        self._keep(lambda line: line.seconds <= end)
+        for does in dict.fromkeys(line.does for line in self.best.scene if line.does not in UNDONE_BY.values()):
+            if len(self.best.scene) > SHORT_LINES:
+                self._keep(partial(_differs, "does", does))
+        for key in dict.fromkeys(line.what for line in self.best.scene if line.does in OPERATIONS):
+            if len(self.best.scene) > SHORT_LINES:
+                self._keep(partial(_differs, "what", key))
+
+    def _simplify(self) -> None:
+        """Remove the sizes and the directories, and renumber the times as whole seconds."""
+        self._edit(lambda _, line: attrs.evolve(line, kib=0, zeros=False))
+        self._edit(lambda _, line: attrs.evolve(line, what=line.what.rpartition("/")[2]))
+        for seconds in (1.0, 5.0):  # the latter leaves time to reconnect
+            if self._edit(partial(_renumbered, seconds)):
+                break
+
+    def _keep(self, wanted: Callable[[Line], bool]) -> None:
+        if len(scene := [*filter(wanted, self.best.scene)]) < len(self.best.scene):
+            self._still_fails(scene)
+
+    def _edit(self, edit: Callable[[int, Line], Line]) -> bool:
+        scene = [*starmap(edit, enumerate(self.best.scene))]
+        return scene == self.best.scene or self._still_fails(scene)
 
     def _still_fails(self, scene: Sequence[Line]) -> bool:
         if not self._left or not scene:
@@ -329,3 +471,11 @@ class _Shrinker:
         if story.kind == self.best.kind:
             self.best = story
         return story.kind == self.best.kind
+
+
+def _differs(field: str, value: str, line: Line) -> bool:
+    return bool(getattr(line, field) != value)
+
+
+def _renumbered(seconds: float, number: int, line: Line) -> Line:
+    return attrs.evolve(line, seconds=seconds * number)

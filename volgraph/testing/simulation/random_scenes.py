@@ -1,43 +1,60 @@
 """The random scenes of `check_consistency`.
 
-Starting a cluster costs as much as dozens of reads, and a later put hides the damage to an earlier one. So a scene
-starts with data, and every client reads after every step.
+A scene is a series of steps, each with a fault and an operation. These rules make it likely to expose a bug:
+
+- A replicator repairs damage in the next call that sees all replicas. So one fault ends as the next begins, and either
+  leaves the clients with the replicas that may be stale, or hits those again during their repair.
+- A later change hides the damage to a key. So keys retire, and the last client reads them all.
+- Nothing assumes which fops a stack uses or how long it takes. `Observed` learns that from the scenes so far.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
-from itertools import cycle
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import count, cycle
+from statistics import median
 from typing import NamedTuple
 
-from volgraph.graph import Translator, children_first
+import attrs
+
+from volgraph.graph import FOPS, FopKind, Translator, children_first
 
 from .._common import made_by
 from ..replicators import is_afr
 from .cluster import to_brick
-from .host_faults import HostFault, draw_fop, draw_host_scene
-from .scene import DESTROYED, OF_CONNECTIONS, Line, read
-from .stage import Factory
+from .host_faults import SKEWS, HostFault, draw_host_scene
+from .scene import (
+    DESTROYED,
+    ERASURES,
+    OF_CONNECTIONS,
+    PARTIAL_LOSSES,
+    RETRIES,
+    SHORT_FOPS,
+    TRIGGERED,
+    UNDONE_BY,
+    Line,
+    Trigger,
+    read,
+)
+from .stage import Factory, Played
 
-UNDONE_BY = {
-    "loses": "finds",
-    "silent": "finds",
-    "power": "back",
-    "dies": "back",
-    "full": "room",
-    "sick": "well",
-    "fails": "well",
-}
-DISK_ERRORS = ("sick", "fails", "full")
-OUTAGES = ("loses", "dies", "power")
-"""The faults after which a client must reconnect. "silent" is left out, because its timeout outlasts a step."""
-PUT_SECONDS = 0.06
-"""The time within which a fault is likely to interrupt a put."""
-STEP_SECONDS = 0.5
-"""Long enough for a put on a tree, or for a get by each client."""
-RECONNECT_SECONDS = 3.0
-STEPS_MIN, STEPS_MAX = 2, 7
+CHANGES_MIN, CHANGES_MAX = 8, 80
+BURST_MAX = 40
+RECONNECT_SECONDS = 4.5
+TIMEOUT_SECONDS = 50.0
+"""Long enough for a silent connection to time out, or for a heal."""
+LARGE_KIB = 200
+"""Several requests or blocks. A scene has one such value at most, because some stacks copy all data at each call."""
+OUTAGES = ("loses", "loses", "sick", "sick", "dies", "power", "full", "fails", "silent", "short")
+"""The faults that begin before an operation."""
+HOLDS = ("hangs", "silent")
+INTERRUPTIONS = ("sick", "sick", "sick", "loses", "dies", "power", "power", "killed", "short", *HOLDS)
+"""The faults that wait for a call. "killed" is the death of the client."""
+PARTIAL_OUTAGES = ("full", "fails", "short")
+"""The outages in which a disk still serves some calls."""
+CHANGING = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 
 
 class Siblings(NamedTuple):
@@ -64,96 +81,343 @@ def siblings_in(factory: Factory | None, disks: str) -> list[Siblings]:
     return found[::-1] or [Siblings(list(disks))]
 
 
-def random_scenes(
-    seed: int, disks: str, groups: Sequence[Siblings], clients: Sequence[str], kinds: Sequence[HostFault]
-) -> Iterator[list[Line]]:
-    """Yield scenes without end. The first are the shortest, so that a small search is quick."""
-    rng, host_faults = random.Random(seed), cycle(kinds)
-    faults = [does for does in (*DISK_ERRORS, *OUTAGES) if does != "fails" or HostFault.FAILED_FOP in kinds]
-    for number, fault in enumerate(cycle(faults)):
-        steps = min(STEPS_MIN + number // 2, STEPS_MAX)
-        yield _Builder(rng, disks, clients).in_turn(groups[0], [fault] * STEPS_MIN)
-        yield _Builder(rng, disks, clients).overlapping(rng.choice(groups), 2 * steps)
-        mixed = rng.choices(faults, k=steps)
-        yield _Builder(rng, disks, clients).in_turn(rng.choice(groups), mixed, steps - 1, PUT_SECONDS)
-        if kinds:
-            yield read(draw_host_scene(rng, next(host_faults), disks, clients), len(disks))
+@attrs.frozen
+class Cast:
+    """What the scenes of one search may use."""
+
+    disks: str
+    groups: Sequence[Siblings]
+    clients: Sequence[str]
+    host_faults: Sequence[HostFault]
+    changes: Collection[str]
+    """The kinds of change that the store has."""
+    has_directories: bool = False
+    survives_loss: bool = False
+    """Whether the stack must serve every key after any one disk is destroyed."""
 
 
+class Kind(NamedTuple):
+    """What determines the calls that an operation makes, as far as a scene's text shows it."""
+
+    does: str
+    depth: int
+    exists: bool
+
+    @classmethod
+    def of(cls, does: str, key: str, last_change: str) -> Kind:
+        return cls(does, key.count("/"), last_change not in ("", "remove"))
+
+
+@attrs.define
+class Observed:
+    """What the stack did in the scenes so far."""
+
+    _traces: defaultdict[Kind, list[list[str]]] = attrs.field(factory=lambda: defaultdict(list))
+    """The fops that acknowledged operations have sent to single disks, in order."""
+    _fops: set[str] = attrs.field(factory=set)
+    seconds: float = 0.1
+    """The usual duration of a change."""
+
+    def add(self, played: Played) -> None:
+        last_changes: dict[str, str] = {}
+        for done in (done for done in played.calls if done.acked):
+            traces: defaultdict[str, list[str]] = defaultdict(list)
+            for disk, fop in played.calls[done]:
+                traces[disk].append(fop)
+            self._traces[Kind.of(done.does, done.key, last_changes.get(done.key, ""))] += traces.values()
+            if done.does != "get":
+                last_changes[done.key] = done.does
+        self._fops.update(played.fops)
+        if durations := [done.returned - done.called for done in played.calls if done.acked and done.does != "get"]:
+            self.seconds = min(median(durations), 4 * self.seconds, 5.0)  # one scene of timeouts must not slow all
+
+    def draw_fop(self, rng: random.Random, among: Collection[str] = FOPS) -> str:
+        """Return a fop that the stack uses. A rare one is as likely as a common one, so faults also hit maintenance."""
+        fops = [fop for fop in sorted(self._fops) if fop in among] or ["writev"]
+        changing = [fop for fop in fops if FOPS[fop] in CHANGING or fop in ("fsync", "fsyncdir")]
+        return rng.choice(changing if changing and rng.random() < 0.5 else fops)
+
+    def draw_call(self, rng: random.Random, kind: Kind, among: Collection[str]) -> tuple[str, int]:
+        """Return a fop and the number of one of its calls, usually one that such an operation has made before."""
+        trace = rng.choice(self._traces[kind] or [[]])
+        places, chance = [at for at, fop in enumerate(trace) if fop in among], rng.random()
+        if not places or chance < 0.15:
+            return self.draw_fop(rng, among), rng.choice((1, 1, 2, 3))
+        # A fault at a change, or at the call after it, leaves the replicas different.
+        changes = [at for at in places if any(FOPS[fop] in CHANGING for fop in trace[max(0, at - 1) : at + 1])]
+        if not changes or chance < 0.3:
+            at = rng.choice(places)
+        elif chance < 0.6:
+            at = rng.choice(changes)
+        else:  # the commit is one of the last
+            at = rng.choice(changes[-3:])
+        return trace[at], trace[: at + 1].count(trace[at])
+
+
+class Usage(NamedTuple):
+    """How a key is used."""
+
+    changes: Sequence[str]
+    sizes: Sequence[int]
+    directory: str
+
+
+def _draw_usage(rng: random.Random, cast: Cast, tears: bool) -> Usage:
+    # Appends are drawn most, because a later one hides nothing.
+    ways = [("put",), ("put", "replace"), ("replace",), ("append", "append", "replace"), *[("append",)] * 3]
+    writes = rng.choice([way for way in ways if all(does in cast.changes for does in way)])
+    erasures = [does for does in ERASURES if does in cast.changes and rng.random() < 0.4]
+    sizes = rng.choice(([0], [0], [0, 1, 5], [0, 5, 20, LARGE_KIB]))
+    if "put" in writes:
+        # Small values differ only in their names, so half of a put would look like all of it, or like another one.
+        sizes = [rng.choice((1, 5) if tears else (0, 0, 5))]
+    directory = rng.choice(("", "", "", "", "d/", "d/e/")) if cast.has_directories else ""
+    return Usage([*writes * (3 // len(writes)), *erasures], sizes, directory)
+
+
+def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Line]]:
+    """Yield scenes without end, and expect each played one in `observed`. The first are short, for a quick search."""
+    rng = random.Random(seed)
+    host_faults = cycle(kind for kind in cast.host_faults if kind is not HostFault.FAILED_FOP)
+    for number in count():
+        siblings = rng.choice((cast.groups[0], rng.choice(cast.groups))) if number else cast.groups[0]
+        builder = _Builder(rng, cast, siblings, observed)
+        longest = min(CHANGES_MIN * (number + 1), CHANGES_MAX)
+        changes = round(CHANGES_MIN * (longest / CHANGES_MIN) ** rng.random())
+        yield builder.destruction() if siblings.survive_loss and number % 5 == 0 else builder.scene(changes)
+        if number % 3 == 2 and (kind := next(host_faults, None)):
+            yield read(draw_host_scene(rng, kind, cast.disks, cast.clients), len(cast.disks))
+
+
+def _key_names() -> Iterator[str]:
+    """Yield names without digits, which would run into the numbers of the values."""
+    letters = "xyzwvutsrqponmlk"
+    return (first + second for first in ("", *letters) for second in letters)
+
+
+@attrs.define
 class _Builder:
-    """Builds one scene on the key x."""
+    """Builds one scene, step by step."""
 
-    def __init__(self, rng: random.Random, disks: str, clients: Sequence[str]) -> None:
-        self._rng, self._disks, self._clients = rng, disks, clients
-        self._lines = [Line(0.0, clients[0], "put", "x")]
-        self._now = 0.0
+    rng: random.Random
+    cast: Cast
+    siblings: Siblings
+    observed: Observed
+    _lines: list[Line] = attrs.field(factory=list)
+    _now: float = 0.0
+    _faults: list[Line] = attrs.field(factory=list)
+    """The faults that have not ended."""
+    _offline: Sequence[str] = ()
+    """The subtrees of the last outage."""
+    _hit: Sequence[str] = ()
+    """The subtrees that the faults of the last step have hit."""
+    _keys: list[str] = attrs.field(factory=list)
+    """The keys in use, one for each of the usages."""
+    _usages: Sequence[Usage] = ()
+    _tears: bool = False
+    """Whether faults may leave a part of a write. Without those, the check of a failed write is stricter."""
+    _unused: Iterator[str] = attrs.field(factory=_key_names)
+    _changes: list[Line] = attrs.field(factory=list)
 
-    def in_turn(
-        self, siblings: Siblings, faults: Sequence[str], puts_max: int = 1, delay_max: float = 0.0
-    ) -> list[Line]:
-        """Fail one subtree after another, each for a few puts. Then test how durable the last put is.
-
-        Each fault begins before its first put, or up to `delay_max` later. No turn waits for a heal.
-        """
-        rng = self._rng
-        subtrees = cycle(rng.sample(siblings.subtrees, len(siblings.subtrees)))
-        self._read_all()
-        for does in faults:
-            writers = rng.choices(self._clients, k=rng.randint(1, puts_max))
-            seconds = 2 * STEP_SECONDS * len(writers)
-            self._fault(writers[0], does, next(subtrees), after=rng.uniform(0, delay_max), until=seconds)
-            for writer in writers:
-                self._add(0.01, writer, "put", "x")
-                self._read_all()
-            if does in OUTAGES:
-                self._now += RECONNECT_SECONDS
-                self._read_all()
-        if siblings.survive_loss and "power" not in faults:  # after a power loss, a file may need all replicas
-            victims, does = next(subtrees), DESTROYED
-        else:
-            victims, does = self._disks, "power"
-        for disk in victims:
-            self._add(0, disk, does)
-        return self._scene()
-
-    def overlapping(self, siblings: Siblings, steps: int) -> list[Line]:
-        """Mix concurrent puts and gets with killed clients and with faults of any number of subtrees."""
-        rng = self._rng
-        for _ in range(steps):
-            self._now += (pause := rng.choice((0.0, 0.01, 1.0, 3.0)))
-            if pause > STEP_SECONDS:  # otherwise this step is concurrent with the last
-                self._read_all()
-            client = rng.choice(self._clients)
-            self._add(0, client, rng.choice(("put", "put", "put", "get")), "x")
-            if (chance := rng.random()) < 0.5:
-                does = rng.choice(("power", "power", "dies", "full", "sick", "loses", "loses", "silent"))
-                after, seconds = rng.choice((0.0, 0.02, 0.05, 0.1)), rng.choice((0.05, 1.0, 5.0, 60.0))
-                self._fault(client, does, rng.choice(siblings.subtrees), after, after + seconds)
-            elif chance < 0.65:  # the readers of a partial put then reach different disks
-                self._add(rng.uniform(0.01, PUT_SECONDS), client, "dies")
-                self._now += 2
-                for reader in self._clients:
-                    self._fault(reader, "loses", rng.choice(siblings.subtrees), after=0, until=1)
-                self._read_all()
-        self._read_all()
-        return self._scene()
-
-    def _fault(self, client: str, does: str, disks: str, after: float, until: float) -> None:
-        fop = draw_fop(self._rng) if does == "fails" else ""
-        for disk in disks:
-            who, what = (client, disk) if does in OF_CONNECTIONS else (disk, "")
-            self._add(after, who, does, what or fop)
-            self._add(until, who, UNDONE_BY[does], what)
-
-    def _read_all(self) -> None:
-        """Let the step finish, and then the clients read, one after another."""
-        self._now += STEP_SECONDS
-        for number, client in enumerate(self._rng.sample(self._clients, len(self._clients))):
-            self._add(STEP_SECONDS * number / len(self._clients), client, "get", "x")
-        self._now += STEP_SECONDS
-
-    def _add(self, after: float, who: str, does: str, what: str = "") -> None:
-        self._lines.append(Line(round(self._now + after, 3), who, does, what))
-
-    def _scene(self) -> list[Line]:
+    def scene(self, changes: int) -> list[Line]:
+        rng, clients = self.rng, self.cast.clients
+        for host in [*clients, *self.cast.disks] if self.cast.host_faults and rng.random() < 0.3 else ():
+            self._add(host, "clock", f"{rng.choice(SKEWS):+}")
+        self._tears = rng.random() < 0.6
+        self._usages = [_draw_usage(rng, self.cast, self._tears) for _ in range(rng.randint(1, 3))]
+        self._keys = [usage.directory + next(self._unused) for usage in self._usages]
+        self._run(self._draw_change(clients[0]))
+        while len(self._changes) < changes:
+            self._step()
+            if not self._is_majority(self._offline) and rng.random() < 0.02:  # a replica falls far behind
+                for _ in range(min(changes - len(self._changes), rng.randint(2, BURST_MAX))):
+                    self._run(self._draw_change(rng.choice(clients)))
+        self._finish()
         return sorted(self._lines, key=lambda line: line.seconds)
+
+    def destruction(self) -> list[Line]:
+        """Let two subtrees miss a put in turn, and destroy a third.
+
+        Other faults are left out, because after a power loss or an interrupted change a file may need all replicas.
+        """
+        *turns, destroyed = self.rng.sample(self.siblings.subtrees, 3)
+        does = self.rng.choice(("sick", "sick", "full", "loses", "dies"))
+        for victims in ([], *([subtree] for subtree in turns)):
+            self._start(does, self.cast.clients, victims)
+            self._now += RECONNECT_SECONDS * (does in ("loses", "dies"))
+            for operation in ("put", "get"):
+                self._run(Line(0, self.rng.choice(self.cast.clients), operation, "x"))
+            self._end_faults()
+        for disk in destroyed:
+            self._add(disk, DESTROYED)
+        return self._lines
+
+    # --- operations ---------------------------------------------------------------------------------------------------
+
+    def _draw_change(self, client: str) -> Line:
+        rng = self.rng
+        slot = rng.randrange(len(self._keys))
+        key, usage = self._keys[slot], self._usages[slot]
+        exists = any(line.does not in ERASURES for line in [each for each in self._changes if each.what == key][-1:])
+        does = rng.choice([does for does in usage.changes if exists or does not in ERASURES])
+        has_large = any(line.kib == LARGE_KIB for line in self._changes)
+        kib = 0 if does in ERASURES else rng.choice([kib for kib in usage.sizes if kib < LARGE_KIB or not has_large])
+        if rng.random() < (0.05 if does == "append" else 0.3):
+            self._keys[slot] = usage.directory + next(self._unused)
+        self._changes.append(Line(0, client, does, key, kib=kib, zeros=kib > 0 and rng.random() < 0.3))
+        return self._changes[-1]
+
+    def _draw_operation(self, client: str) -> Line:
+        return self._draw_get(client) if self.rng.random() < 0.3 else self._draw_change(client)
+
+    def _draw_get(self, client: str) -> Line:
+        recent = self.rng.choice((1, 2, 3, len(self._changes)))
+        return Line(0, client, "get", self.rng.choice(self._changes[-recent:]).what)
+
+    def _run(self, operation: Line, pause: float = 4.0) -> None:
+        """Add an operation, and then wait for `pause` times its usual duration."""
+        self._now += 0.001  # after simultaneous faults
+        self._lines.append(attrs.evolve(operation, seconds=round(self._now, 3)))
+        self._now += pause * self.observed.seconds
+
+    def _step(self) -> None:
+        """Add an operation and its faults. Another client may be active meanwhile."""
+        rng = self.rng
+        client, *others = rng.sample(self.cast.clients, len(self.cast.clients))
+        operation = self._draw_operation(client)
+        self._next_outage(client)
+        does, victims = "", []
+        if rng.random() < (0.3 if operation.does == "get" else 0.7):
+            does = self._draw_fault(INTERRUPTIONS)
+            victims = self._draw_victims()[: 1 if does in HOLDS else None]
+            self._interrupt(does, operation, victims)
+        self._hit = [*self._offline, *victims]
+        self._run(operation, pause=0)
+        if others and does in HOLDS:
+            self._overtake(client, others[0], victims[0])
+        elif others and rng.random() < 0.3:
+            self._now += rng.uniform(0, 2) * self.observed.seconds
+            self._run(self._draw_operation(others[0]), pause=0)
+        self._now += 4 * self.observed.seconds
+        if any(line.does == "silent" and not line.trigger for line in self._faults):
+            self._now += TIMEOUT_SECONDS
+        if does and rng.random() < 0.3:
+            self._end_faults(lambda line: bool(line.trigger))
+            self._now += RECONNECT_SECONDS
+            self._run(Line(0, client, RETRIES))
+            self._may_black_out(0.5)
+
+    def _overtake(self, held: str, other: str, victim: str) -> None:
+        """Let another client work while a call is held. It may get the locks, if the first loses its connections."""
+        rng = self.rng
+        self._now += 4 * self.observed.seconds
+        if rng.random() < 0.7:
+            self._end_faults(lambda line: not line.trigger)  # the other client needs all but the victim
+            self._start("loses", [other], [victim])
+            for disk in "".join(each for each in self.siblings.subtrees if each != victim):
+                self._add(held, "loses", disk)
+                self._add(held, "finds", disk)
+            self._now += RECONNECT_SECONDS
+        for _ in range(rng.choice((1, 1, 2, 8))):
+            self._run(self._draw_operation(other))
+        self._end_faults(lambda line: bool(line.trigger))
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    def _next_outage(self, client: str) -> None:
+        """End the current faults, and perhaps begin an outage in the same instant, so that no heal comes between."""
+        rng, subtrees = self.rng, self.rng.sample(self.siblings.subtrees, len(self.siblings.subtrees))
+        self._may_black_out(0.08)
+        self._end_faults()
+        if rng.random() < 0.05:  # a new process has no cache
+            self._add(client, "dies")
+        subtrees.sort(key=self._hit.__contains__, reverse=rng.random() < 0.25)
+        does, self._offline = self._draw_fault(OUTAGES), []
+        if rng.random() < 0.65:
+            # Without a majority an operation is usually refused from the start, and tests little.
+            is_majority = rng.random() < (0.3 if does in PARTIAL_OUTAGES else 0.1)
+            minority = min(rng.randint(1, max(1, (len(subtrees) - 1) // 2)), len(subtrees) - 1)
+            self._offline = subtrees[: len(subtrees) // 2 + 1 if is_majority else minority]
+            self._start(does, rng.choice(([client], self.cast.clients)), self._offline)
+        self._now += RECONNECT_SECONDS
+
+    def _draw_fault(self, faults: Sequence[str]) -> str:
+        excluded = set() if self._tears else {"short"}
+        if HostFault.FAILED_FOP not in self.cast.host_faults:
+            excluded |= {"short", "sick" if faults is INTERRUPTIONS else "fails"}
+        return self.rng.choice([does for does in faults if does not in excluded])
+
+    def _is_majority(self, subtrees: Sequence[str]) -> bool:
+        return 2 * len(subtrees) > len(self.siblings.subtrees)
+
+    def _draw_victims(self) -> list[str]:
+        online = [each for each in self.siblings.subtrees if each not in self._offline] or self.siblings.subtrees
+        number = self.rng.choice((1, max(1, len(online) - 1), max(1, len(online) - 1), len(online)))
+        return self.rng.sample(online, number)
+
+    def _interrupt(self, does: str, operation: Line, victims: Sequence[str]) -> None:
+        earlier = [line.does for line in self._changes if line.what == operation.what and line is not operation]
+        kind = Kind.of(operation.does, operation.what, earlier[-1] if earlier else "")
+        among = SHORT_FOPS if does == "short" else [fop for fop in FOPS if does != "hangs" or fop != "lookup"]
+        fop, number = self.observed.draw_call(self.rng, kind, among)
+        if does == "killed":  # a client counts its calls to all disks
+            online = len(self.cast.disks) - len("".join(self._offline))
+            number = (number - 1) * online + self.rng.randint(1, max(1, online))
+            self._add(operation.who, "dies", "", Trigger(self.rng.choice([*TRIGGERED]), fop, number))
+            return
+        when = self.rng.choice([when for when, faults in TRIGGERED.items() if does in faults])
+        self._start(does, [operation.who], victims, Trigger(when, fop, number))
+
+    def _start(self, does: str, clients: Sequence[str], victims: Sequence[str], trigger: Trigger | None = None) -> None:
+        argument = ""
+        if does == "fails":
+            argument = self.observed.draw_fop(self.rng)
+        elif does == "power" and self._tears:
+            argument = self.rng.choice(("", *PARTIAL_LOSSES))
+        for disk in "".join(victims):
+            for who, what in [(each, disk) for each in clients] if does in OF_CONNECTIONS else [(disk, argument)]:
+                self._add(who, does, what, trigger)
+                self._faults.append(self._lines[-1])
+
+    def _end_faults(self, chosen: Callable[[Line], bool] = lambda line: True) -> None:
+        for line in [*filter(chosen, self._faults)]:
+            self._faults.remove(line)
+            self._add(line.who, UNDONE_BY[line.does], line.what if line.does in OF_CONNECTIONS else "")
+
+    def _may_black_out(self, chance: float) -> None:
+        """Perhaps cut the power of all disks for a second. That ends the other faults."""
+        if self.rng.random() < chance:
+            self._start("power", (), [self.cast.disks])
+            self._now += 1
+            self._end_faults()
+
+    def _finish(self) -> None:
+        """Test how durable the changes are. Then read them without each subtree in turn, or destroy a disk."""
+        rng, subtrees = self.rng, self.rng.sample(self.siblings.subtrees, len(self.siblings.subtrees))
+        subtrees.sort(key=self._hit.__contains__)
+        client = rng.choice(self.cast.clients)
+        self._may_black_out(0.5)
+        if self.cast.survives_loss and rng.random() < 0.3:
+            self._destroy_disk(client)
+            return
+        for subtree in subtrees if len(subtrees) > 1 else ():
+            self._end_faults()
+            self._start("loses", [client], [subtree])
+            self._now += RECONNECT_SECONDS
+            recent = [*self._changes[-2:], *rng.choices(self._changes, k=len(self._changes) // 10)]
+            for key in dict.fromkeys(line.what for line in recent):
+                self._run(Line(0, client, "get", key), pause=2)
+
+    def _destroy_disk(self, client: str) -> None:
+        """Give the stack a new client, a change and time to recover. After that, it must not depend on any disk."""
+        self._end_faults()
+        for each in self.cast.clients:
+            self._add(each, "dies")
+        self._now += TIMEOUT_SECONDS
+        self._run(self._draw_change(client))
+        self._now += TIMEOUT_SECONDS
+        self._run(self._draw_get(client))
+        self._add(self.rng.choice(self.cast.disks), DESTROYED)
+
+    def _add(self, who: str, does: str, what: str = "", trigger: Trigger | None = None) -> None:
+        self._lines.append(Line(round(self._now, 3), who, does, what, trigger))

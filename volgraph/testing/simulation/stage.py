@@ -6,31 +6,31 @@ import asyncio
 import errno
 import math
 import random
-from collections import Counter, defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from inspect import isawaitable
-from types import NoneType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import anyio
 import anyio.abc
 import attrs
 
-from volgraph.graph import Graph, Translator
+from volgraph.graph import Graph, ReplyFuture, Translator
 from volgraph.graph.graph import intercept
 from volgraph.graph.host import errorcode
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.translators.storage.memory import Keep
-from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
 from .._common import innermost_error, made_by, validate_stack
 from ..payloads import ALPHABET
 from .cluster import Cluster, Gate, Write, to_brick
+from .outcomes import Done
 from .plan import AFR, Fault, Go, Tree, brick
-from .scene import CLIENTS, DESTROYED, DISKS, LAST, OPERATIONS, WRITEBACK, Done, Line
+from .scene import CLIENTS, DESTROYED, DISKS, IN_PLACE, LAST, OPERATIONS, RETRIES, WRITEBACK, Line
+from .stores import Files, MakesStore, Store, Values, start_of, text_in
+from .triggers import Triggers
 
 CONNECT_SECONDS = 2.0
 GIVE_UP_SECONDS = 300.0
@@ -43,6 +43,7 @@ RESTART_SECONDS = 1.0
 """The delay before a killed client restarts."""
 WAIT_SECONDS = 60.0
 """A hang or pause that a scene leaves open ends this long after its last fault, because calls are waiting for it."""
+OF_WORKERS = (*OPERATIONS, RETRIES)
 DISK_FAULTS = {
     "power": Go.KILL,
     "dies": Go.KILL,
@@ -61,19 +62,7 @@ DISK_FAULTS = {
 }
 
 
-class Store(Protocol):
-    """The key-value store that a scene tests.
-
-    It is built from one `Volume` per disk, or from the single `Volume` over a translator. It rejects an operation by
-    raising `OSError`.
-    """
-
-    async def put(self, key: str, value: bytes) -> None: ...
-    async def get(self, key: str) -> bytes | None: ...
-
-
 Factory: TypeAlias = Callable[[list[Translator]], Translator]
-MakesStore: TypeAlias = Callable[[list[Volume]], Store]
 
 
 def validate_factory(factory: Factory | None, disks: str) -> None:
@@ -82,33 +71,6 @@ def validate_factory(factory: Factory | None, disks: str) -> None:
     below: list[Translator] = [to_brick(name) for name in disks]
     if factory is not None:
         validate_stack(made_by(factory, below))
-
-
-class Files:
-    """A store that keeps each key in a file. A put returns once both the data and the directory entry are durable."""
-
-    def __init__(self, volumes: Sequence[Volume]) -> None:
-        (self.volume,) = volumes
-
-    async def put(self, key: str, value: bytes) -> None:
-        async with await self._opened(key) as file:
-            await file.write(value)
-            await file.fsync()
-        await self.volume.fsync("/")
-
-    async def _opened(self, key: str) -> File:
-        """Open or create the file. Mode `wb` could truncate away another client's acknowledged put."""
-        with suppress(FileNotFoundError):
-            return await self.volume.open(key, "r+b")
-        with suppress(FileExistsError):
-            return await self.volume.open(key, "xb")
-        return await self.volume.open(key, "r+b")
-
-    async def get(self, key: str) -> bytes | None:
-        try:
-            return await self.volume.read_bytes(key) or None
-        except FileNotFoundError:
-            return None
 
 
 @attrs.define(eq=False)
@@ -122,7 +84,15 @@ class Played:
     """Whether every afr has strict reads, so that a failed put cannot be seen by one read and missed by the next."""
     losses: Sequence[float] = ()
     """The times at which disks lost power."""
-    writes: Sequence[Write] = ()
+    writes: Sequence[Write] = attrs.field(default=(), repr=False)
+    faults: Sequence[Line] = ()
+    """The events besides operations, in order. One that waited for a call is here only if it struck, with that time."""
+    calls: Mapping[Done, Sequence[tuple[str, str]]] = attrs.field(factory=dict, repr=False)
+    """The disk and the fop of each call that an operation has made, in order."""
+    fops: Collection[str] = ()
+    """The fops that the stack has used, also in the background."""
+    methods: Collection[str] = ()
+    """The operations that the store has."""
 
     def reached(self, put: Done) -> set[str]:
         """Return the disks that had written a put's value when it returned, whether or not they had synced it.
@@ -133,7 +103,7 @@ class Played:
         end = min(put.returned, min(later, default=math.inf))
         during = [write for write in self.writes if put.called <= write.seconds <= end]
         if any(ALPHABET in write.data for write in self.writes):
-            return {write.disk for write in during if _encoded(put.value or "") in write.data}
+            return {write.disk for write in during if start_of(put.value or "") in write.data}
         return {write.disk for write in during if write.is_from(put.client)}
 
 
@@ -170,8 +140,11 @@ class Stage(Cluster):
         self.strict = True
         self.destroyed: set[str] = set()
         self.writes: list[Write] = []
-        for host in self.hosts.values():
-            host.writes = self.writes
+        self._triggers = Triggers()
+        self._calls: dict[Done, list[tuple[str, str]]] = {}
+        self._values = Values(())
+        for name, host in self.hosts.items():
+            host.writes, host.interceptor = self.writes, partial(self._triggers.wrap, name)
         self._syncs: defaultdict[str, Gate] = defaultdict(Gate)
         """For each client, the gate at which its store's fsyncs wait while it pauses."""
 
@@ -190,59 +163,87 @@ class Stage(Cluster):
             yield StoreClient(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
 
     async def play(self, scene: Sequence[Line]) -> Played:
-        work = _with_values(scene)
+        self._values = Values(scene)
+        work = [(line, self._values.names.get(at)) for at, line in enumerate(scene) if line.does in OF_WORKERS]
+        events = [line for line in scene if line.does not in OF_WORKERS]
         done: list[Done] = []
         async with anyio.create_task_group() as tasks:
             for client in CLIENTS:
                 if own := deque((line, value) for line, value in work if line.who == client):
                     tasks.start_soon(self._work, client, own, done)
-            tasks.start_soon(self._inject_lines, [line for line in scene if line.does not in OPERATIONS])
+            tasks.start_soon(self._inject_lines, events)
+        self._triggers.clear()
         await self.recover()
         await anyio.sleep(SETTLE_SECONDS)
-        keys = sorted({line.what for line, _ in work})
         opened: Any
         async with self.process(LAST) as opened:
             store = await opened.connected()
-            for key in keys:
+            for key in sorted({each.key for each in done}):
                 done.append(await self._final_read(store, key))
-        values = [value for _, value in work if value]
-        disks = {name: await self._summarize_disk(name, values) for name in self.hosts}
-        return Played(done, disks, self.strict, self.power_losses, self.writes)
+        disks = {name: await self._summarize_disk(name, [*self._values.names.values()]) for name in self.hosts}
+        faults = [*(line for line in events if not line.trigger), *self._triggers.struck]
+        faults.sort(key=lambda line: line.seconds)
+        if isinstance(store, Files):  # any other store must make its changes atomic
+            _allow_tearing(done, [line for line, _ in work], faults)
+        calls, fops, methods = self._calls, self._triggers.fops, [does for does in OPERATIONS if hasattr(store, does)]
+        return Played(done, disks, self.strict, self.power_losses, self.writes, faults, calls, fops, methods)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""
         opened: Any
+        operation: Done | None = None
         while left:
             async with self.process(client) as opened:
                 store = await opened.connected()
                 while left:
                     await anyio.sleep(max(0.0, left[0][0].seconds - anyio.current_time()))
                     line, value = left.popleft()
-                    done.append(Done(client, line.does, line.what, anyio.current_time(), value))
-                    await _operate(store, done[-1])
+                    if line.does != RETRIES:
+                        operation = Done(client, line.does, line.what, anyio.current_time(), value)
+                    elif operation and not operation.acked and operation.does != "append":
+                        operation = Done(client, operation.does, operation.key, anyio.current_time(), operation.value)
+                    else:
+                        continue
+                    done.append(operation)
+                    self._calls[operation] = self._triggers.calls[client] = []
+                    try:
+                        await _operate(self._values.call(store, operation), operation)
+                    finally:
+                        del self._triggers.calls[client]
 
     async def _final_read(self, store: Any, key: str) -> Done:
         for _ in range(self.last_tries):
             operation = Done(LAST, "get", key, anyio.current_time())
-            await _operate(store, operation)
+            await _operate(self._values.call(store, operation), operation)
             if not operation.error or operation.fault:
                 break
             await anyio.sleep(30.0)
         return operation
 
     async def restart(self, name: str) -> None:
+        if name in self.hosts:
+            await self.hosts[name].stopped()  # a fault that waited for a call may have struck just now
         if name not in self.destroyed:
             await super().restart(name)
 
     async def _inject_lines(self, lines: Sequence[Line]) -> None:
         for line in lines:
             await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
-            await self._inject_line(line)
+            if line.trigger:
+                self._tasks.start_soon(self._strike, line, self._triggers.arm(line, line.trigger))
+            else:
+                self._triggers.notice(line)
+                await self._inject_line(line)
         gates = [*self._syncs.values(), *(host.gate for host in self.hosts.values())]
-        if any(gate.is_closed for gate in gates):
+        if self._triggers.may_block or any(gate.is_closed for gate in gates):
             await anyio.sleep(WAIT_SECONDS)
+            self._triggers.clear()
             for gate in gates:
                 gate.open()
+
+    async def _strike(self, line: Line, strikes: ReplyFuture[bool]) -> None:
+        if await strikes:
+            await self._inject_line(line)
 
     async def _inject_line(self, line: Line) -> None:
         host = self.hosts.get(line.who)
@@ -264,12 +265,16 @@ class Stage(Cluster):
                 self._syncs[line.who].open()
             case "clock":
                 self.skew(line.who, float(line.what))
+            case "short":
+                pass  # `Triggers` shortens the calls
             case _:
                 what = Go.FAIL_WRITEBACK if line.what == WRITEBACK else DISK_FAULTS[line.does]
-                keep: Keep = "synced" if line.does == "power" else "all"
+                keep = cast(Keep, line.what or "synced") if line.does == "power" else "all"
                 fault = Fault(line.seconds, what, line.who, keep=keep, code=errno.EIO, fop=line.what)
                 if fault.drops_cache:
                     self.power_losses.append(anyio.current_time())
+                if line.does == "power" and host is not None and not host.running:  # its cache has outlived its server
+                    host.store.lose(keep, host.rng)
                 await self._inject(fault)
 
     def _disk_reader(self, name: str) -> Translator:
@@ -292,31 +297,27 @@ async def _summary(volume: Volume, name: str, values: Sequence[str]) -> str:
     if await volume.isdir(name):
         return f"{name}/"
     data = await Files([volume]).get(name) or b""
-    text = "".join(filter(str.isprintable, _text(data) or ""))
-    if len(name + text) >= SUMMARY_MAX and (found := [value for value in values if _encoded(value) in data]):
+    text = "".join(filter(str.isprintable, text_in(data)))
+    if len(name + text) >= SUMMARY_MAX and (found := [value for value in values if start_of(value) in data]):
         text = "..".join(["", *found, ""])
     return f"{name}={text or 'empty'}"
 
 
-def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
-    """Return the scene's operations, each with the value that it writes, if any.
+def _allow_tearing(done: Sequence[Done], operations: Sequence[Line], faults: Sequence[Line]) -> None:
+    """Flag the changes in place that a correct stack may split: large ones, and all if a disk tears writes.
 
-    The puts of x write x1, x2 and so on, in scene order. With ten or more they write x01, x02 and so on, because an
-    in-place put must overwrite all of the previous value.
+    An append that races with another change may use an outdated offset, as in a register without locks.
     """
-    numbers: Counter[str] = Counter()
-    totals = Counter(line.what for line in scene if line.does == "put")
-    found: list[tuple[Line, str | None]] = []
-    for line in scene:
-        if line.does == "put":
-            numbers[line.what] += 1
-        if line.does in OPERATIONS:
-            number = str(numbers[line.what]).zfill(len(str(totals[line.what])))
-            found.append((line, f"{line.what}{number}" if line.does == "put" else None))
-    return found
+    has_tearing_fault = any(line.tears for line in faults)
+    large = {line.what for line in operations if line.kib}
+    changes = [each for each in done if each.does != "get"]
+    for change in (each for each in changes if each.does in IN_PLACE):
+        rivals = (each for each in changes if each.key == change.key and each is not change)
+        is_raced_append = change.does == "append" and any(map(change.overlaps, rivals))
+        change.may_tear = has_tearing_fault or change.key in large or is_raced_append
 
 
-async def _operate(store: Any, operation: Done) -> None:
+async def _operate(call: Coroutine[Any, Any, None], operation: Done) -> None:
     """Run one operation and record its outcome.
 
     An `OSError` is a legitimate failure. Any other exception is a bug in the store, which the story reports.
@@ -324,7 +325,7 @@ async def _operate(store: Any, operation: Done) -> None:
     try:
         with anyio.move_on_after(GIVE_UP_SECONDS):
             try:
-                await cancelled_once(_call_store(store, operation))
+                await cancelled_once(call)
             except* OSError as refused:  # also inside a group, as raised by a task group in the store
                 error: BaseException = refused
                 while isinstance(error, BaseExceptionGroup):
@@ -333,7 +334,7 @@ async def _operate(store: Any, operation: Done) -> None:
                 operation.error = errorcode.get(getattr(error, "errno", None) or 0, message)
             operation.returned = anyio.current_time()
     except anyio.get_cancelled_exc_class():
-        operation.error = "killed"
+        operation.error, operation.killed = "killed", anyio.current_time()
         raise
     except Exception as raised:
         operation.fault = innermost_error(raised)
@@ -359,38 +360,6 @@ async def cancelled_once(work: Coroutine[Any, Any, None]) -> None:
             await asyncio.gather(task, return_exceptions=True)
         raise
     task.result()
-
-
-async def _call_store(store: Any, operation: Done) -> None:
-    if operation.does == "put":
-        answer = store.put(operation.key, _encoded(operation.value or ""))
-    else:
-        answer = store.get(operation.key)
-    if not isawaitable(answer):
-        raise TypeError(f"{operation.does}() must be async: write `async def {operation.does}`")
-    value = await answer
-    if operation.does == "get":
-        if not isinstance(value, (bytes, bytearray, NoneType)):
-            raise TypeError(f"get() must return the bytes that were put, or None, not {value!r}")
-        operation.value = _decoded(value)
-
-
-def _encoded(name: str) -> bytes:
-    """Return the bytes of the value `name`: the name, then every byte value."""
-    return name.encode() + ALPHABET
-
-
-def _decoded(value: bytes | bytearray | None) -> str | None:
-    """Return the name of a value that was read. Corrupt bytes get a name that matches no put."""
-    name = _text(value)
-    return name if not value or value == _encoded(name or "") else f"{len(value)} corrupt bytes"
-
-
-def _text(value: bytes | bytearray | None) -> str | None:
-    """Decode stored bytes for display, showing each intact value by its name."""
-    if value is None:
-        return None
-    return bytes(value).replace(ALPHABET, b"").decode(errors="replace")
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from hypothesis import strategies as st
 from volgraph.translators.storage.memory import Keep
 
 from .plan import BASIC, BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, OF_HOSTS, Do, Fault, Go, Step, Tree, afr, brick, unify
-from .scene import CLIENTS, OF_CONNECTIONS, OF_DISKS, OPERATIONS, disks_of
+from .scene import CLIENTS, OF_CONNECTIONS, OF_DISKS, disks_of
 from .schedule import FAULTS_MAX, KINDS, SEEDS, FaultSpace, Schedule, ScheduledFault
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def scenes(copies: int = 2, clients: int = 2, keys: Sequence[str] = "x") -> Sear
     """
     who, disk = st.sampled_from(CLIENTS[:clients]), st.sampled_from(disks_of(copies))
     event = st.one_of(
-        st.tuples(who, st.sampled_from(OPERATIONS), st.sampled_from(keys)),
+        st.tuples(who, st.sampled_from(("put", "get")), st.sampled_from(keys)),
         st.tuples(disk, st.sampled_from(OF_DISKS)),
         st.tuples(who, st.sampled_from(OF_CONNECTIONS), disk),
         st.tuples(who, st.just("dies")),

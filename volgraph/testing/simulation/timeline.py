@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 from html import escape
 from typing import NamedTuple
 
-from .scene import CLIENTS, LAST, OPERATIONS, Done, Line
+from .outcomes import Done
+from .scene import CLIENTS, LAST, WRITES, Line
 from .stage import Played
 
 EVENT_LABELS = {
@@ -16,6 +17,7 @@ EVENT_LABELS = {
     "destroyed": "DESTROYED",
     "full": "FULL",
     "sick": "SICK",
+    "short": "SHORT",
     "room": "has space",
     "well": "recovers",
 }
@@ -40,7 +42,9 @@ class Faults(NamedTuple):
                 return self._replace(full=self.full | {line.who})
             case "room":
                 return self._replace(full=self.full - {line.who})
-            case "sick" | "fails" | "hangs" | "exhausted":
+            case "sick" | "short" if line.trigger:  # only one call
+                return self
+            case "sick" | "short" | "fails" | "hangs" | "exhausted":
                 return self._replace(failing=self.failing | {line.who})
             case "rollback":
                 return self._replace(down=self.down - {line.who}, failing=self.failing - {line.who})
@@ -69,11 +73,7 @@ def lanes_of(scene: Sequence[Line], played: Played) -> list[str]:
 
 def rows_of(scene: Sequence[Line], played: Played) -> Iterator[Row]:
     rows = [Row(done.called, done.client, str(done), done) for done in played.done]
-    rows += [
-        Row(line.seconds, line.who, EVENT_LABELS.get(line.does, f"{line.does} {line.what}".strip()), line)
-        for line in scene
-        if line.does not in OPERATIONS
-    ]
+    rows += [Row(line.seconds, line.who, _label(line), line) for line in played.faults]
     lanes, faults = lanes_of(scene, played), Faults()
     finally_down = Faults(frozenset(line.who for line in scene if line.does == "destroyed"))
     # Simultaneous events are ordered by lane, because the order in which their tasks ran is arbitrary.
@@ -81,6 +81,11 @@ def rows_of(scene: Sequence[Line], played: Played) -> Iterator[Row]:
         if isinstance(row.event, Line):
             faults = faults.after(row.event)
         yield row._replace(faults=finally_down if row.lane == LAST else faults)
+
+
+def _label(line: Line) -> str:
+    words = EVENT_LABELS.get(line.does, line.does), line.what, line.trigger
+    return " ".join(str(word) for word in words if word)
 
 
 def table(scene: Sequence[Line], played: Played) -> str:
@@ -161,9 +166,10 @@ def _beside(x: int, client: str) -> int:
 
 
 def _event(xs: dict[str, int], played: Played, row: Row, y: int, is_evidence: bool) -> Iterator[str]:
-    x, event, color = xs[row.lane], row.event, RED if is_evidence or row.label.isupper() else INK
-    if isinstance(event, Done) and event.does == "put":
+    x, event, color = xs[row.lane], row.event, RED if is_evidence or row.label[0].isupper() else INK
+    if isinstance(event, Done) and event.does != "get":
         yield _path("put", x, y, f"H{max(xs.values())}")
+    if isinstance(event, Done) and event.does in WRITES:
         reached = played.reached(event)
         yield from (_dot("written" if disk in reached else "not written", xs[disk], y) for disk in played.disks)
     elif isinstance(event, Line) and event.does in ("loses", "silent", "finds"):

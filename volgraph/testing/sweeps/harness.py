@@ -51,6 +51,10 @@ class Suspended(Exception):
     """A manually stepped coroutine tried to suspend."""
 
 
+class Unsupported(ValueError):
+    """A sweep cannot judge this stack."""
+
+
 def run_inline(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
     """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends.
 
@@ -226,7 +230,7 @@ class Bench:
         self.names = [link.name for link in _links(self._stores, self.everyone)]
         top = self._client(self.everyone)
         if any(isinstance(node, ModeUser) and node.strict_writes for node in children_first(top)):
-            raise ValueError("strict-writes needs an event loop, which this check lacks: use check_consistency")
+            raise Unsupported("strict-writes needs an event loop, which this check lacks: use check_consistency")
         self._graph = open_inline(top)
         self._children = self._graph.find(FaultInjector)
         self._below = {

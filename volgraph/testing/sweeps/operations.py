@@ -215,6 +215,11 @@ APPEND_ALL = of_contents(
     between=tuple(OLD + NEW[:count] for count in range(1, len(NEW))),
     also=(short(1), short(5)),
 )
+WITH_SHORT_WRITES = {
+    WRITEV: attrs.evolve(WRITE_ALL, name=WRITEV.name, also=(short(1),)),
+    APPEND: attrs.evolve(APPEND_ALL, name=APPEND.name, also=(short(1),)),
+}
+"""The same changes for bricks that may write short. A stack may pass the short count on, so they send the rest."""
 FSYNC = of_contents("writev and fsync", write_and_fsync, WRITTEN)
 FTRUNCATE = of_contents("ftruncate", once(lambda top, fd: top.ftruncate(CALL, fd, 4)), OLD[:4])
 TRUNCATE = of_contents("truncate", by_path(lambda top: top.truncate(CALL, FILE, 4)), OLD[:4])

@@ -27,7 +27,7 @@ from .. import _options
 from .._common import CheckFailed, replay_call
 from ..replicators import AFR_INVARIANTS, with_left_out
 from ..runtime.loop import outside_loop
-from .harness import Bench, BlackBoxBench, Replicate, replicators_in
+from .harness import Bench, BlackBoxBench, Replicate, Unsupported, replicators_in
 from .injection import (
     LATE,
     OK,
@@ -43,7 +43,7 @@ from .injection import (
     short,
 )
 from .invariants import INVARIANTS, Majority, Quorum, Trial, any_child, broken_by, explained, intersecting, quorums
-from .operations import WRITEV, Operation
+from .operations import APPEND, WITH_SHORT_WRITES, WRITEV, Operation
 
 # --- fault schedules --------------------------------------------------------------------------------------------------
 # A schedule decides what a run does at each choice point: exhaustively, at random, or as given.
@@ -176,6 +176,8 @@ STORAGE_INVARIANTS = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
 FATE = re.compile(r"OK|LATE|RE[A-Z_]+|(failing|failing_late|short)\([\w.]+\)")
 """The `repr` of a fate."""
+OF_APPEND = "append: "
+"""Starts a replay of the second change that `check_faults` tries by default."""
 VIOLATIONS_KEPT = 100
 SHOWN = 3
 """The number of schedules that a report shows. Those with the fewest faults are chosen."""
@@ -257,6 +259,13 @@ class SweepReport:
                 Violation(invariant, wrong, tuple(fates), seen, self.search) for invariant, wrong in wrongs
             ]
 
+    def _include(self, other: SweepReport) -> None:
+        """Add the counts of another operation's sweep, which has found no violation."""
+        self.operation = f"{self.operation} and {other.operation}"
+        for field in ("drawn", "schedules", "acked", "refused", "ends", "seconds"):
+            setattr(self, field, getattr(self, field) + getattr(other, field))
+        self.left_out = {**self.left_out, **other.left_out}
+
     @property
     def counts(self) -> str:
         share = self.refused / max(1, self.schedules)
@@ -289,7 +298,7 @@ class SweepReport:
 
 def check_faults(
     factory: Replicate,
-    operation: Operation = WRITEV,
+    operation: Operation | None = None,
     copies: int = 2,
     *,
     quorum: Quorum | None = None,
@@ -300,26 +309,42 @@ def check_faults(
     seed: int = 0,
     replay: str | None = None,
 ) -> SweepReport:
-    """Run one replicated change under every schedule of lost requests, lost replies and I/O errors.
+    """Run one replicated change under every schedule of lost requests, lost replies, I/O errors and short writes.
 
         testing.check_faults(lambda bricks: Afr("mirror", bricks), testing.APPEND, copies=3)
 
     After each schedule the bricks are read, healed and compared. Raise `CheckFailed` with the violating schedule that
     has the fewest faults. A replicator other than afr is judged only by what clients read.
 
+    - `operation` is `WRITEV`, `APPEND` or `CREATE`. By default the first two run in turn.
     - `faults_max` limits the faults per schedule. None means no limit.
     - `examples` runs that many random schedules, selected by `seed`, instead of all.
-    - `fates` lists the possible fates for each phase, the fault-free one first.
+    - `fates` lists the possible fates for each phase, the fault-free one first. It replaces all of the default ones.
     - `quorum` must match the stack's own rule. The default is any child for two replicas, and a majority for more.
       For a replicator other than afr, the default is to read from every subset of the bricks.
     - `invariants` names those to check. By default that is all that apply to the stack, except `monotonic-reads`, which
       needs `strict-reads`.
     """
     __tracebackhide__ = True
-    scope = _Scope.of(factory, operation, copies, invariants, WITHOUT_STRICT_READS)
-    if fates is None:
-        fates = BLACK_BOX_FATES if scope.black_box else EVERYWHERE
-    return _checked(partial(sweep, quorum=quorum, fates=fates), scope, faults_max, examples, seed, replay)
+    search = _options.search(1 if examples is None else examples, seed, replay)
+
+    def check(change: Operation, search: _options.Search, prefix: str = "") -> SweepReport:
+        __tracebackhide__ = True
+        _validate_operation(change)
+        change = WITH_SHORT_WRITES.get(change, change) if fates is None else change
+        scope = _Scope.of(factory, change, copies, invariants, WITHOUT_STRICT_READS)
+        usual = BLACK_BOX_FATES if scope.black_box else EVERYWHERE
+        run = partial(sweep, quorum=quorum, fates=usual if fates is None else fates)
+        return _checked(run, scope, faults_max, search, examples is not None, prefix)
+
+    if operation is not None:
+        return check(operation, search)
+    if search.replay.startswith(OF_APPEND):
+        return check(APPEND, search._replace(replay=search.replay.removeprefix(OF_APPEND)), OF_APPEND)
+    report = check(WRITEV, search)
+    if not search.replay and not search.skipped:
+        report._include(check(APPEND, search, OF_APPEND))
+    return report
 
 
 def check_heal_faults(
@@ -341,7 +366,8 @@ def check_heal_faults(
     """
     __tracebackhide__ = True
     scope = _Scope.of(factory, operation, copies, invariants, AFTER_HEAL)
-    return _checked(partial(sweep_heal, quorum=quorum), scope, faults_max, examples, seed, replay)
+    search = _options.search(1 if examples is None else examples, seed, replay)
+    return _checked(partial(sweep_heal, quorum=quorum), scope, faults_max, search, examples is not None)
 
 
 @attrs.frozen
@@ -380,29 +406,32 @@ def _checked(
     run: Callable[..., SweepReport],
     scope: _Scope,
     faults_max: int | None,
-    examples: int | None,
-    seed: int,
-    replay: str | None,
+    search: _options.Search,
+    is_sample: bool,
+    prefix: str = "",
 ) -> SweepReport:
-    """Run a sweep, and raise its simplest violation. The option --volgraph-examples applies only to a random sample."""
+    """Run a sweep, and raise its simplest violation, whose replay starts with `prefix`.
+
+    The option --volgraph-examples applies only to a random sample.
+    """
     __tracebackhide__ = True
-    search = _options.search(1 if examples is None else examples, seed, replay)
     if search.skipped:
         return SweepReport("nothing", 0)
     if not all(map(FATE.fullmatch, search.replay.split())):
         raise ValueError(f"replay: {search.replay!r} is not a schedule such as 'OK OK REQUEST_LOST'")
-    drawn = 0 if examples is None or search.replay else search.examples
+    drawn = search.examples if is_sample and not search.replay else 0
     report = scope.run(run, faults_max=faults_max, drawn=drawn, seed=search.seed, given=search.replay.split() or None)
     if not report.violations:
         if not report.acked and not scope.run(sweep, given=()).acked:
             message = f"available: {scope.operation.name} fails without any fault, so nothing was checked"
-            raise CheckFailed(message, "OK", replay_call(report.search, "OK"))
+            raise CheckFailed(message, f"{prefix}OK", replay_call(report.search, f"{prefix}OK"))
         if not report.acked:
             report.left_out = {**report.left_out, "acked-writes-kept": "the change failed in each of these schedules"}
         return report
     violations = report.simplest[0]
     lines = [report.summary, _describe(violations), *explained(each.invariant for each in violations)]
-    raise CheckFailed("\n".join(lines), _text(violations[0].schedule), violations[0].replay)
+    replay = prefix + _text(violations[0].schedule)
+    raise CheckFailed("\n".join(lines), replay, replay_call(report.search, replay))
 
 
 @outside_loop()
@@ -534,7 +563,7 @@ def _bench(
         return BlackBoxBench(factory, operation, copies, quorum)
     bench = Bench(factory, operation, copies, quorum)
     if any(name in invariants for name in STORAGE_INVARIANTS) and not bench.learn_stored_encoding():
-        raise ValueError(
+        raise Unsupported(
             "a sweep compares the stored bytes, and this translator's differ between bricks or runs, or cannot be found"
             "\nhint: use check_in_mirror or check_consistency, which compare only what is read"
         )

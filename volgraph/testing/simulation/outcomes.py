@@ -1,0 +1,313 @@
+"""The outcomes of a scene's operations, and the guarantees that they must meet.
+
+Each key is judged on its own. It holds a list of values: a put or a replace leaves one, an append adds one, and an
+erasure leaves none. One order of the operations must explain every read (linearizability). A failed change takes effect
+at most once, at any time after its call. These outcomes are legal too:
+
+- Of concurrent appends, one may overwrite another, as in a register without locks.
+- A power loss may undo a change that was read but not yet acknowledged. Without strict reads, so may any read.
+- A change in place may be seen half done, and stay so if it fails.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations, pairwise
+from typing import NamedTuple, TypeAlias
+
+import attrs
+
+from .._common import describe_error
+from .scene import ERASURES, LAST, WRITES
+
+Contents: TypeAlias = tuple[str, ...]
+"""The names of the values in a file, in order."""
+VALUES_SHOWN = 5
+
+
+@attrs.define(eq=False)
+class Done:
+    """A client's operation. `value` is what it wrote, or the last value that it read. None stands for nothing."""
+
+    client: str
+    does: str
+    key: str
+    called: float
+    value: str | None = None
+    returned: float = math.inf
+    error: str = ""
+    fault: Exception | None = None
+    """An unexpected exception, meaning one that is not an `OSError`."""
+    earlier: Contents = ()
+    """The values that a get has read before the last."""
+    is_corrupt: bool = False
+    """Whether a get has read bytes that are no series of whole values."""
+    may_tear: bool = False
+    """Whether this is a change in place that need not be atomic."""
+    killed: float = math.inf
+
+    @property
+    def acked(self) -> bool:
+        return self.returned < math.inf and not self.error
+
+    @property
+    def contents(self) -> Contents:
+        return () if self.value is None else (*self.earlier, self.value)
+
+    @property
+    def ended(self) -> float:
+        return min(self.returned, self.killed)
+
+    @property
+    def settled(self) -> float:
+        """The time by which a change has taken effect."""
+        return self.returned if self.acked else math.inf
+
+    def overlaps(self, other: Done) -> bool:
+        return self.called <= other.ended and other.called <= self.ended
+
+    @property
+    def request(self) -> str:
+        return f"{self.does} {self.value if self.does in WRITES else self.key}"
+
+    @property
+    def seen(self) -> str:
+        """The contents in words. Of many values, only the first and the last ones."""
+        values = [*self.contents]
+        if len(values) > VALUES_SHOWN:
+            values[1 : 2 - VALUES_SHOWN] = [".."]
+        return " ".join(values) or "nothing"
+
+    def __str__(self) -> str:
+        """Format the operation, as in `put x1: ok` or `get x: nothing`."""
+        if not self.acked:
+            return f"{self.request}: {self.error or 'no reply'}"
+        return f"{self.request}: {self.seen if self.does == 'get' else 'ok'}"
+
+
+class Violation(NamedTuple):
+    """A violated guarantee."""
+
+    kind: str
+    message: str
+    evidence: Sequence[Done] = ()
+    """The operations that show it."""
+
+
+def wrong(
+    done: Sequence[Done], strict: bool, losses: Sequence[float] = (), destroyed: bool = False, survives: bool = False
+) -> Violation | None:
+    """Return the first violation, or None. `losses` holds the times at which disks lost power.
+
+    Without `strict` reads, a failed change may be seen by one read and not by the next, because another replica may not
+    have it. If a disk was `destroyed`, the volume may stay down unless it `survives` that.
+    """
+    return next(_violations(done, strict, losses, destroyed, survives), None)
+
+
+def _violations(
+    done: Sequence[Done], strict: bool, losses: Sequence[float], destroyed: bool, survives: bool
+) -> Iterator[Violation]:
+    changes: defaultdict[str, list[Done]] = defaultdict(list)
+    for each in done:
+        if each.does != "get":
+            changes[each.key].append(each)
+    may_stay_down = destroyed and (not survives or _ends_interrupted(done))
+    for each in done:
+        yield from _reply_violations(each)
+        is_excused = may_stay_down and each.error == "ENOTCONN"
+        if each.client == LAST and each.error and not is_excused and not _may_be_torn(each, changes[each.key]):
+            where = "from the remaining disks" if destroyed else "although all disks are back"
+            yield Violation("unreadable", f"{each.key} cannot be read {where}: {each.error}", [each])
+    for key in sorted({each.key for each in done}):
+        reads = [each for each in done if each.key == key and each.does == "get" and each.acked]
+        yield from _Key(key, changes[key]).violations(reads, strict, losses)
+
+
+def _reply_violations(done: Done) -> Iterator[Violation]:
+    """Check that an operation returned, and raised nothing but an `OSError`."""
+    if done.fault:
+        yield Violation(done.error, f"{done.request} of {done.client} raised {describe_error(done.fault)}", [done])
+    if done.returned == math.inf and not done.error:
+        yield Violation("silence", f"{done.client} got no reply to {done.request}", [done])
+
+
+def _ends_interrupted(done: Sequence[Done]) -> bool:
+    """Return whether an operation failed after the last acknowledged change. Its recovery may need every disk."""
+    last_change = max((each.called for each in done if each.acked and each.does != "get"), default=-math.inf)
+    return any(each.client != LAST and not each.acked and each.ended >= last_change for each in done)
+
+
+def _may_be_torn(read: Done, changes: Sequence[Done]) -> bool:
+    """Return whether a change in place may have left the file half changed, and nothing has overwritten it since."""
+    overwrites = [each for each in changes if each.does != "append" and each.settled < read.called]
+    since = max((each.called for each in overwrites), default=-math.inf)
+    recent = [each for each in changes if each.ended >= since and each.called <= read.ended]
+    for change in recent:
+        is_raced = any(change.overlaps(other) for other in (read, *recent) if other is not change)
+        if change.may_tear and (is_raced or not change.acked):
+            return True
+    return False
+
+
+class _Key:
+    """Checks the reads of one key against its changes."""
+
+    def __init__(self, name: str, changes: Sequence[Done]) -> None:
+        self.name, self.changes = name, changes
+        self.writes = {change.value: change for change in reversed(changes) if change.does in WRITES}
+        """The first attempt to write each value."""
+        self.erasures = [change for change in changes if change.does in ERASURES]
+
+    def violations(self, reads: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Violation]:
+        reads = sorted((read for read in reads if not self._is_undefined(read)), key=lambda read: read.returned)
+        for read in reads:
+            yield from self._strange(read)
+        if not strict:
+            reads = [read for read in reads if read.client == LAST or not self._may_be_undone(read, reads, math.inf)]
+        for binding in self._between_losses(reads, losses):
+            for read in binding:
+                yield from self._stale(read, binding)
+            if unexplained := _first_unexplained(self.changes, binding):
+                message = f"no order of the operations on {self.name} explains that {_report(unexplained)}"
+                yield Violation("order", message, [unexplained])
+
+    def _is_undefined(self, read: Done) -> bool:
+        if read.is_corrupt:
+            return _may_be_torn(read, self.changes)
+        # A get may need several calls. If the file is emptied between them, it can end after any whole value.
+        is_cut = any(each.does == "truncate" and each.may_tear and each.overlaps(read) for each in self.erasures)
+        return is_cut and any(self.writes[each].does == "append" for each in self.writes)
+
+    def _strange(self, read: Done) -> Iterator[Violation]:
+        for value, times in Counter(read.contents).items():
+            if value not in self.writes:
+                yield Violation("strange", f"{_report(read)}, which no client has put", [read])
+            elif times > 1:
+                yield Violation("repeated", f"{_report(read)}, with {value} more than once", [self.writes[value], read])
+
+    def _between_losses(self, reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
+        """For each interval between power losses, yield the reads so far that must be mutually consistent.
+
+        Every disk serves data before syncing it, so a power loss may undo an unacknowledged change that has already
+        been read. Such a read constrains the other reads up to that power loss, but not those after it.
+        """
+        losses = [loss for loss in losses if any(each.called <= loss < each.settled for each in self.changes)]
+        for since, until in pairwise([-math.inf, *sorted({*losses}), math.inf]):
+            so_far = (read for read in reads if read.returned <= until)
+            yield [read for read in so_far if read.called >= since or not self._may_be_undone(read, reads, since)]
+
+    def _may_be_undone(self, read: Done, reads: Sequence[Done], when: float) -> bool:
+        """Return whether a read shows a change that was not acknowledged before `when`."""
+        if read.contents:
+            return any(self.writes[value].settled >= when for value in read.contents)
+        if not any(each.settled >= when and each.called <= read.returned for each in self.erasures):
+            return False
+        # Unless the erased values return, this read has decided the erasure, which cannot explain a later one too.
+        later = {value for other in reads if other.returned > read.returned for value in other.contents}
+        return any(self.writes[value].called <= read.returned for value in later)
+
+    def _stale(self, read: Done, reads: Sequence[Done]) -> Iterator[Violation]:
+        """Yield the violations that one other operation proves. They make a clearer report than a failed search."""
+        if read.value is None:
+            until = max((each.settled for each in self.erasures if each.called <= read.returned), default=-math.inf)
+        else:
+            until = self.writes[read.value].settled
+        for change in self.changes:
+            if change.called > until and change.settled < read.called:
+                reason = f"'{change.request}' was acknowledged at {change.returned:.2f} s"
+                yield Violation("lost", f"{_report(read)}, although {reason}", [change, read])
+        for other in reads:
+            if other.value is not None and self.writes[other.value].called > until and other.returned < read.called:
+                reason = f"{other.client} had read {other.value} at {other.called:.2f} s"
+                yield Violation("back", f"{_report(read)}, although {reason}", [other, read])
+
+
+def _report(read: Done) -> str:
+    return f"{read.client} read {read.seen} at {read.called:.2f} s"
+
+
+# --- searching for an order -------------------------------------------------------------------------------------------
+# The search follows the calls and returns in time, and keeps each state that explains them so far (Lowe's just-in-time
+# linearization). Its cost grows only with the number of concurrent operations.
+
+
+class _State(NamedTuple):
+    contents: Contents
+    applied: frozenset[Done]
+    """The running operations that have taken effect."""
+    erased: int
+    """The number of failed erasures that have taken effect."""
+
+
+def _first_unexplained(changes: Sequence[Done], reads: Sequence[Done]) -> Done | None:
+    """Return the first read that no order of the operations explains. `reads` are in the order of their returns."""
+    deadlines, shown = _constraints(changes, reads)
+    failed_erasures = [each.called for each in changes if each.does in ERASURES and not each.acked]
+    events = [(each.called, False, each) for each in deadlines] + [(end, True, each) for each, end in deadlines.items()]
+
+    states, running = {_State((), frozenset(), 0)}, list[Done]()
+    for seconds, is_return, operation in sorted(events, key=lambda event: event[:2]):
+        if not is_return:
+            running.append(operation)
+            continue
+        reachable = _reachable(states, running, shown, sum(called <= seconds for called in failed_erasures))
+        possible = (each for each in reachable if operation in each.applied or not operation.acked)
+        states = {each._replace(applied=each.applied - {operation}) for each in possible}
+        running.remove(operation)
+        if not states:
+            return next(read for read in reads if read.returned >= seconds)
+    return None
+
+
+def _constraints(changes: Sequence[Done], reads: Sequence[Done]) -> tuple[dict[Done, float], dict[Done, Contents]]:
+    """Return the latest time at which each operation can take effect, and the contents that reads have shown.
+
+    A failed write gets the contents of the first read that shows it. Raced appends and failed erasures are left out.
+    """
+    raced = _raced_appends(changes)
+    shown = {read: tuple(value for value in read.contents if value not in raced) for read in reads}
+    deadlines = {read: read.returned for read in reads}
+    for change in changes:
+        if change.value in raced:
+            continue
+        witnesses = [read for read in reads if change.value in read.contents]
+        if change.acked:
+            deadlines[change] = change.returned
+        elif witnesses:  # after the last one, a failed write may as well never happen
+            deadlines[change], shown[change] = max(change.called, witnesses[-1].returned), shown[witnesses[0]]
+    return deadlines, shown
+
+
+def _raced_appends(changes: Sequence[Done]) -> set[str | None]:
+    """Return the values of the appends that another may overwrite."""
+    appends = [change for change in changes if change.does == "append"]
+    return {each.value for one, other in combinations(appends, 2) if one.overlaps(other) for each in (one, other)}
+
+
+def _reachable(states: set[_State], running: Sequence[Done], shown: Mapping[Done, Contents], spare: int) -> set[_State]:
+    """Return the states to which the running operations and `spare` failed erasures can lead."""
+    found, todo = set(states), [*states]
+    while todo:
+        state = todo.pop()
+        following = []
+        if state.contents and state.erased < spare:
+            following.append(_State((), state.applied, state.erased + 1))
+        for operation in running:
+            if operation not in state.applied and (contents := _apply(operation, state.contents, shown)) is not None:
+                following.append(_State(contents, state.applied | {operation}, state.erased))
+        todo += [each for each in following if each not in found]
+        found.update(following)
+    return found
+
+
+def _apply(operation: Done, contents: Contents, shown: Mapping[Done, Contents]) -> Contents | None:
+    """Return the contents after an operation, or None if it cannot take effect now."""
+    if operation.does == "get":
+        return contents if contents == shown[operation] else None
+    after = (*contents, *operation.contents) if operation.does == "append" else operation.contents
+    if operation in shown and shown[operation][: len(after)] != after:  # a failed write must lead to what was read
+        return None
+    return after
