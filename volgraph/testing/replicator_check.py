@@ -12,7 +12,6 @@ from . import _options
 from ._common import CheckFailed, replay_call
 from .machine import StackMachine, check_stack
 from .simulation.consistency import ConsistencyStats, Subject
-from .simulation.host_faults import HostFault
 from .simulation.scene import DESTROYED
 from .simulation.stage import Factory
 from .simulation.stores import MakesStore
@@ -21,6 +20,7 @@ from .sweeps.sweep import check_faults, check_heal_faults
 from .translator import TranslatorStats
 
 STAGES = ("consistency", "stack", "faults", "heal-faults")
+HOST_FAULTS = ("failed-fop", "failed-sync")
 STACK_SHARE = 0.25
 """The random runs of `check_stack` for each scene."""
 NEEDS_TRANSLATOR = "it needs a translator without store=..."
@@ -51,7 +51,7 @@ def check_replicator(
     - `examples` is the number of scenes, and scales the other random cases.
     """
     __tracebackhide__ = True
-    subject = Subject.of(factory, store, copies, clients, HostFault.FAILED_FOP.value, tolerates_loss)
+    subject = Subject.of(factory, store, copies, clients, HOST_FAULTS, tolerates_loss)
     search, passed, left_out = _options.search(examples, seed, replay), dict[str, str](), dict[str, str]()
     if search.skipped:
         return TranslatorStats(passed, left_out)

@@ -39,7 +39,7 @@ def test_get_shows_each_kind_of_change(factory, copies):
     steps = [
         "append d/e/x",
         "append d/e/x 200K zeros",
-        "replace d/e/x 5K",
+        "replace d/e/x 5K zeros",
         "truncate d/e/x",
         "append d/e/x",
         "remove d/e/x",
@@ -70,6 +70,7 @@ def test_get_shows_each_kind_of_change(factory, copies):
         ("one dies before writev", "killed", "x1"),
         ("one dies after writev", "killed", "x2"),
         ("a power before writev; 1.5 a back", "ok", "x2"),
+        ("a fails writeback before fsync; 3 a well; 4 a evicts", "EIO", "x1"),
         ("a dies after writev; 3 a power", "ENOTCONN", "x1"),
     ],
 )
@@ -181,7 +182,7 @@ def test_key_may_be_called_like_a_trigger():
 
 
 def test_random_scenes_use_the_whole_vocabulary_and_replay_from_their_text():
-    subject, observed = Subject.of(recommended, None, 3, 2, "failed-fop"), Observed()
+    subject, observed = Subject.of(recommended, None, 3, 2, ["failed-fop", "failed-sync"]), Observed()
     played = subject.play(read("0 one put x; 1 one replace x; 2 one get x; 3 one remove x", 3)).played
     observed.add(played)
 

@@ -24,7 +24,20 @@ from . import timeline
 from .host_faults import IN_SCENES, HostFault, select
 from .outcomes import Done, Violation, wrong
 from .random_scenes import Cast, Observed, random_scenes, siblings_in
-from .scene import CLIENTS, DESTROYED, ERASURES, LAST, OPERATIONS, UNDONE_BY, WRITES, Line, disks_of, read, text_of
+from .scene import (
+    CLIENTS,
+    DESTROYED,
+    ERASURES,
+    LAST,
+    OPERATIONS,
+    UNDONE_BY,
+    WRITEBACK,
+    WRITES,
+    Line,
+    disks_of,
+    read,
+    text_of,
+)
 from .stage import Factory, Played, Stage, seeded, validate_factory
 from .stores import Files, MakesStore
 
@@ -286,6 +299,8 @@ def _fault_name(line: Line) -> str:
     name = "client dies" if line.who in CLIENTS and line.does == "dies" else line.does
     if line.does == "power" and line.what:
         name = "partial power"
+    if line.does == "fails" and line.what == WRITEBACK:
+        name = "fails writeback"
     return f"{name} at a call" if line.trigger else name
 
 

@@ -4,7 +4,7 @@ A scene is a series of steps, each with a fault and an operation. These rules ma
 
 - A replicator repairs damage in the next call that sees all replicas. So one fault ends as the next begins, and either
   leaves the clients with the replicas that may be stale, or hits those again during their repair.
-- A later change hides the damage to a key. So keys retire, and the last client reads them all.
+- A later change hides the damage to a key. So most keys soon rest, and the last client reads them all.
 - Nothing assumes which fops a stack uses or how long it takes. `Observed` learns that from the scenes so far.
 """
 
@@ -34,6 +34,7 @@ from .scene import (
     SHORT_FOPS,
     TRIGGERED,
     UNDONE_BY,
+    WRITEBACK,
     Line,
     Trigger,
     read,
@@ -50,10 +51,11 @@ LARGE_KIB = 200
 OUTAGES = ("loses", "loses", "sick", "sick", "dies", "power", "full", "fails", "silent", "short")
 """The faults that begin before an operation."""
 HOLDS = ("hangs", "silent")
-INTERRUPTIONS = ("sick", "sick", "sick", "loses", "dies", "power", "power", "killed", "short", *HOLDS)
-"""The faults that wait for a call. "killed" is the death of the client."""
+INTERRUPTIONS = ("sick", "sick", "sick", "loses", "dies", "power", "power", "killed", "short", "fails", *HOLDS)
+"""The faults that wait for a call. "killed" is the death of the client, and "fails" a failed writeback."""
 PARTIAL_OUTAGES = ("full", "fails", "short")
 """The outages in which a disk still serves some calls."""
+FOPS_HIT_BY = {"short": SHORT_FOPS, "fails": ("fsync",), "hangs": tuple(fop for fop in FOPS if fop != "lookup")}
 CHANGING = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 
 
@@ -211,9 +213,12 @@ class _Builder:
     """The subtrees of the last outage."""
     _hit: Sequence[str] = ()
     """The subtrees that the faults of the last step have hit."""
+    _unwritten: list[str] = attrs.field(factory=list)
+    """The disks whose cache may hold the data of a failed sync."""
     _keys: list[str] = attrs.field(factory=list)
-    """The keys in use, one for each of the usages."""
-    _usages: Sequence[Usage] = ()
+    """The keys in frequent use."""
+    _usages: dict[str, Usage] = attrs.field(factory=dict)
+    """All keys so far."""
     _tears: bool = False
     """Whether faults may leave a part of a write. Without those, the check of a failed write is stricter."""
     _unused: Iterator[str] = attrs.field(factory=_key_names)
@@ -224,8 +229,7 @@ class _Builder:
         for host in [*clients, *self.cast.disks] if self.cast.host_faults and rng.random() < 0.3 else ():
             self._add(host, "clock", f"{rng.choice(SKEWS):+}")
         self._tears = rng.random() < 0.6
-        self._usages = [_draw_usage(rng, self.cast, self._tears) for _ in range(rng.randint(1, 3))]
-        self._keys = [usage.directory + next(self._unused) for usage in self._usages]
+        self._keys = [self._new_key(_draw_usage(rng, self.cast, self._tears)) for _ in range(rng.randint(1, 3))]
         self._run(self._draw_change(clients[0]))
         while len(self._changes) < changes:
             self._step()
@@ -254,16 +258,21 @@ class _Builder:
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
+    def _new_key(self, usage: Usage) -> str:
+        key = usage.directory + next(self._unused)
+        self._usages[key] = usage
+        return key
+
     def _draw_change(self, client: str) -> Line:
         rng = self.rng
-        slot = rng.randrange(len(self._keys))
-        key, usage = self._keys[slot], self._usages[slot]
+        key = rng.choice(self._keys if rng.random() < 0.85 else [*self._usages])
+        usage = self._usages[key]
         exists = any(line.does not in ERASURES for line in [each for each in self._changes if each.what == key][-1:])
         does = rng.choice([does for does in usage.changes if exists or does not in ERASURES])
         has_large = any(line.kib == LARGE_KIB for line in self._changes)
         kib = 0 if does in ERASURES else rng.choice([kib for kib in usage.sizes if kib < LARGE_KIB or not has_large])
-        if rng.random() < (0.05 if does == "append" else 0.3):
-            self._keys[slot] = usage.directory + next(self._unused)
+        if key in self._keys and rng.random() < (0.05 if does == "append" else 0.3):
+            self._keys[self._keys.index(key)] = self._new_key(usage)
         self._changes.append(Line(0, client, does, key, kib=kib, zeros=kib > 0 and rng.random() < 0.3))
         return self._changes[-1]
 
@@ -288,7 +297,7 @@ class _Builder:
         self._next_outage(client)
         does, victims = "", []
         if rng.random() < (0.3 if operation.does == "get" else 0.7):
-            does = self._draw_fault(INTERRUPTIONS)
+            does = self._draw_interruption()
             victims = self._draw_victims()[: 1 if does in HOLDS else None]
             self._interrupt(does, operation, victims)
         self._hit = [*self._offline, *victims]
@@ -327,12 +336,14 @@ class _Builder:
     def _next_outage(self, client: str) -> None:
         """End the current faults, and perhaps begin an outage in the same instant, so that no heal comes between."""
         rng, subtrees = self.rng, self.rng.sample(self.siblings.subtrees, len(self.siblings.subtrees))
+        while self._unwritten and rng.random() < 0.4:  # only now does a disk show what a failed sync has lost
+            self._add(self._unwritten.pop(), "evicts")
         self._may_black_out(0.08)
         self._end_faults()
         if rng.random() < 0.05:  # a new process has no cache
             self._add(client, "dies")
         subtrees.sort(key=self._hit.__contains__, reverse=rng.random() < 0.25)
-        does, self._offline = self._draw_fault(OUTAGES), []
+        does, self._offline = self._draw_outage(), []
         if rng.random() < 0.65:
             # Without a majority an operation is usually refused from the start, and tests little.
             is_majority = rng.random() < (0.3 if does in PARTIAL_OUTAGES else 0.1)
@@ -341,11 +352,17 @@ class _Builder:
             self._start(does, rng.choice(([client], self.cast.clients)), self._offline)
         self._now += RECONNECT_SECONDS
 
-    def _draw_fault(self, faults: Sequence[str]) -> str:
-        excluded = set() if self._tears else {"short"}
-        if HostFault.FAILED_FOP not in self.cast.host_faults:
-            excluded |= {"short", "sick" if faults is INTERRUPTIONS else "fails"}
-        return self.rng.choice([does for does in faults if does not in excluded])
+    def _draw_outage(self) -> str:
+        fails_fops = HostFault.FAILED_FOP in self.cast.host_faults
+        allowed = {"fails": fails_fops, "short": fails_fops and self._tears}
+        return self.rng.choice([does for does in OUTAGES if allowed.get(does, True)])
+
+    def _draw_interruption(self) -> str:
+        fails_fops, fails_syncs = (
+            kind in self.cast.host_faults for kind in (HostFault.FAILED_FOP, HostFault.FAILED_SYNC)
+        )
+        allowed = {"sick": fails_fops, "short": fails_fops and self._tears, "fails": fails_syncs and self._tears}
+        return self.rng.choice([does for does in INTERRUPTIONS if allowed.get(does, True)])
 
     def _is_majority(self, subtrees: Sequence[str]) -> bool:
         return 2 * len(subtrees) > len(self.siblings.subtrees)
@@ -358,8 +375,7 @@ class _Builder:
     def _interrupt(self, does: str, operation: Line, victims: Sequence[str]) -> None:
         earlier = [line.does for line in self._changes if line.what == operation.what and line is not operation]
         kind = Kind.of(operation.does, operation.what, earlier[-1] if earlier else "")
-        among = SHORT_FOPS if does == "short" else [fop for fop in FOPS if does != "hangs" or fop != "lookup"]
-        fop, number = self.observed.draw_call(self.rng, kind, among)
+        fop, number = self.observed.draw_call(self.rng, kind, FOPS_HIT_BY.get(does, FOPS))
         if does == "killed":  # a client counts its calls to all disks
             online = len(self.cast.disks) - len("".join(self._offline))
             number = (number - 1) * online + self.rng.randint(1, max(1, online))
@@ -371,13 +387,15 @@ class _Builder:
     def _start(self, does: str, clients: Sequence[str], victims: Sequence[str], trigger: Trigger | None = None) -> None:
         argument = ""
         if does == "fails":
-            argument = self.observed.draw_fop(self.rng)
+            argument = WRITEBACK if trigger else self.observed.draw_fop(self.rng)
         elif does == "power" and self._tears:
             argument = self.rng.choice(("", *PARTIAL_LOSSES))
         for disk in "".join(victims):
             for who, what in [(each, disk) for each in clients] if does in OF_CONNECTIONS else [(disk, argument)]:
                 self._add(who, does, what, trigger)
                 self._faults.append(self._lines[-1])
+            if argument == WRITEBACK:
+                self._unwritten.append(disk)
 
     def _end_faults(self, chosen: Callable[[Line], bool] = lambda line: True) -> None:
         for line in [*filter(chosen, self._faults)]:

@@ -50,7 +50,7 @@ WRITEBACK = "writeback"
 PARTIAL_LOSSES = ("prefix", "subset", "torn", "sizes")
 """The power losses that keep some of the unsynced changes. `Keep` defines them."""
 TRIGGERED = {
-    "before": ("power", "dies", "loses", "sick", "short", "hangs"),
+    "before": ("power", "dies", "loses", "sick", "short", "hangs", "fails"),
     "after": ("power", "dies", "loses", "silent"),
 }
 """The faults that can wait for a call."""
@@ -87,7 +87,8 @@ class Line:
     @property
     def tears(self) -> bool:
         """Whether this fault can leave a part of a write on a disk."""
-        return self.does == "short" or (self.does == "power" and bool(self.what))
+        is_partial_loss = self.does == "power" and bool(self.what)
+        return self.does == "short" or is_partial_loss or (self.does, self.what) == ("fails", WRITEBACK)
 
     def __str__(self) -> str:
         size = self.kib and f"{self.kib}K" + " zeros" * self.zeros

@@ -29,7 +29,7 @@ from .cluster import Cluster, Gate, Write, to_brick
 from .outcomes import Done
 from .plan import AFR, Fault, Go, Tree, brick
 from .scene import CLIENTS, DESTROYED, DISKS, IN_PLACE, LAST, OPERATIONS, RETRIES, WRITEBACK, Line
-from .stores import Files, MakesStore, Store, Values, start_of, text_in
+from .stores import Files, MakesStore, Store, Values, start_of
 from .triggers import Triggers
 
 CONNECT_SECONDS = 2.0
@@ -140,7 +140,7 @@ class Stage(Cluster):
         self.strict = True
         self.destroyed: set[str] = set()
         self.writes: list[Write] = []
-        self._triggers = Triggers()
+        self._triggers = Triggers(lambda line: self.hosts[line.who].inject(_disk_fault(line)))
         self._calls: dict[Done, list[tuple[str, str]]] = {}
         self._values = Values(())
         for name, host in self.hosts.items():
@@ -268,13 +268,11 @@ class Stage(Cluster):
             case "short":
                 pass  # `Triggers` shortens the calls
             case _:
-                what = Go.FAIL_WRITEBACK if line.what == WRITEBACK else DISK_FAULTS[line.does]
-                keep = cast(Keep, line.what or "synced") if line.does == "power" else "all"
-                fault = Fault(line.seconds, what, line.who, keep=keep, code=errno.EIO, fop=line.what)
+                fault = _disk_fault(line)
                 if fault.drops_cache:
                     self.power_losses.append(anyio.current_time())
                 if line.does == "power" and host is not None and not host.running:  # its cache has outlived its server
-                    host.store.lose(keep, host.rng)
+                    host.store.lose(fault.keep, host.rng)
                 await self._inject(fault)
 
     def _disk_reader(self, name: str) -> Translator:
@@ -292,12 +290,18 @@ class Stage(Cluster):
         return text if len(text) <= SUMMARY_MAX else f"{text[: SUMMARY_MAX - 3]}..."
 
 
+def _disk_fault(line: Line) -> Fault:
+    what = Go.FAIL_WRITEBACK if line.what == WRITEBACK else DISK_FAULTS[line.does]
+    keep = cast(Keep, line.what or "synced") if line.does == "power" else "all"
+    return Fault(line.seconds, what, line.who, keep=keep, code=errno.EIO, fop=line.what)
+
+
 async def _summary(volume: Volume, name: str, values: Sequence[str]) -> str:
     """Return `name=contents` for a file and `name/` for a directory. Of a long file, show only its `values`."""
     if await volume.isdir(name):
         return f"{name}/"
     data = await Files([volume]).get(name) or b""
-    text = "".join(filter(str.isprintable, text_in(data)))
+    text = "".join(filter(str.isprintable, data.replace(ALPHABET, b"").decode(errors="replace")))
     if len(name + text) >= SUMMARY_MAX and (found := [value for value in values if start_of(value) in data]):
         text = "..".join(["", *found, ""])
     return f"{name}={text or 'empty'}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import isawaitable
@@ -18,6 +18,8 @@ from volgraph.volume import Volume
 from ..payloads import ALPHABET
 from .outcomes import Done
 from .scene import WRITES, Line
+
+HOLE_BYTES_MIN = 512
 
 
 class Store(Protocol):
@@ -57,9 +59,15 @@ class Files:
         await self._sync_parents(key)
 
     async def replace(self, key: str, value: bytes) -> None:
-        """Rename a new file over the key. It starts in the root, so some renames go between directories."""
-        temporary = f"new.{random.getrandbits(32):08x}"
-        await self._write(await self.volume.open(temporary, "xb"), value)
+        """Rename a new file over the key. It starts in the root, and has a hole in place of final zeros."""
+        temporary, head = f"new.{random.getrandbits(32):08x}", value[:-1].rstrip(b"\0")
+        async with await self.volume.open(temporary, "xb") as file:
+            if len(value) - len(head) < HOLE_BYTES_MIN:
+                await file.write(value)
+            else:
+                await file.write(head)
+                await file.pwrite(value[-1:], len(value) - 1)
+            await file.fsync()
         await self._make_parents(key)
         await self.volume.rename(temporary, key)
         await self._sync_parents(key)
@@ -144,10 +152,10 @@ class Values:
             raise TypeError(f"get() must return the bytes that were put, or None, not {data!r}")
         if data is None:
             return
-        if names := _split(bytes(data), own):
+        if names := _split(bytes(data), own) or _split(bytes(data), ChainMap(*self._bytes.values())):
             operation.earlier, operation.value = tuple(names[:-1]), names[-1]
-        elif not data or data == start_of(text_in(data)):  # such as the value of another key
-            operation.value = text_in(data)
+        elif not data:
+            operation.value = ""
         else:
             operation.value, operation.is_corrupt = f"{len(data)} corrupt bytes", True
 
@@ -167,8 +175,3 @@ def _split(data: bytes, values: Mapping[str, bytes]) -> list[str]:
 def start_of(name: str) -> bytes:
     """Return the first bytes of the value `name`, or all of a value without a size."""
     return name.encode() + ALPHABET
-
-
-def text_in(data: bytes | bytearray) -> str:
-    """Decode stored bytes for display, showing each intact value without a size by its name."""
-    return bytes(data).replace(ALPHABET, b"").decode(errors="replace")

@@ -39,7 +39,9 @@ class _Waiting:
 class Triggers:
     """Watches the calls to all disks. An unlock is never hit, because a lock that stays would stop any replicator."""
 
-    def __init__(self) -> None:
+    def __init__(self, fail_disk: Callable[[Line], None]) -> None:
+        """`fail_disk` applies a `fails` immediately, so that the call for which it has waited meets it."""
+        self._fail_disk = fail_disk
         self._waiting: list[_Waiting] = []
         self._short: set[str] = set()
         """The disks on which every call is short."""
@@ -96,7 +98,7 @@ class Triggers:
             self.calls[client].append((disk, name))
         due = self._due(disk, client, name) if self._waiting else []
         faults = {each.line.does for each in due if each.trigger.when == "before"}
-        if faults - {"short", "hangs"}:  # only a sick disk gets to deliver this error
+        if faults - {"short", "hangs", "fails"}:  # only a sick disk gets to deliver this error
             raise fail(errno.EIO, f"{name} on {disk}")
         if name in SHORT_FOPS and ("short" in faults or disk in self._short):
             fop = partial(_SHORTENED[name], fop)
@@ -113,7 +115,9 @@ class Triggers:
             if each.calls < each.trigger.number:
                 continue
             due.append(each)
-            self._end(each, strikes=each.line.does not in ONE_CALL)
+            self._end(each, strikes=each.line.does not in (*ONE_CALL, "fails"))
+            if each.line.does == "fails":
+                self._fail_disk(each.line)
             self.struck.append(attrs.evolve(each.line, seconds=now()))
             if each.line.does in ENDS_HANG:
                 self._held[each.line.who].open()
