@@ -49,7 +49,7 @@ def test_quorum_and_race_scenes_find_planted_bug(bug, only_fixed_scenes, monkeyp
 def test_correct_replicator_passes_every_fixed_scene(only_fixed_scenes):
     stats = testing.check_consistency(replicator(), copies=3)
 
-    assert stats.met["puts acknowledged"] > stats.scenes == 27
+    assert stats.met["puts acknowledged"] > stats.scenes == 28
 
 
 @pytest.mark.soak

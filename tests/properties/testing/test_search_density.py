@@ -66,7 +66,7 @@ def test_default_check_passes_correct_stack(check, factory):
     assert check(factory) > 200
 
 
-@pytest.mark.parametrize(("strict_reads", "arguments"), [(False, {"examples": 2}), nightly(True, {})])
+@pytest.mark.parametrize(("strict_reads", "arguments"), [(False, {"examples": 4}), nightly(True, {})])
 def test_search_finds_lost_write_of_default_mirror_over_strict_ones(strict_reads, arguments):
     with pytest.raises(CheckFailed) as caught:
         consistency(partial(default_over_strict, strict_reads=strict_reads), copies=9, **arguments)

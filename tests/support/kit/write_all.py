@@ -58,4 +58,6 @@ class WriteAll(Translator):
         if len({outcome.errno for outcome in outcomes}) > 1:
             raise fail(errno.EIO, "the replicas disagree")
         replies = [outcome.reply for outcome in outcomes]
-        return min(replies, key=lambda reply: reply.count) if name == "writev" else replies[0]
+        if name == "writev" and len({reply.count for reply in replies}) > 1:  # the rest of an append would repeat data
+            raise fail(errno.EIO, "the replicas have written different amounts")
+        return replies[0]

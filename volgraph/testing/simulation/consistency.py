@@ -416,8 +416,8 @@ class Subject:
             map(parse, _quorum_scenes(copies, clients, cast.host_faults)),
             map(parse, _race_scenes(copies, clients, self.play)),
         )
+        yield from islice(fixed, search.examples // 2)  # even a short search tries random scenes
         yield parse(_every_operation(cast))
-        yield from islice(fixed, (search.examples - 1) // 2)  # even a short search tries random scenes
         yield from random_scenes(search.seed, cast, observed)
 
     def _supported(self, scene: list[Line]) -> list[Line]:
