@@ -11,6 +11,7 @@ from volgraph.graph import Translator
 from . import _options
 from ._common import CheckFailed, replay_call
 from .machine import StackMachine, check_stack
+from .replicators import AFR_INVARIANTS
 from .simulation.consistency import ConsistencyStats, Subject
 from .simulation.scene import DESTROYED
 from .simulation.stage import Factory
@@ -23,6 +24,8 @@ STAGES = ("consistency", "stack", "faults", "heal-faults")
 HOST_FAULTS = ("failed-fop", "failed-sync")
 STACK_SHARE = 0.25
 """The random runs of `check_stack` for each scene."""
+OF_THE_STACK = (*AFR_INVARIANTS, "heal-converges")
+"""The invariants that are left out for the kind of replicator, and so in every stage."""
 NEEDS_TRANSLATOR = "it needs a translator without store=..."
 NEEDS_LOOP = "the stack waits on an event loop, which this check lacks"
 
@@ -51,18 +54,23 @@ def check_replicator(
     - `examples` is the number of scenes, and scales the other random cases.
     """
     __tracebackhide__ = True
+    if tolerates_loss and copies == 1:
+        raise ValueError("copies=1 cannot outlive a disk: pass more copies, or tolerates_loss=False")
     subject = Subject.of(factory, store, copies, clients, HOST_FAULTS, tolerates_loss)
     search, passed, left_out = _options.search(examples, seed, replay), dict[str, str](), dict[str, str]()
     if search.skipped:
         return TranslatorStats(passed, left_out)
     stages = STAGES if store is None else STAGES[:1]
-    if search.replay:
+    is_replay = bool(search.replay)
+    if is_replay:
         replayed, _, case = (part.strip() for part in search.replay.partition(":"))
-        if replayed not in stages or not case:
-            raise ValueError(f"replay: {search.replay!r:.80} does not start with a stage, as in 'consistency: SCENE'")
+        if replayed not in stages:
+            raise ValueError(f"replay: {search.replay!r:.80} does not start with a stage: {', '.join(stages)}")
         stages, search = (replayed,), search._replace(replay=case)
     elif store is not None:
         left_out = dict.fromkeys(STAGES[1:], NEEDS_TRANSLATOR)
+    if tolerates_loss and not search.replay and search.examples < 2 * copies:
+        left_out["consistency/destroyed"] = f"to destroy each disk, it needs examples={2 * copies}"
     for stage in stages:
         try:
             with _options.nested():
@@ -70,12 +78,13 @@ def check_replicator(
         except CheckFailed as error:
             raise _failure(stage, error, search.seed, tolerates_loss) from error.__cause__
         except (Unsupported, Suspended, RuntimeError) as error:
-            if search.replay or (reason := _why_not_sweepable(error)) is None:
+            if is_replay or (reason := _why_not_sweepable(error)) is None:
                 raise
             left_out[stage] = reason
             continue
         passed[stage] = _summary(result)
-        left_out |= getattr(result, "left_out", {})
+        for name, reason in getattr(result, "left_out", {}).items():
+            left_out[name if name in OF_THE_STACK else f"{stage}/{name}"] = reason
         if isinstance(result, ConsistencyStats) and not search.replay:
             for sentence in result._never_succeeded():
                 warnings.warn(sentence, stacklevel=2)

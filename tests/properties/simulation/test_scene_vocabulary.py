@@ -94,6 +94,21 @@ def test_held_call_does_not_stop_the_scene(end):
     assert outcomes(f"0 one put x; 1 a hangs before fsync; 2 one put y{end}")[2] == "get x: x1"
 
 
+@pytest.mark.parametrize("other", ["two pauses", "a hangs before link"])
+@pytest.mark.parametrize("fault", ["a power before fsync", "a hangs before fsync"])
+def test_fault_waits_for_a_late_call_whatever_else_is_held(fault, other):
+    faults = play(f"0 {fault}; 0 {other}; 100 one put x", disk, copies=1).played.faults
+
+    assert faults[-1].trigger.fop == "fsync"
+
+
+@pytest.mark.parametrize("changes", ["2 one append x; 2 two append x", "2 one put x; 2 two put x; 3 a fails writeback"])
+def test_nothing_excuses_a_split_brain_of_acknowledged_changes(changes):
+    story = play(f"1 one loses b; 1 two loses a; {changes}", partial(Afr, "mirror", quorum_type="none"))
+
+    assert story.kind == "unreadable"
+
+
 @pytest.mark.parametrize("kept", PARTIAL_LOSSES)
 def test_partial_power_loss_keeps_some_unsynced_data(kept):
     scene = f"0 one append x; 1 a power {kept} before fsync; 2 one append x 5K"

@@ -85,7 +85,7 @@ def test_three_replicas_avoid_split_brain_reproducibly():
         ("0 c power", "there is no 'c': a client is one, two, three or four, a disk a or b"),
         ("0 one puts x", "a client does put, get, append, replace, truncate, remove, retries, loses, silent, finds,"),
         ("0 one loses c", "'0 one loses c': name the disk: a or b"),
-        ("0 one put x y", "name one key, in letters and digits, such as x"),
+        ("0 one get x y", "name one key, in letters and digits, such as x"),
         ("0 a explodes", "a disk does power, dies, back, full, room, sick, well, fails, evicts, hangs, exhausted,"),
         ("0 a fails write", "name one fop, such as writev, or writeback"),
         ("0 one clock fast", "give the skew in whole seconds"),

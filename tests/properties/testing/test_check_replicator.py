@@ -41,12 +41,14 @@ def test_replicator_with_one_copy_fails_unless_it_tolerates_no_loss():
 
     assert caught.value.replay == "consistency: 0 one put z; 1 a destroyed"
     assert "DESTROYED" in caught.value.svg()
+    with pytest.raises(CheckFailed):
+        check_replicator(partial(OneCopy, "top"), replay=f"{caught.value.replay}; 5 one get z")
     assert check_replicator(replicator(), replay=caught.value.replay).passed
     assert "destroyed" not in str(check_replicator(partial(OneCopy, "top"), tolerates_loss=False, examples=4))
 
 
 def test_store_gets_only_scenes():
-    result = check_replicator(store=stores.Quorum, examples=4)
+    result = check_replicator(store=stores.Quorum, examples=6)
 
     assert ([*result.passed], [*result.left_out]) == (["consistency"], ["stack", "faults", "heal-faults"])
 
@@ -86,8 +88,8 @@ def test_failure_of_a_later_stage_replays():
     assert [*check_replicator(partial(chain.Chain, "chain"), replay=caught.value.replay).passed] == ["stack"]
 
 
-@pytest.mark.parametrize("replay", ["0 one put x", "consistency:", "heal: OK"])
-def test_replay_needs_a_stage_and_a_case(replay):
+@pytest.mark.parametrize("replay", ["0 one put x", "heal: OK"])
+def test_replay_needs_a_stage(replay):
     with pytest.raises(ValueError, match="does not start with a stage"):
         check_replicator(partial(Quorum, "quorum"), replay=replay)
 
@@ -98,7 +100,8 @@ def test_replay_needs_a_stage_and_a_case(replay):
 def test_sweep_tries_a_short_write():
     class IgnoresShortWrites(WriteAll):
         async def writev(self, call, fd, data, *args):
-            return attrs.evolve(await self.relay(Translator.writev, call, fd, data, *args), count=len(data))
+            replies = [await child.writev(call, fd, data, *args) for child in self.children]
+            return attrs.evolve(replies[0], count=len(data))
 
     with pytest.raises(CheckFailed, match=r"short\(1\)"):
         check_faults(partial(IgnoresShortWrites, "top"), faults_max=1)

@@ -29,7 +29,7 @@ def default_over_strict(disks, **options):
 
 
 def consistency(factory, copies=3, **arguments):
-    return check_consistency(factory, copies=copies, **arguments).met["puts acknowledged"]
+    return check_consistency(factory, copies=copies, **arguments)._acknowledged.total()
 
 
 def stack(factory, **arguments):

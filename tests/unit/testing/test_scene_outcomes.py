@@ -6,14 +6,15 @@ from itertools import combinations, permutations
 
 import pytest
 
-from volgraph.testing.simulation.outcomes import Done, wrong
+from volgraph.testing.simulation.outcomes import Done, is_interrupted, wrong
 from volgraph.testing.simulation.scene import ERASURES, WRITES
 
 
 def history(text, may_tear=False):
     """Parse operations on x, such as `put x1; remove!; &append x2; get x1 x2; last`.
 
-    `!` is a failure, `&` starts with the previous operation, and the value `?` is corrupt. `power` is a power loss.
+    `!` is a failure, `!!` one with ENOENT,
+    `&` starts with the previous operation, and the value `?` is corrupt. `power` is a power loss.
     """
     done, losses, now = [], [], 0
     for part in text.split(";"):
@@ -24,10 +25,10 @@ def history(text, may_tear=False):
             losses.append(now)
             continue
         client, does = ("last", "get") if does == "last" else ("one", does)
-        error = "EIO" if word.endswith("!") else ""
+        error = "ENOENT" if word.endswith("!!") else "EIO" if word.endswith("!") else ""
         operation = Done(client, does, "x", now, values[-1] if values else None, now + 5, error, None, (*values[:-1],))
-        operation.is_corrupt = values == ["?"]
-        operation.may_tear = may_tear and does in ("put", "append", "truncate")
+        operation.is_corrupt = values[-1:] == ["?"]
+        operation.may_tear = operation.met_tearing_fault = may_tear and does in ("put", "append", "truncate")
         done.append(operation)
     return done, losses
 
@@ -51,6 +52,8 @@ def verdict(text, strict=True, may_tear=False, **options):
         ("put x1; ERASE!; power; get; get x1", "order"),
         ("put x1; ERASE!; get; put x2; get", "order"),
         ("put x1; ERASE!; get; put x2; power; get", "order"),
+        ("ERASE!!; put x1; get", "lost"),
+        ("put x1; ERASE!!; get", ""),
         ("put x1; ERASE!; ERASE!; get; put x2; get", ""),
     ],
 )
@@ -76,7 +79,8 @@ def test_without_strict_reads_only_a_failed_change_may_come_and_go(text, kind):
     [
         ("append x1; append x2; get x1 x2; truncate; append x3; get x3; replace x4; append x5; get x4 x5", ""),
         ("append x1; append x2; get x1", "lost"),
-        ("append x1; append x2; append x3; get x1 x3", "order"),
+        ("append x1; append x2; append x3; get x1 x3", "lost"),
+        ("append x1; append x2; &append x3; append x4; get x1 x4", "lost"),
         ("append x1; append x2; get x2", "order"),
         ("append x1; append x2; append x3; get x2 x1 x3", "order"),
         ("append x1; append x2; get x1 x2 x2", "repeated"),
@@ -106,6 +110,10 @@ def test_one_of_two_concurrent_appends_may_overwrite_the_other(seen, kind):
         ("put x1; put! x2; last!", True),
         ("put x1; put x2; &get ?", True),
         ("append! x1; append x2; get ?", True),
+        ("append x1; append! x2; get x1 ?", True),
+        ("append x1; truncate!; append! x2; get ?", True),
+        ("append x1; append! x2; get ?", False),
+        ("put x1; &put x2; last!", False),
         ("put x1; put x2; get ?", False),
         ("put! x1; put x2; get ?", False),
         ("put! x1; put x2; last!", False),
@@ -119,19 +127,18 @@ def test_only_an_unfinished_change_in_place_excuses_damage(text, is_legal):
 
 
 @pytest.mark.parametrize(
-    ("text", "survives", "kind"),
-    [
-        ("put x1", False, ""),
-        ("put x1", True, "unreadable"),
-        ("put x1; put! x2", True, ""),
-        ("put! x1; put x2", True, "unreadable"),
-    ],
+    ("text", "expected"),
+    [("put x1", False), ("put x1; put! x2", True), ("put x1; get!", True), ("put! x1; put x2", False)],
 )
-def test_volume_that_survives_a_loss_may_stay_down_only_after_an_interruption(text, survives, kind):
-    done, _ = history(f"{text}; last!")
-    done[-1].error = "ENOTCONN"
+def test_failure_counts_as_interruption_until_a_change_succeeds(text, expected):
+    done, _ = history(f"{text}; get!")
 
-    assert getattr(wrong(done, True, destroyed=True, survives=survives), "kind", "") == kind
+    assert is_interrupted(done, done[-1].called - 1) == expected
+
+
+def test_many_attempts_to_write_one_value_are_judged_without_trying_all_subsets():
+    assert verdict("put! x1; " * 40 + "put x2; get x1; put x3; get x1") == ""
+    assert verdict("put! x1; put x2; get x1; put x3; get x1") == "order"
 
 
 def test_long_history_of_failed_changes_is_judged_without_trying_all_orders():

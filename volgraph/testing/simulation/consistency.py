@@ -22,7 +22,7 @@ from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import timeline
 from .host_faults import IN_SCENES, HostFault, select
-from .outcomes import Done, Violation, wrong
+from .outcomes import Done, Violation, is_interrupted, wrong
 from .random_scenes import Cast, Observed, random_scenes, siblings_in
 from .scene import (
     CLIENTS,
@@ -112,7 +112,8 @@ def perform(
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None
     destroyed = [line for line in scene if line.does == DESTROYED]
-    survives = survives_loss and len(destroyed) == 1
+    # The recovery from an interrupted operation may need every disk.
+    survives = survives_loss and len(destroyed) == 1 and not is_interrupted(played.done, destroyed[0].seconds)
     violation = wrong(played.done, played.strict, played.losses, bool(destroyed), survives)
     return Story(scene, played, *(violation or Violation("", "")))
 
@@ -371,6 +372,8 @@ class Subject:
             raise ValueError("nothing to check: pass a factory for a translator, or store=...")
         if not 1 <= clients <= len(CLIENTS):
             raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
+        if store is not None and not callable(store):
+            raise TypeError(f"store must be the class, as in store={type(store).__name__}, not an instance")
         disks = disks_of(copies)
         validate_factory(factory, disks)
         kinds, groups = select(host_faults, IN_SCENES), siblings_in(factory, disks)

@@ -6,7 +6,7 @@ at most once, at any time after its call. These outcomes are legal too:
 
 - Of concurrent appends, one may overwrite another, as in a register without locks.
 - A power loss may undo a change that was read but not yet acknowledged. Without strict reads, so may any read.
-- A change in place may be seen half done, and stay so if it fails.
+- A change in place may be seen half done. It may stay so if it fails or races with another.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import combinations, pairwise
+from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 import attrs
@@ -25,6 +25,8 @@ from .scene import ERASURES, LAST, WRITES
 Contents: TypeAlias = tuple[str, ...]
 """The names of the values in a file, in order."""
 VALUES_SHOWN = 5
+REFUSALS = ("ENOENT", "EOPNOTSUPP", "ENOTSUP")
+"""The errors after which an erasure cannot take effect any more."""
 
 
 @attrs.define(eq=False)
@@ -41,11 +43,13 @@ class Done:
     fault: Exception | None = None
     """An unexpected exception, meaning one that is not an `OSError`."""
     earlier: Contents = ()
-    """The values that a get has read before the last."""
+    """The values that a get has read before the last, or before the corrupt bytes."""
     is_corrupt: bool = False
     """Whether a get has read bytes that are no series of whole values."""
     may_tear: bool = False
     """Whether this is a change in place that need not be atomic."""
+    met_tearing_fault: bool = False
+    """Whether a disk may have stored only a part of this change in place. A stack may detect that, and fail reads."""
     killed: float = math.inf
 
     @property
@@ -65,6 +69,11 @@ class Done:
         """The time by which a change has taken effect."""
         return self.returned if self.acked else math.inf
 
+    @property
+    def deadline(self) -> float:
+        """The time after which a change cannot take effect."""
+        return self.returned if self.does in ERASURES and self.error in REFUSALS else self.settled
+
     def overlaps(self, other: Done) -> bool:
         return self.called <= other.ended and other.called <= self.ended
 
@@ -75,7 +84,7 @@ class Done:
     @property
     def seen(self) -> str:
         """The contents in words. Of many values, only the first and the last ones."""
-        values = [*self.contents]
+        values = [*self.contents[-1:]] if self.is_corrupt else [*self.contents]
         if len(values) > VALUES_SHOWN:
             values[1 : 2 - VALUES_SHOWN] = [".."]
         return " ".join(values) or "nothing"
@@ -114,11 +123,12 @@ def _violations(
     for each in done:
         if each.does != "get":
             changes[each.key].append(each)
-    may_stay_down = destroyed and (not survives or _ends_interrupted(done))
+    may_stay_down = destroyed and not survives
     for each in done:
         yield from _reply_violations(each)
-        is_excused = may_stay_down and each.error == "ENOTCONN"
-        if each.client == LAST and each.error and not is_excused and not _may_be_torn(each, changes[each.key]):
+        if each.client != LAST or not each.error or (may_stay_down and each.error == "ENOTCONN"):
+            continue
+        if not any(change.met_tearing_fault and not change.acked for change in _recent(each, changes[each.key])):
             where = "from the remaining disks" if destroyed else "although all disks are back"
             yield Violation("unreadable", f"{each.key} cannot be read {where}: {each.error}", [each])
     for key in sorted({each.key for each in done}):
@@ -134,22 +144,38 @@ def _reply_violations(done: Done) -> Iterator[Violation]:
         yield Violation("silence", f"{done.client} got no reply to {done.request}", [done])
 
 
-def _ends_interrupted(done: Sequence[Done]) -> bool:
-    """Return whether an operation failed after the last acknowledged change. Its recovery may need every disk."""
-    last_change = max((each.called for each in done if each.acked and each.does != "get"), default=-math.inf)
-    return any(each.client != LAST and not each.acked and each.ended >= last_change for each in done)
+def is_interrupted(done: Sequence[Done], when: float) -> bool:
+    """Return whether an operation before `when` has failed, and no acknowledged change has followed it by then."""
+    earlier = [each for each in done if each.called <= when]
+    last_change = max(
+        (each.called for each in earlier if each.does != "get" and each.settled < when), default=-math.inf
+    )
+    return any(each.settled > when and each.ended >= last_change for each in earlier)
 
 
-def _may_be_torn(read: Done, changes: Sequence[Done]) -> bool:
-    """Return whether a change in place may have left the file half changed, and nothing has overwritten it since."""
+def _recent(read: Done, changes: Sequence[Done]) -> list[Done]:
+    """Return the changes that a read can show: those from the last one that has overwritten the whole file."""
     overwrites = [each for each in changes if each.does != "append" and each.settled < read.called]
     since = max((each.called for each in overwrites), default=-math.inf)
-    recent = [each for each in changes if each.ended >= since and each.called <= read.ended]
+    return [each for each in changes if each.ended >= since and each.called <= read.ended]
+
+
+def _explains_corruption(read: Done, changes: Sequence[Done]) -> bool:
+    """Return whether changes in place may have left the file as corrupt as a read has found it."""
+    recent = _recent(read, changes)
+    suspects = []
     for change in recent:
         is_raced = any(change.overlaps(other) for other in (read, *recent) if other is not change)
         if change.may_tear and (is_raced or not change.acked):
-            return True
-    return False
+            suspects.append(change)
+    if not suspects:
+        return False
+    # An append cannot damage the values before it. Any other change that is not over by then may remove them.
+    start = min(change.called for change in suspects)
+    rewrites = [each for each in changes if each.does != "append" and each.called <= read.ended]
+    since = max((each.deadline for each in rewrites), default=-math.inf)
+    intact = [each for each in recent if each.does == "append" and since < each.called and each.settled < start]
+    return all(each.value in read.earlier for each in intact)
 
 
 class _Key:
@@ -160,6 +186,7 @@ class _Key:
         self.writes = {change.value: change for change in reversed(changes) if change.does in WRITES}
         """The first attempt to write each value."""
         self.erasures = [change for change in changes if change.does in ERASURES]
+        self.races = _races(changes)
 
     def violations(self, reads: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Violation]:
         reads = sorted((read for read in reads if not self._is_undefined(read)), key=lambda read: read.returned)
@@ -170,19 +197,22 @@ class _Key:
         for binding in self._between_losses(reads, losses):
             for read in binding:
                 yield from self._stale(read, binding)
+                yield from self._missing_appends(read)
             if unexplained := _first_unexplained(self.changes, binding):
                 message = f"no order of the operations on {self.name} explains that {_report(unexplained)}"
                 yield Violation("order", message, [unexplained])
 
     def _is_undefined(self, read: Done) -> bool:
         if read.is_corrupt:
-            return _may_be_torn(read, self.changes)
+            return _explains_corruption(read, self.changes)
         # A get may need several calls. If the file is emptied between them, it can end after any whole value.
         is_cut = any(each.does == "truncate" and each.may_tear and each.overlaps(read) for each in self.erasures)
         return is_cut and any(self.writes[each].does == "append" for each in self.writes)
 
     def _strange(self, read: Done) -> Iterator[Violation]:
-        for value, times in Counter(read.contents).items():
+        if read.value == "":
+            yield Violation("strange", f"{_report(read)} as empty bytes; get() must return None for that", [read])
+        for value, times in Counter(read.contents[-1:] if read.is_corrupt else read.contents).items():
             if value not in self.writes:
                 yield Violation("strange", f"{_report(read)}, which no client has put", [read])
             elif times > 1:
@@ -212,7 +242,7 @@ class _Key:
     def _stale(self, read: Done, reads: Sequence[Done]) -> Iterator[Violation]:
         """Yield the violations that one other operation proves. They make a clearer report than a failed search."""
         if read.value is None:
-            until = max((each.settled for each in self.erasures if each.called <= read.returned), default=-math.inf)
+            until = max((each.deadline for each in self.erasures if each.called <= read.returned), default=-math.inf)
         else:
             until = self.writes[read.value].settled
         for change in self.changes:
@@ -223,6 +253,26 @@ class _Key:
             if other.value is not None and self.writes[other.value].called > until and other.returned < read.called:
                 reason = f"{other.client} had read {other.value} at {other.called:.2f} s"
                 yield Violation("back", f"{_report(read)}, although {reason}", [other, read])
+
+    def _missing_appends(self, read: Done) -> Iterator[Violation]:
+        """Yield a violation for each race of appends, or lone append, that has left no value after an earlier one."""
+        since = min((self.writes[value].settled for value in read.contents), default=math.inf)
+        for race in self.races:
+            is_between = all(since < each.called and each.settled < read.called for each in race)
+            if is_between and not any(each.value in read.contents for each in race):
+                reason = f"'{race[0].request}' was acknowledged at {race[0].returned:.2f} s"
+                yield Violation("lost", f"{_report(read)}, although {reason}", [*race, read])
+
+
+def _races(changes: Sequence[Done]) -> list[list[Done]]:
+    """Group the appends that overlap in time, directly or through others. One that overlaps none is its own group."""
+    races: list[list[Done]] = []
+    for append in sorted((each for each in changes if each.does == "append"), key=lambda each: each.called):
+        if races and any(map(append.overlaps, races[-1])):
+            races[-1].append(append)
+        else:
+            races.append([append])
+    return races
 
 
 def _report(read: Done) -> str:
@@ -245,7 +295,7 @@ class _State(NamedTuple):
 def _first_unexplained(changes: Sequence[Done], reads: Sequence[Done]) -> Done | None:
     """Return the first read that no order of the operations explains. `reads` are in the order of their returns."""
     deadlines, shown = _constraints(changes, reads)
-    failed_erasures = [each.called for each in changes if each.does in ERASURES and not each.acked]
+    failed_erasures = [each.called for each in changes if each.does in ERASURES and each.deadline == math.inf]
     events = [(each.called, False, each) for each in deadlines] + [(end, True, each) for each, end in deadlines.items()]
 
     states, running = {_State((), frozenset(), 0)}, list[Done]()
@@ -265,26 +315,21 @@ def _first_unexplained(changes: Sequence[Done], reads: Sequence[Done]) -> Done |
 def _constraints(changes: Sequence[Done], reads: Sequence[Done]) -> tuple[dict[Done, float], dict[Done, Contents]]:
     """Return the latest time at which each operation can take effect, and the contents that reads have shown.
 
-    A failed write gets the contents of the first read that shows it. Raced appends and failed erasures are left out.
+    A failed write gets the contents of the first read that shows it. Raced appends are left out, and so are the
+    erasures without a deadline.
     """
-    raced = _raced_appends(changes)
+    raced = {each.value for race in _races(changes) if len(race) > 1 for each in race}
     shown = {read: tuple(value for value in read.contents if value not in raced) for read in reads}
     deadlines = {read: read.returned for read in reads}
     for change in changes:
         if change.value in raced:
             continue
         witnesses = [read for read in reads if change.value in read.contents]
-        if change.acked:
-            deadlines[change] = change.returned
+        if change.deadline < math.inf:
+            deadlines[change] = change.deadline
         elif witnesses:  # after the last one, a failed write may as well never happen
             deadlines[change], shown[change] = max(change.called, witnesses[-1].returned), shown[witnesses[0]]
     return deadlines, shown
-
-
-def _raced_appends(changes: Sequence[Done]) -> set[str | None]:
-    """Return the values of the appends that another may overwrite."""
-    appends = [change for change in changes if change.does == "append"]
-    return {each.value for one, other in combinations(appends, 2) if one.overlaps(other) for each in (one, other)}
 
 
 def _reachable(states: set[_State], running: Sequence[Done], shown: Mapping[Done, Contents], spare: int) -> set[_State]:
@@ -295,8 +340,10 @@ def _reachable(states: set[_State], running: Sequence[Done], shown: Mapping[Done
         following = []
         if state.contents and state.erased < spare:
             following.append(_State((), state.applied, state.erased + 1))
-        for operation in running:
-            if operation not in state.applied and (contents := _apply(operation, state.contents, shown)) is not None:
+        waiting = [each for each in running if each not in state.applied]
+        # The failed attempts to write one value are interchangeable, so only one of them needs a try.
+        for operation in {each.value if each in shown and not each.acked else each: each for each in waiting}.values():
+            if (contents := _apply(operation, state.contents, shown)) is not None:
                 following.append(_State(contents, state.applied | {operation}, state.erased))
         todo += [each for each in following if each not in found]
         found.update(following)

@@ -35,6 +35,7 @@ from .scene import (
     TRIGGERED,
     UNDONE_BY,
     WRITEBACK,
+    WRITES,
     Line,
     Trigger,
     read,
@@ -48,6 +49,7 @@ TIMEOUT_SECONDS = 50.0
 """Long enough for a silent connection to time out, or for a heal."""
 LARGE_KIB = 200
 """Several requests or blocks. A scene has one such value at most, because some stacks copy all data at each call."""
+DIRECTORIES = ("d/", "d/e/", "f/")
 OUTAGES = ("loses", "loses", "sick", "sick", "dies", "power", "full", "fails", "silent", "short")
 """The faults that begin before an operation."""
 HOLDS = ("hangs", "silent")
@@ -161,7 +163,6 @@ class Usage(NamedTuple):
 
     changes: Sequence[str]
     sizes: Sequence[int]
-    directory: str
 
 
 def _draw_usage(rng: random.Random, cast: Cast, tears: bool) -> Usage:
@@ -173,8 +174,7 @@ def _draw_usage(rng: random.Random, cast: Cast, tears: bool) -> Usage:
     if "put" in writes:
         # Small values differ only in their names, so half of a put would look like all of it, or like another one.
         sizes = [rng.choice((1, 5) if tears else (0, 0, 5))]
-    directory = rng.choice(("", "", "", "", "d/", "d/e/")) if cast.has_directories else ""
-    return Usage([*writes * (3 // len(writes)), *erasures], sizes, directory)
+    return Usage([*writes * (3 // len(writes)), *erasures], sizes)
 
 
 def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Line]]:
@@ -189,6 +189,10 @@ def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Li
         yield builder.destruction() if siblings.survive_loss and number % 5 == 0 else builder.scene(changes)
         if number % 3 == 2 and (kind := next(host_faults, None)):
             yield read(draw_host_scene(rng, kind, cast.disks, cast.clients), len(cast.disks))
+
+
+def _is_interruption(fault: Line) -> bool:
+    return fault.trigger is not None
 
 
 def _key_names() -> Iterator[str]:
@@ -259,16 +263,21 @@ class _Builder:
     # --- operations ---------------------------------------------------------------------------------------------------
 
     def _new_key(self, usage: Usage) -> str:
-        key = usage.directory + next(self._unused)
+        is_nested = self.cast.has_directories and self.rng.random() < 0.25
+        key = self.rng.choice(DIRECTORIES) * is_nested + next(self._unused)
         self._usages[key] = usage
         return key
+
+    def _last_change(self, key: str, other_than: Line | None = None) -> str:
+        earlier = (line for line in reversed(self._changes) if line is not other_than)
+        return next((line.does for line in earlier if line.what == key), "")
 
     def _draw_change(self, client: str) -> Line:
         rng = self.rng
         key = rng.choice(self._keys if rng.random() < 0.85 else [*self._usages])
         usage = self._usages[key]
-        exists = any(line.does not in ERASURES for line in [each for each in self._changes if each.what == key][-1:])
-        does = rng.choice([does for does in usage.changes if exists or does not in ERASURES])
+        has_data = self._last_change(key) in WRITES
+        does = rng.choice([does for does in usage.changes if has_data or does not in ERASURES])
         has_large = any(line.kib == LARGE_KIB for line in self._changes)
         kib = 0 if does in ERASURES else rng.choice([kib for kib in usage.sizes if kib < LARGE_KIB or not has_large])
         if key in self._keys and rng.random() < (0.05 if does == "append" else 0.3):
@@ -311,17 +320,21 @@ class _Builder:
         if any(line.does == "silent" and not line.trigger for line in self._faults):
             self._now += TIMEOUT_SECONDS
         if does and rng.random() < 0.3:
-            self._end_faults(lambda line: bool(line.trigger))
-            self._now += RECONNECT_SECONDS
-            self._run(Line(0, client, RETRIES))
-            self._may_black_out(0.5)
+            self._retry(client)
+
+    def _retry(self, client: str) -> None:
+        """Repeat an operation if it has failed. It may find its own leftovers, which need not be durable."""
+        self._end_faults(_is_interruption)
+        self._now += RECONNECT_SECONDS
+        self._run(Line(0, client, RETRIES))
+        self._may_black_out(0.5)
 
     def _overtake(self, held: str, other: str, victim: str) -> None:
         """Let another client work while a call is held. It may get the locks, if the first loses its connections."""
         rng = self.rng
         self._now += 4 * self.observed.seconds
         if rng.random() < 0.7:
-            self._end_faults(lambda line: not line.trigger)  # the other client needs all but the victim
+            self._end_faults(lambda line: not _is_interruption(line))  # the other client needs all but the victim
             self._start("loses", [other], [victim])
             for disk in "".join(each for each in self.siblings.subtrees if each != victim):
                 self._add(held, "loses", disk)
@@ -329,7 +342,7 @@ class _Builder:
             self._now += RECONNECT_SECONDS
         for _ in range(rng.choice((1, 1, 2, 8))):
             self._run(self._draw_operation(other))
-        self._end_faults(lambda line: bool(line.trigger))
+        self._end_faults(_is_interruption)
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -358,9 +371,8 @@ class _Builder:
         return self.rng.choice([does for does in OUTAGES if allowed.get(does, True)])
 
     def _draw_interruption(self) -> str:
-        fails_fops, fails_syncs = (
-            kind in self.cast.host_faults for kind in (HostFault.FAILED_FOP, HostFault.FAILED_SYNC)
-        )
+        fails_fops = HostFault.FAILED_FOP in self.cast.host_faults
+        fails_syncs = HostFault.FAILED_SYNC in self.cast.host_faults
         allowed = {"sick": fails_fops, "short": fails_fops and self._tears, "fails": fails_syncs and self._tears}
         return self.rng.choice([does for does in INTERRUPTIONS if allowed.get(does, True)])
 
@@ -373,8 +385,7 @@ class _Builder:
         return self.rng.sample(online, number)
 
     def _interrupt(self, does: str, operation: Line, victims: Sequence[str]) -> None:
-        earlier = [line.does for line in self._changes if line.what == operation.what and line is not operation]
-        kind = Kind.of(operation.does, operation.what, earlier[-1] if earlier else "")
+        kind = Kind.of(operation.does, operation.what, self._last_change(operation.what, other_than=operation))
         fop, number = self.observed.draw_call(self.rng, kind, FOPS_HIT_BY.get(does, FOPS))
         if does == "killed":  # a client counts its calls to all disks
             online = len(self.cast.disks) - len("".join(self._offline))

@@ -161,7 +161,7 @@ def _syntax_errors(event: list[str], suffix: list[str], disks: str) -> Iterator[
     if suffix and does not in WRITES:
         yield from _trigger_errors(does, *suffix)
     elif suffix and not SIZE.fullmatch(" ".join(suffix)):
-        yield "name one key, in letters and digits, such as x; only a size may follow, such as '5K' or '5K zeros'"
+        yield "only a size may follow the key, such as '5K' or '5K zeros'"
 
 
 def _argument_errors(does: str, what: str, disks: str) -> Iterator[str]:
@@ -179,7 +179,7 @@ def _argument_errors(does: str, what: str, disks: str) -> Iterator[str]:
             yield "give the skew in whole seconds, such as +3600 or -5"
     elif does == "power":
         if what not in ("", *PARTIAL_LOSSES):
-            yield f"'power' takes no argument, or one of {_either(PARTIAL_LOSSES)}"
+            yield f"'power' takes no argument but {_either(PARTIAL_LOSSES)}, and a call such as 'before fsync'"
     elif what:
         yield f"{does!r} takes no argument"
 
@@ -204,7 +204,7 @@ def _key_errors(lines: Sequence[Line]) -> Iterator[str]:
     for key, own in by_key.items():
         ways, sizes = {line.does for line in own}, {line.kib for line in own if line.does in WRITES}
         if "put" in ways and ("append" in ways or len(sizes) > 1):
-            yield f"{key}: a put overwrites its file in place, so the key must have one size and no appends"
+            yield f"{key}: a key with puts must have one size and no appends, because a put may overwrite in place"
         if any(other.startswith(f"{key}/") for other in by_key):
             yield f"{key}: a key cannot also be a directory"
 

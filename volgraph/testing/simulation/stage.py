@@ -171,7 +171,7 @@ class Stage(Cluster):
             for client in CLIENTS:
                 if own := deque((line, value) for line, value in work if line.who == client):
                     tasks.start_soon(self._work, client, own, done)
-            tasks.start_soon(self._inject_lines, events)
+            tasks.start_soon(self._inject_lines, events, scene[-1].seconds if scene else 0.0)
         self._triggers.clear()
         await self.recover()
         await anyio.sleep(SETTLE_SECONDS)
@@ -226,7 +226,8 @@ class Stage(Cluster):
         if name not in self.destroyed:
             await super().restart(name)
 
-    async def _inject_lines(self, lines: Sequence[Line]) -> None:
+    async def _inject_lines(self, lines: Sequence[Line], end: float) -> None:
+        """Inject the events at their times. `end` is the time of the scene's last line."""
         for line in lines:
             await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
             if line.trigger:
@@ -235,11 +236,13 @@ class Stage(Cluster):
                 self._triggers.notice(line)
                 await self._inject_line(line)
         gates = [*self._syncs.values(), *(host.gate for host in self.hosts.values())]
-        if self._triggers.may_block or any(gate.is_closed for gate in gates):
+        if any(gate.is_closed for gate in gates):
             await anyio.sleep(WAIT_SECONDS)
-            self._triggers.clear()
             for gate in gates:
                 gate.open()
+        if self._triggers.may_block:
+            await anyio.sleep(max(0.0, end + WAIT_SECONDS - anyio.current_time()))
+            self._triggers.end_hangs()
 
     async def _strike(self, line: Line, strikes: ReplyFuture[bool]) -> None:
         if await strikes:
@@ -308,17 +311,19 @@ async def _summary(volume: Volume, name: str, values: Sequence[str]) -> str:
 
 
 def _allow_tearing(done: Sequence[Done], operations: Sequence[Line], faults: Sequence[Line]) -> None:
-    """Flag the changes in place that a correct stack may split: large ones, and all if a disk tears writes.
+    """Flag the changes in place that a correct stack may split: large ones, and those that a disk may tear.
 
     An append that races with another change may use an outdated offset, as in a register without locks.
     """
-    has_tearing_fault = any(line.tears for line in faults)
     large = {line.what for line in operations if line.kib}
     changes = [each for each in done if each.does != "get"]
     for change in (each for each in changes if each.does in IN_PLACE):
         rivals = (each for each in changes if each.key == change.key and each is not change)
         is_raced_append = change.does == "append" and any(map(change.overlaps, rivals))
-        change.may_tear = has_tearing_fault or change.key in large or is_raced_append
+        # A power loss can tear a change until it is synced, but other faults only while it runs.
+        ends = ((line, change.settled if line.does == "power" else change.ended) for line in faults if line.tears)
+        change.met_tearing_fault = any(line.seconds <= end for line, end in ends)
+        change.may_tear = change.met_tearing_fault or change.key in large or is_raced_append
 
 
 async def _operate(call: Coroutine[Any, Any, None], operation: Done) -> None:

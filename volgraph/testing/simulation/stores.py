@@ -152,24 +152,23 @@ class Values:
             raise TypeError(f"get() must return the bytes that were put, or None, not {data!r}")
         if data is None:
             return
-        if names := _split(bytes(data), own) or _split(bytes(data), ChainMap(*self._bytes.values())):
-            operation.earlier, operation.value = tuple(names[:-1]), names[-1]
-        elif not data:
-            operation.value = ""
+        names, is_whole = _split(bytes(data), ChainMap(own, *self._bytes.values()))
+        if is_whole:
+            operation.earlier, operation.value = tuple(names[:-1]), names[-1] if names else ""
         else:
-            operation.value, operation.is_corrupt = f"{len(data)} corrupt bytes", True
+            operation.earlier, operation.value, operation.is_corrupt = tuple(names), f"{len(data)} corrupt bytes", True
 
 
-def _split(data: bytes, values: Mapping[str, bytes]) -> list[str]:
-    """Return the names of the values of which the data consists, or none if it has other bytes too."""
+def _split(data: bytes, values: Mapping[str, bytes]) -> tuple[list[str], bool]:
+    """Return the names of the values with which the data begins, and whether it has nothing else."""
     names, at = [], 0
     while at < len(data):
         name = data[at : data.find(ALPHABET, at)].decode(errors="replace")
         if name not in values or not data.startswith(values[name], at):
-            return []
+            break
         names.append(name)
         at += len(values[name])
-    return names
+    return names, at == len(data)
 
 
 def start_of(name: str) -> bytes:

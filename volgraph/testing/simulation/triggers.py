@@ -83,6 +83,11 @@ class Triggers:
         while self._waiting:
             self._end(self._waiting[0], strikes=False)
         self._short.clear()
+        self.end_hangs()
+
+    def end_hangs(self) -> None:
+        for each in [each for each in self._waiting if each.line.does == "hangs"]:
+            self._end(each, strikes=False)
         for gate in self._held.values():
             gate.open()
 

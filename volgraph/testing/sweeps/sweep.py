@@ -337,10 +337,10 @@ def check_faults(
         run = partial(sweep, quorum=quorum, fates=usual if fates is None else fates)
         return _checked(run, scope, faults_max, search, examples is not None, prefix)
 
+    if search.replay.startswith(OF_APPEND) and operation in (None, APPEND):
+        return check(APPEND, search._replace(replay=search.replay.removeprefix(OF_APPEND)), OF_APPEND)
     if operation is not None:
         return check(operation, search)
-    if search.replay.startswith(OF_APPEND):
-        return check(APPEND, search._replace(replay=search.replay.removeprefix(OF_APPEND)), OF_APPEND)
     report = check(WRITEV, search)
     if not search.replay and not search.skipped:
         report._include(check(APPEND, search, OF_APPEND))
