@@ -51,7 +51,11 @@ REPLICATORS = {
     "strict": Replicator(recommended, dict.fromkeys(PATCHES, recommended)),
 }
 USUAL = ("quorum", "chain", "merkle", "paged")
-MISSED = set()
+MISSED = {
+    *("repair-keeps-epoch", "dedup-skips-sync", "repeated-chunks-collapse"),
+    *("replay-by-comparison", "unbuffered-resync", "one-sided-bitmap"),
+}
+"""The bugs that seed 0 does not find. tests/properties/testing/test_missed_bugs.py has a scene for each."""
 
 
 class Case(NamedTuple):
