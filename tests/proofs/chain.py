@@ -191,6 +191,7 @@ class Transaction:
             await self.on(child).fsyncdir(self.call, Fd(gfid, is_dir=True))
 
     async def copy_file(self, source, sink, fd, size):
+        await self.copy_data(source, source, fd, size)  # after a failed sync, another one alone would save nothing
         await self.on(source).fsync(self.call, fd)
         await self.copy_data(source, sink, fd, size)
         await self.truncate_copy(sink, fd, size)

@@ -1,4 +1,4 @@
-"""A scene can show each planted bug that the benchmark of `check_replicator` misses. The search only fails to draw it."""
+"""A scene can show each bug that the benchmark of `check_replicator` misses. The search only fails to draw it."""
 
 import pytest
 

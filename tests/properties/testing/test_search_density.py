@@ -92,6 +92,13 @@ def test_random_scenes_destroy_one_subtree_and_only_with_strict_writes(factory, 
     assert all(read(text_of(scene), len(disks)) == scene for scene in scenes[:50])
 
 
+def test_chain_does_not_trust_a_second_sync():
+    faults = "1 a fails writeback; 2 c fails writeback"
+    scene = f"0 one put x; {faults}; 3 one put x; 4 two get x; 5 a evicts; 6 two loses c; 7 two get x"
+
+    assert consistency(chain_with(), replay=scene)
+
+
 def test_volume_may_stay_down_after_its_majority_is_destroyed():
     stats = check_consistency(recommended, copies=3, replay="0 one put x; 1 a destroyed; 1 b destroyed; 2 a back")
 
