@@ -45,7 +45,7 @@ def check_replicator(
 
         print(testing.check_replicator(lambda bricks: Quorum("quorum", bricks), copies=3))
 
-    Run `check_consistency`, `check_stack`, `check_faults` and `check_heal_faults`, which takes about two minutes. Raise
+    Run `check_consistency`, `check_stack`, `check_faults` and `check_heal_faults`, which takes a minute or two. Raise
     `CheckFailed` at the first that fails. The result lists what was acknowledged, which faults struck, and which checks
     did not apply. Warn of a kind of operation that never succeeded.
 
