@@ -63,9 +63,7 @@ def check_replicator(
     stages = STAGES if store is None else STAGES[:1]
     is_replay = bool(search.replay)
     if is_replay:
-        replayed, _, case = (part.strip() for part in search.replay.partition(":"))
-        if replayed not in stages:
-            raise ValueError(f"replay: {search.replay!r:.80} does not start with a stage: {', '.join(stages)}")
+        replayed, case = _parse_replay(search.replay, stages)
         stages, search = (replayed,), search._replace(replay=case)
     elif store is not None:
         left_out = dict.fromkeys(STAGES[1:], NEEDS_TRANSLATOR)
@@ -83,12 +81,20 @@ def check_replicator(
             left_out[stage] = reason
             continue
         passed[stage] = _summary(result)
-        for name, reason in getattr(result, "left_out", {}).items():
-            left_out[name if name in OF_THE_STACK else f"{stage}/{name}"] = reason
+        left_out |= _left_out(stage, result)
         if isinstance(result, ConsistencyStats) and not search.replay:
             for sentence in result._never_succeeded():
                 warnings.warn(sentence, stacklevel=2)
     return TranslatorStats(passed, left_out)
+
+
+def _parse_replay(replay: str, stages: Sequence[str]) -> tuple[str, str]:
+    """Return the stage and its case. Without a case, the whole stage runs."""
+    __tracebackhide__ = True
+    stage, _, case = (part.strip() for part in replay.partition(":"))
+    if stage not in stages:
+        raise ValueError(f"replay: {replay!r:.80} does not start with a stage: {', '.join(stages)}")
+    return stage, case
 
 
 def _run(stage: str, subject: Subject, search: _options.Search) -> object:
@@ -124,6 +130,11 @@ def _why_not_sweepable(error: Exception) -> str | None:
 def _summary(result: object) -> str:
     """Return a result's text without what it has left out, which the stages share."""
     return str(result) if isinstance(result, ConsistencyStats) else str(result).partition("\n")[0]
+
+
+def _left_out(stage: str, result: object) -> dict[str, str]:
+    reasons: dict[str, str] = getattr(result, "left_out", {})
+    return {name if name in OF_THE_STACK else f"{stage}/{name}": reason for name, reason in reasons.items()}
 
 
 def _failure(stage: str, error: CheckFailed, seed: int, tolerates_loss: bool) -> CheckFailed:
