@@ -151,6 +151,12 @@ class Stage(Cluster):
     def client(self, host: str, **options: Any) -> Any:
         return self._store(host)
 
+    def graph(self, host: str, top: Translator) -> Graph:
+        """Clients act as root. A heal makes one more call for any other owner, so a replay would depend on the user."""
+        graph = super().graph(host, top)
+        graph.options.user = 0, 0
+        return graph
+
     @asynccontextmanager
     async def _store(self, host: str) -> AsyncIterator[StoreClient]:
         disks: list[Translator] = [to_brick(name) for name in self.hosts]
