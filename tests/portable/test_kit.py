@@ -77,7 +77,7 @@ def test_seed_gives_the_same_history(request, system, scenes):
         assert len({scene["trace"] for scene in found[rules]["scenes"]}) >= scenes
         assert found[rules]["met"]["puts acknowledged"] >= scenes
         assert found[rules]["met"]["losses of power"]
-        assert found[rules]["errors"].keys() >= {"ENOTCONN", "EIO"}
+        assert {call["error"] for scene in found[rules]["scenes"] for call in scene["calls"]} >= {"ENOTCONN", "EIO"}
 
 
 def test_pyodide_runs_volumes_and_contracts_but_no_sockets_or_threads(pyodide, free_tcp_port):
