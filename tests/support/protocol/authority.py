@@ -2,10 +2,12 @@
 
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+ERROR_INTERNAL_ERROR = 1359
 CONFIG = """\
 [req]
 distinguished_name = names
@@ -59,5 +61,11 @@ class Authority:
         return ("-config", "openssl.cnf", *key, "-subj", f"/CN={name}", *out)
 
     def _run(self, *args: str | Path) -> None:
-        done = subprocess.run(["openssl", *args], cwd=self.directory, capture_output=True, text=True)
+        run = partial(subprocess.run, ["openssl", *args], cwd=self.directory, capture_output=True, text=True)
+        try:
+            done = run()
+        except OSError as error:
+            if getattr(error, "winerror", None) != ERROR_INTERNAL_ERROR:
+                raise
+            done = run()  # Wine occasionally fails to create a process, which then has not run
         assert done.returncode == 0, done.stderr
