@@ -63,6 +63,7 @@ def draw_fop(rng: random.Random) -> str:
 
 def draw_host_scene(rng: random.Random, kind: HostFault, disks: str, clients: Sequence[str]) -> str:
     """Return a scene with a put during the fault, followed by gets that reach all disks and all but one."""
+    assert kind is not HostFault.FAILED_FOP, "the random scenes fail the fops that a stack uses"
     writer, reader = rng.choice(clients), rng.choice(clients)
     lines = [f"0 {clients[0]} put x"] if rng.random() < 0.7 or kind is HostFault.FAILED_SYNC else []
     lines += [*_scene_faults(rng, kind, disks, writer), f"5 {writer} put x", f"6 {reader} get x"]
@@ -74,8 +75,6 @@ def draw_host_scene(rng: random.Random, kind: HostFault, disks: str, clients: Se
 def _scene_faults(rng: random.Random, kind: HostFault, disks: str, writer: str) -> list[str]:
     victims = _some(rng, disks)
     match kind:
-        case HostFault.FAILED_FOP:
-            text = f"4 DISK fails {draw_fop(rng)}; 7 DISK well"
         case HostFault.FAILED_SYNC:
             text = "4 DISK fails writeback; 7 DISK well; 59 DISK evicts"
         case HostFault.HUNG_DISK:
