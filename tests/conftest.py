@@ -8,7 +8,7 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import pytest
 from hypothesis import HealthCheck, find, settings, strategies
@@ -20,6 +20,7 @@ from volgraph.graph.runtime.syscalls import Disk
 pytest.register_assert_rewrite("tests.support")
 
 # Fixtures that several tiers use. They are imported after the line above, so that their assertions are rewritten.
+from tests.support import leases  # noqa: E402
 from tests.support.clock import backend_options  # noqa: E402
 from tests.support.cluster.bench import inline_contents  # noqa: E402, F401
 from tests.support.commands import run  # noqa: E402, F401
@@ -154,6 +155,28 @@ def internal_errors() -> Iterator[list[logging.LogRecord]]:
     yield handler.records
     log.removeHandler(handler)
     assert not handler.records, [record.getMessage() for record in handler.records]
+
+
+@pytest.fixture(scope="session")
+def _lease_record() -> Iterator[BinaryIO]:
+    leases.record_expiries()
+    descriptor, path = tempfile.mkstemp(prefix="expired-leases-")
+    os.environ[leases.RECORD_VARIABLE] = path
+    with open(descriptor, "rb", buffering=0) as record:
+        os.chmod(path, 0o622)  # a server may run as another user
+        yield record
+    del os.environ[leases.RECORD_VARIABLE]
+    os.unlink(path)
+
+
+@pytest.fixture(autouse=True)
+def _no_expired_leases(request: pytest.FixtureRequest, _lease_record: BinaryIO) -> Iterator[None]:
+    """Fail a test in which a lease expired, unless it is marked `expires_leases`."""
+    yield
+    expired = _lease_record.read().decode().splitlines()
+    if expired and not request.node.get_closest_marker("expires_leases"):
+        hint = "if the test silences a client on purpose, mark it `expires_leases`"
+        pytest.fail("\n".join(["a server has ended the lease of:", *expired, hint]), pytrace=False)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

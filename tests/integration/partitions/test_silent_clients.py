@@ -43,6 +43,7 @@ def append_locked(vol, data):
         file.flush()
 
 
+@pytest.mark.expires_leases
 def test_suspended_client_does_not_block_a_directory(cluster):
     vol = cluster.client()
     with ThreadPoolExecutor() as pool, client_process(mirror_spec(cluster.ports, EAGER, ping=LEASE)) as other:
@@ -81,6 +82,7 @@ async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(clus
 
 
 @pytest.mark.parametrize("loop", ["asyncio", nightly("uvloop"), nightly("trio")])
+@pytest.mark.expires_leases
 def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
     pytest.importorskip(loop)
     other = cluster.client()
@@ -102,6 +104,7 @@ def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
 
 
 @pytest.mark.anyio
+@pytest.mark.expires_leases
 async def test_blocked_event_loop_cannot_write_under_a_lost_fcntl_lock(cluster):
     other = cluster.client()
     with ThreadPoolExecutor() as pool:
@@ -117,6 +120,7 @@ async def test_blocked_event_loop_cannot_write_under_a_lost_fcntl_lock(cluster):
 
 
 @pytest.mark.anyio
+@pytest.mark.expires_leases
 async def test_deferred_writes_survive_the_loss_of_an_eager_lock(cluster):
     other = cluster.client()
     buffered = volume_block("buffered", "performance/write-behind", ["active on"], [MIRROR])
@@ -130,6 +134,7 @@ async def test_deferred_writes_survive_the_loss_of_an_eager_lock(cluster):
 
 
 @pytest.mark.anyio
+@pytest.mark.expires_leases
 async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluster):
     def overwrite_locked():
         with other.open("/lock", "r+b") as lock, lock.lock():
@@ -150,6 +155,7 @@ async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluste
     assert other.read_bytes("/file") == b"next holder"
 
 
+@pytest.mark.expires_leases
 def test_suspended_process_loses_contended_lock_on_shared_volume(tmp_path):
     spec = write_mirror_spec(tmp_path)
     shorten_lease = "from volgraph.translators.protocol.client import client; client.LEASE_SECONDS = 1"

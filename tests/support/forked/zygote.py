@@ -14,6 +14,7 @@ from types import ModuleType
 import anyio
 
 import volgraph
+from tests.support.leases import record_expiries
 
 PACKAGES = ("daemon", "sharing", "sync", "translators.cluster.afr", "translators.protocol", "translators.storage.posix")
 MODULES = ("cli.files", "cli.heal", "cli.keep", "cli.parser", "cli.serve", "cli.status", "command")
@@ -83,5 +84,6 @@ def run(streams, arguments, cwd, environment, new_session):
 
 
 if __name__ == "__main__":
+    record_expiries()
     preload()
     run(*serve())

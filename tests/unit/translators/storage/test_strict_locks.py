@@ -33,6 +33,7 @@ RELEASES = {
 @pytest.mark.anyio
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.expires_leases
 async def test_lock_outlasts_synced_xattrop(tmp_path, io_mode, release):
     disk, brick = HangingDisk(tmp_path), Posix("brick", directory=tmp_path, io_mode=io_mode)
     async with Graph(top := wired(brick), seams_with(disk)):

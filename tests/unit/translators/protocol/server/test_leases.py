@@ -18,7 +18,7 @@ from volgraph.translators.protocol.server import session
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 
-pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.expires_leases]
 
 OWNER = CALL.owned_by(b"owner")
 LEASE, GRACE, SLACK = 10, 90, 6
