@@ -531,6 +531,11 @@ class EagerLocking(ABC):
     def release_locks(self) -> None:
         """Start releasing the idle locks, because the event loop is about to block and could not reply."""
 
+    @property
+    def _has_locks(self) -> bool:
+        """Whether any lock is held, requested or being released."""
+        return False
+
 
 # --- clients and servers ----------------------------------------------------------------------------------------------
 
@@ -581,6 +586,14 @@ class Remote(ABC):
     def send_now(self) -> None:
         """Send the messages that are held back for batching, because the event loop is about to block."""
         return
+
+    def _receive_now(self) -> None:
+        """Process the messages that have arrived, while the event loop is blocked."""
+        return
+
+    def _expects_reply(self, patience: float) -> bool:
+        """Return whether a call is in flight, and the server has been silent for less than `patience` seconds."""
+        return False
 
 
 class Listening(ABC):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
+import os
 import re
 import socket
 import sys
@@ -342,6 +343,23 @@ class LoopConnection(asyncio.BufferedProtocol):
     def send_now(self) -> None:
         """Flush without waiting for the end of this loop iteration, which may be far off."""
         self._flush()
+
+    def receive_now(self) -> None:
+        """Deliver what has arrived, while the event loop is blocked. The loop still finds the end of the stream."""
+        if IS_WINDOWS:  # the transport always has a read in progress, which would get the data
+            return
+        if self._transport is None or self._transport.is_closing() or not self._transport.is_reading():
+            return
+        try:
+            count = os.readv(self._fd, [_arriving.view])
+        except BlockingIOError:
+            return
+        except OSError as error:  # a socket reports its error only once
+            self._error = error
+            self._transport.abort()
+            return
+        if count:
+            self.buffer_updated(count)
 
     @property
     def held_back(self) -> object | None:

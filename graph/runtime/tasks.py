@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
@@ -23,6 +24,55 @@ R = TypeVar("R")
 
 DRAIN_SECONDS = 30.0
 """How long a closing graph waits for work in progress."""
+
+
+class _Steps(Coroutine[Any, Any, None]):
+    """The coroutine of an asyncio task, whose steps can also be taken while the event loop is blocked.
+
+    The task is woken as usual by the future that it last saw, and then catches up.
+    """
+
+    __slots__ = ("_awaited", "_context", "_work")
+
+    def __init__(self, work: Any) -> None:
+        self._work = work
+        self._context = copy_context()  # that of the task is out of reach before Python 3.12
+        self._awaited: asyncio.Future[Any] | None = None
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a step is due. A future's error is left to the task, which would otherwise throw it a second time."""
+        if self._work.cr_frame is None:
+            return False
+        awaited = self._awaited
+        return awaited is None or (awaited.done() and not awaited.cancelled() and awaited.exception() is None)
+
+    def send(self, value: None = None) -> Any:
+        if self._awaited is not None and not self._awaited.done():
+            self._awaited._asyncio_future_blocking = True  # as `await` does before it yields a future
+            return self._awaited
+        return self._step(self._work.send, None)
+
+    def throw(self, *error: Any) -> Any:  # type: ignore[override]
+        return self._step(self._work.throw, *error)
+
+    def _step(self, method: Callable[..., Any], *args: Any) -> Any:
+        self._awaited = None
+        if self._work.cr_frame is None:
+            raise StopIteration
+        self._awaited = self._context.run(method, *args)
+        return self._awaited
+
+    def close(self) -> None:
+        self._work.close()
+
+    def __await__(self) -> Any:  # a task factory may wrap the coroutine
+        return self
+
+    __next__ = send
+
+    def __getattr__(self, name: str) -> Any:  # anyio and debuggers inspect the frame
+        return getattr(self._work, name)
 
 
 class Tasks:
@@ -55,6 +105,8 @@ class Tasks:
         """The number of cancellation requests that were pending when the graph was opened."""
         self._cancel_work: dict[Callable[[], object], Coroutine[Any, Any, Any]] = {}
         """One cancel function per piece of work in progress."""
+        self._steps: dict[asyncio.Task[None], _Steps] = {}
+        """The work in progress on asyncio."""
         self._working = 0
         self._guards: set[Coroutine[Any, Any, Any]] = set()
         self._idle: ReplyFuture[None] | None = None
@@ -154,10 +206,28 @@ class Tasks:
         if self._loop is None:
             self._start_on_trio(work, future)
             return future
-        task = self._loop.create_task(self._run(work, future))  # costs a third of a task in anyio's group
-        self._cancel_work[task.cancel] = work
-        task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
+        steps = _Steps(self._run(work, future))
+        task = self._loop.create_task(steps)  # costs a third of a task in anyio's group
+        self._cancel_work[task.cancel], self._steps[task] = work, steps
+        task.add_done_callback(partial(self._task_ended, work, future))
         return future
+
+    def _task_ended(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R], task: asyncio.Task[None]) -> None:
+        del self._steps[task]
+        self._ended(task.cancel, work, future)
+
+    def _step_now(self) -> bool:
+        """Take one step of all work that is ready, without the asyncio loop. Return whether there was any.
+
+        Timers, daemons and the tasks of the application stand still. No code of the graph may be on the stack.
+        """
+        has_stepped = False
+        for task, steps in list(self._steps.items()):
+            if steps.is_ready and not task.cancelling():  # a step could leave the scope that is being cancelled
+                has_stepped = True
+                with _as_current(task), suppress(StopIteration):
+                    steps.send()
+        return has_stepped
 
     def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
         """Run a loop that enforces the timeouts of other work, until the graph has closed."""
@@ -281,6 +351,22 @@ class Tasks:
     def _wake_when_idle(self) -> None:
         if not self._working and not self._daemons and self._idle is not None:
             self._idle.resolve(None)
+
+
+@contextmanager
+def _as_current(task: asyncio.Task[None]) -> Iterator[None]:
+    """Make a task the current one, to which cancel scopes belong. These calls are asyncio's API for other tasks."""
+    loop, caller = task.get_loop(), asyncio.current_task()
+    try:
+        if caller is not None:
+            asyncio._leave_task(loop, caller)
+        asyncio._enter_task(loop, task)
+        yield
+    finally:
+        if (current := asyncio.current_task()) is not None:  # an interrupt may have come at any point
+            asyncio._leave_task(loop, current)
+        if caller is not None:
+            asyncio._enter_task(loop, caller)
 
 
 def discard(work: Coroutine[Any, Any, Any]) -> None:

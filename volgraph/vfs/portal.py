@@ -7,9 +7,11 @@ import errno
 import functools
 import sys
 import threading
+import time
+import traceback
 from asyncio import AbstractEventLoop
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from contextvars import Context
@@ -25,6 +27,7 @@ from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.runtime.tasks import Tasks
 
 from ..errors import CLOSED, FORKED, GEVENT, OWN_CALLBACK, duplicate
 from .front import has_verdict
@@ -35,6 +38,13 @@ log = get_logger()
 # A mirror of servers keeps a directory locked for a second after a change, and unlocks when another client asks. It
 # cannot do so while its event loop is blocked. A coroutine that writes a file and then lets pandas write one beside it
 # would therefore deadlock, so a blocking call releases these locks first.
+#
+# A release may need several round trips, and follows the changes in flight. So the caller runs the connections and the
+# background work of those graphs until the locks are gone. It never runs a task of the application.
+
+RELEASE_SECONDS = 2.0
+"""How long a blocking call spends on that. It does not wait for a server that has been silent for as long."""
+RELEASE_POLL_SECONDS = 0.0002
 
 _graphs: WeakKeyDictionary[AbstractEventLoop, WeakSet[Graph]] = WeakKeyDictionary()
 
@@ -47,11 +57,38 @@ def track_eager_locks(graph: Graph) -> None:
 
 def release_eager_locks(loop: AbstractEventLoop) -> None:
     """Release the eager locks of all graphs on this thread's event loop, which is about to block."""
-    for graph in [each for each in _graphs.get(loop, ()) if not each.tasks.closed]:
-        for mirror in find_all(graph.nodes, EagerLocking).values():
+    nodes = [node for graph in _graphs.get(loop, ()) if not graph.tasks.closed for node in graph.nodes]
+    lockers, clients = find_all(nodes, EagerLocking), find_all(nodes, Remote).values()
+    mirrors = lockers.values()
+    deadline = time.monotonic() + RELEASE_SECONDS
+    may_continue = any(mirror._has_locks for mirror in mirrors) and not _is_inside_a_graph()
+    while True:
+        for mirror in mirrors:
             mirror.release_locks()
-        for client in find_all(graph.nodes, Remote).values():
+        for client in clients:
             client.send_now()
+        if not may_continue:
+            return
+        is_active = _advance(dict.fromkeys(node.tasks for node in lockers), clients)
+        may_continue = is_active and time.monotonic() < deadline and any(mirror._has_locks for mirror in mirrors)
+
+
+def _advance(tasks: Iterable[Tasks], clients: Collection[Remote]) -> bool:
+    """Stand in for one iteration of the event loop. Return False if another would achieve nothing."""
+    for client in clients:
+        client._receive_now()
+    if sum(each._step_now() for each in tasks):
+        return True
+    if not any(client._expects_reply(RELEASE_SECONDS) for client in clients):
+        return False
+    time.sleep(RELEASE_POLL_SECONDS)
+    return True
+
+
+def _is_inside_a_graph() -> bool:
+    """Return whether the caller has interrupted a graph, as a log handler does. Its state may be half updated."""
+    modules = (frame.f_globals.get("__name__") or "" for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(module.startswith(("volgraph.graph.", "volgraph.translators.")) for module in modules)
 
 
 # --- event loops in other threads -------------------------------------------------------------------------------------

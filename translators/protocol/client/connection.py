@@ -465,6 +465,11 @@ class Calls:
         oldest = next((pending for pending in self._calls.values() if not pending.waits_for_lock), None)
         return 0.0 if oldest is None else self._now() - max(self._heard_at, oldest.sent_at)
 
+    def expects_reply(self, patience: float) -> bool:
+        """Return whether any call is in flight, and the server has been silent for less than `patience` seconds."""
+        oldest = next(iter(self._calls.values()), None)
+        return oldest is not None and self._now() - max(self._heard_at, oldest.sent_at) < patience
+
     def _silent_since(self) -> float:
         """Return when the server's silence began, or `FOREVER` if no call is in flight or there is no ping timeout."""
         if not self._ping_timeout or not self._calls:

@@ -242,6 +242,10 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         if self.afr.servers:
             self.afr.eager_locks.close_all_soon()
 
+    @property
+    def _has_locks(self) -> bool:
+        return bool(self.afr.servers and (self.afr.eager_locks.any_held or self.afr.finishing))
+
 
 # --- checks before a disk is accepted ---------------------------------------------------------------------------------
 

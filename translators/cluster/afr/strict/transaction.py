@@ -509,6 +509,10 @@ class Holds:
     def any_open(self) -> bool:
         return any(queue.hold is not None and not queue.hold.healing for queue in self._queues.values())
 
+    @property
+    def any_held(self) -> bool:
+        return bool(self._queues)
+
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._queues
 

@@ -535,6 +535,10 @@ class OpenTransactions:
         """Whether any transaction is open, which means that there were changes in the last few seconds."""
         return bool(self._by_gfid)
 
+    @property
+    def any_held(self) -> bool:
+        return self.any_open
+
     def is_open(self, gfid: Gfid) -> bool:
         return gfid in self._by_gfid
 
