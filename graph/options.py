@@ -239,6 +239,11 @@ def _warnings_of(node: Translator) -> Iterator[str]:
             yield from declared.no_effect(node, declared.key)
 
 
+def _is_chosen(node: Translator, field: str) -> bool:
+    """Return whether the user chose a value for the option with this field name."""
+    return any(_is_set(node, declared) for declared in options_of(type(node)) if declared.field == field)
+
+
 def _is_set(node: Translator, declared: Option) -> bool:
     """Return whether the user chose a value. That may equal the default, as in `quorum_count=1`."""
     value, keywords = getattr(node, declared.field), _keywords_of(node)
