@@ -68,16 +68,21 @@ class FdLocks:
         queue = self._files.get(fd.gfid)
         return [] if queue is None else [lock for lock in queue.held if lock.fd is fd]  # type: ignore[misc, attr-defined]
 
+    def overlapping(self, client: str, owner: bytes, gfid: Gfid, flock: Flock) -> list[FdLock]:
+        """Return an owner's locks that overlap a range."""
+        queue = self._files.get(gfid)
+        wanted = Lock("", client, owner, False, *byte_range(flock))
+        held: list[FdLock] = [] if queue is None else queue.held  # type: ignore[assignment]
+        return [lock for lock in held if lock.same_owner(wanted) and lock.overlaps(wanted)]
+
     def kept(self, client: str, owner: bytes, gfid: Gfid, flock: Flock) -> list[Flock]:
         """Return the requests that restore an owner's current locks in a range after it has locked the whole range.
 
         The parts that it holds now are returned as locks and the gaps as unlocks, so it never holds less than it does
         now. The list is empty if it holds nothing in the range.
         """
-        queue = self._files.get(gfid)
         start, end = byte_range(flock)
-        wanted = Lock("", client, owner, False, start, end)
-        held = [lock for lock in queue.held if lock.same_owner(wanted) and lock.overlaps(wanted)] if queue else []
+        held = self.overlapping(client, owner, gfid, flock)
         pieces: list[Flock] = []
         for lock in sorted(held, key=lambda each: each.start):
             if start < lock.start:

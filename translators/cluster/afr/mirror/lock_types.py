@@ -139,6 +139,11 @@ class FcntlLock:
     def order(self) -> tuple[bytes, bytes]:
         return (self.target.gfid, b"")
 
+    def is_covered(self) -> bool:
+        """Return whether the owner already holds the whole range, with this lock or a stronger one."""
+        pieces = self.kept()
+        return bool(pieces) and all(piece.type in (self.flock.type, LockType.WRITE) for piece in pieces)
+
     def take(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str, wait: bool) -> None:
         to.wind(children, Translator.lk, call, self.target, LockCommand.WAIT if wait else LockCommand.SET, self.flock)
 

@@ -1,9 +1,13 @@
-"""Forwarded locks, which callers above take through an afr. Each is held on all online replicas or on none."""
+"""Forwarded locks, which callers above take through an afr.
+
+Each is held on all online replicas or on none. The exception is an fcntl lock, for which a replica may count as offline
+although it is busy (see `FileLockAcquisition`).
+"""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -30,6 +34,7 @@ from ..quorum import combined_error
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from .held import unlock, wait_for_unlocks
+from .leftovers import CONFIRM_SECONDS, Surveys, follows_majority
 
 log = get_logger("afr")
 
@@ -63,6 +68,8 @@ class Waiter:
     """What the other replicas had granted when this wait began."""
     after_wait: Callable[[], Awaitable[object]] | None = None
     """Awaited after each blocking wait, before the next replica is asked."""
+    on_dropped: Callable[[int], None] = lambda child: None
+    """Called for a replica on which undoing the request has cost the owner what it held in the range before."""
     since: dict[int, int] = field(factory=dict)
     """As in `Granted`."""
     unlocking: ReplyFuture[Any] | None = None
@@ -107,20 +114,12 @@ def _key(call: Call, lock: Lock, domain: str) -> tuple[object, ...]:
     return (call.client, call.lk_owner, domain, *lock.covers)
 
 
-TURNS_MAX = 64
-"""How many times `wait_in_turn` restarts before it falls back to `wait_in_order`."""
-
-
-@define(eq=False)
 class LockAcquisition:
     """The acquisition of one caller's lock on the online replicas."""
 
-    afr: ReplicaSet
-    call: Call
-    lock: Lock
-    domain: str
-    waiter: Waiter
-    outcomes: dict[int, Outcome[Any]] = field(factory=dict)
+    def __init__(self, afr: ReplicaSet, call: Call, lock: Lock, domain: str, waiter: Waiter) -> None:
+        self.afr, self.call, self.lock, self.domain, self.waiter = afr, call, lock, domain, waiter
+        self.outcomes: dict[int, Outcome[Any]] = {}
 
     @property
     def granted(self) -> Granted:
@@ -139,57 +138,38 @@ class LockAcquisition:
         fenced = self.afr.fencing.fenced
         return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
 
-    async def unlock(self) -> None:
-        """Release the lock on all replicas in `asked`, and wait for the replies."""
-        await wait_for_unlocks(self.afr, unlock(self.afr, self.asked, self.call, self.lock, self.domain))
-        self.outcomes = {}
+    async def acquire(self, wait: bool) -> None:
+        """Try all replicas. If one is busy, block on one after another, or else release the others and raise EAGAIN.
 
-    async def everywhere(self) -> None:
-        """Try the lock on all online replicas concurrently."""
-        await self._take(sorted(self.afr.replicas.up), wait=False)
-
-    async def wait_in_order(self) -> None:
-        """Block on one replica after another. All clients use the same order, which prevents deadlock."""
+        All clients block in the same order, which prevents deadlock.
+        """
+        await self._take(self.afr.replicas.up, wait=False)
+        if not self.busy:
+            return
+        if not wait:
+            await self._refuse()
         await self.unlock()
         for child in self.afr.replicas.in_order(self.afr.replicas.up):
             await self._wait_on(child)
 
-    async def wait_in_turn(self) -> None:
-        """Wait for the lock without holding it on any replica before the first busy one.
+    async def unlock(self) -> None:
+        """Release the lock on all replicas in `asked`, and wait for the replies."""
+        await self._release(self.asked)
+        self.outcomes = {}
 
-        1. Block on the first busy replica.
-        2. Try the replicas before it. If one is busy, restart from there.
-        3. Block on the replicas after it, in order.
+    async def _release(self, children: Sequence[int]) -> None:
+        afr = self.afr
+        for outcome in await wait_for_unlocks(afr, unlock(afr, children, self.call, self.lock, self.domain)):
+            if outcome.errno == errno.EAGAIN:  # the request has weakened a lock, and another client has moved in
+                self.waiter.on_dropped(afr.replicas.index[outcome.child])
+        for child in children:
+            del self.outcomes[child]
 
-        A replica that was down has dropped its locks. When it returns, the client that holds the lock on the others
-        reacquires it there. If a waiter held it on that replica, the holder would lose its lock.
-        """
-        for _ in range(TURNS_MAX):
-            first = self.busy[0]
-            await self.unlock()
-            await self._wait_on(first)
-            await self._take(self.afr.replicas.before(first, self.afr.replicas.up), wait=False)
-            if not self.busy:
-                for child in self.afr.replicas.after(first, self.afr.replicas.up):
-                    await self._wait_on(child)
-                # Cover replicas that connected or reconnected meanwhile.
-                await self._take(list(self.afr.replicas.up - self.granted.on(self.afr.replicas)), wait=False)
-            if self.waiter.gave_up or (not self.busy and self._decided):
-                return
-            if not self.busy:
-                await self.unlock()
-                await self.everywhere()
-                if not self.busy:
-                    return
-        await self.wait_in_order()
-
-    @property
-    def _decided(self) -> bool:
-        """False if a retry is worthwhile: a quorum is online and none refused, but reconnects left too few holders."""
-        quorum = self.afr.replicas.quorum
-        gone = {child for child, outcome in self.outcomes.items() if outcome.errno == errno.ENOTCONN}
-        refused = self.outcomes.keys() - gone - set(self.granted.children)
-        return quorum.met(self.granted.on(self.afr.replicas)) or bool(refused) or not quorum.met(self.afr.replicas.up)
+    async def _refuse(self) -> None:
+        refused = self.outcomes[self.busy[0]].error
+        assert refused is not None
+        await self.unlock()
+        raise refused
 
     async def _wait_on(self, child: int) -> None:
         """Block for the lock on one replica.
@@ -199,13 +179,16 @@ class LockAcquisition:
         """
         if not self.waiter.gave_up:
             self.waiter.kept, self.waiter.waits_on = self.granted, child
-            await self._take([child], wait=True)
+            await self._block(child)
             self.waiter.waits_on = None
             await self._run_after_wait()
             outcome = self.outcomes.get(child)
             if outcome is not None and outcome.error is not None and outcome.errno == errno.EDEADLK:
                 await self.unlock()
                 raise outcome.error
+
+    async def _block(self, child: int) -> None:
+        await self._take([child], wait=True)
 
     async def _run_after_wait(self) -> None:
         try:
@@ -215,12 +198,20 @@ class LockAcquisition:
             await self.unlock()
             raise
 
-    async def _take(self, children: Sequence[int], wait: bool) -> None:
+    async def _take(self, children: Collection[int], wait: bool) -> None:
         """Request the lock on these replicas and record their outcomes."""
+        outcomes = await self._gather(self._send(children, wait), wait)
+        self.outcomes |= outcomes
+
+    def _send(self, children: Collection[int], wait: bool) -> Answers[Any]:
         afr, answers = self.afr, Answers[Any]()
         for child in sorted(set(children) - afr.fencing.fenced):
             self.waiter.since[child] = afr.replicas.departures[child]
             self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
+        return answers
+
+    async def _gather(self, answers: Answers[Any], wait: bool) -> dict[int, Outcome[Any]]:
+        afr = self.afr
         # A replica that blocks the caller is not a straggler. The wait ends if it is fenced for another reason.
         withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
         try:
@@ -234,7 +225,141 @@ class LockAcquisition:
             except Exception as error:  # the first bug is the one to raise
                 log_ignored(log, error)
             raise
-        self.outcomes |= {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
+        return {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
+
+
+HANDOVER_SECONDS = 0.25
+"""How long a waiter keeps some replicas while it is blocked on another. An unlock reaches all of them sooner."""
+TURNS_MAX = 64
+"""After this many blocking requests, a waiter pauses before each further one. A child may refuse to block."""
+
+
+class FileLockAcquisition(LockAcquisition):
+    """The acquisition of an fcntl lock, which an application may hold for days and through any number of faults.
+
+    1. A waiter keeps no replica from the holder. A replica that has dropped the holder's lock grants it to the first
+       waiter, and the holder would lose its lock with the next fault. So a waiter that stays blocked releases the rest.
+    2. If the mirror `follows_majority`, a replica that has a leftover counts as offline.
+    3. All waiters queue on the same replica: the first busy one. That orders them, and lets it detect deadlocks.
+    """
+
+    lock: FcntlLock
+
+    def __init__(self, afr: ReplicaSet, call: Call, lock: FcntlLock, waiter: Waiter, surveys: Surveys) -> None:
+        super().__init__(afr, call, lock, "", waiter)
+        self.surveys, self.follows_majority = surveys, follows_majority(afr)
+
+    @property
+    def busy(self) -> list[int]:
+        """The online replicas on which another client holds the lock, except those with a leftover."""
+        busy = [child for child in super().busy if child in self.afr.replicas.up]
+        leftovers = self._leftovers if busy else ()
+        return [child for child in busy if child not in leftovers]
+
+    @property
+    def _leftovers(self) -> Collection[int]:
+        """The replicas that have a leftover. None counts if a majority needs one of them."""
+        if not self.follows_majority:
+            return ()
+        leftovers = self.surveys.latest(self.call, self.lock).leftovers
+        failed = {child for child, outcome in self.outcomes.items() if outcome.errno not in (0, errno.EAGAIN)}
+        return leftovers if self.afr.replicas.quorum.met(self.afr.replicas.up - leftovers - failed) else ()
+
+    @property
+    def _has_quorum(self) -> bool:
+        return self.afr.replicas.quorum.met(self.granted.on(self.afr.replicas))
+
+    async def acquire(self, wait: bool) -> None:
+        await self._try_missing(wait)
+        if not self.busy:
+            return
+        if self._has_quorum and self.lock.is_covered():
+            return  # a downgrade cannot conflict, except on a replica where the owner has yet to regain its lock
+        if not wait:
+            await self._refuse()
+        await self._wait_in_turn()
+
+    async def _try_missing(self, wait: bool) -> None:
+        """Try the lock on the online replicas that have not granted it, or have reconnected since."""
+        replicas = self.afr.replicas
+        await self._take(replicas.up - self.granted.on(replicas), wait=False)
+        if not self.follows_majority:
+            return
+        self.surveys.granted(self.call, self.lock, self.granted.children)
+        if not super().busy or not self._has_quorum:
+            return
+        # A leftover is checked again before each use. A new one is found here only for a caller that does not wait,
+        # because the majority that it keeps meanwhile is usually about to go to a waiter.
+        if not wait or not self.busy:
+            await self.surveys.take(self.call, self.lock)
+
+    async def _wait_in_turn(self) -> None:
+        """Block on the first busy replica, try the others, and repeat that until none is busy."""
+        order = self.afr.replicas.order
+        last: int | None = None
+        turns = 0
+        while not self.waiter.gave_up and (self.busy or self._needs_retry):
+            first = next(iter(self.busy), None)
+            if first is not None and last is not None and order.index(last) < order.index(first):
+                await self._release(self.afr.replicas.after(first, self.granted.children))  # it keeps its turn
+            else:
+                await self.unlock()
+            if (turns := turns + 1) > TURNS_MAX:
+                await self.afr.seams.clock.sleep(HANDOVER_SECONDS)
+            if first is not None:
+                await self._wait_on(first)
+            last = first
+            if not self.waiter.gave_up:
+                await self._try_missing(wait=True)
+
+    @property
+    def _needs_retry(self) -> bool:
+        """Whether a quorum is online, but reconnects have left too few grants."""
+        replicas = self.afr.replicas
+        has_reconnected = any(replicas.departures[child] != self.waiter.since[child] for child in self.outcomes)
+        return has_reconnected and not self._has_quorum and replicas.quorum.met(replicas.up)
+
+    async def _block(self, child: int) -> None:
+        """Wait on one replica, and meanwhile release the others or leave its queue as the rules above require."""
+        clock, waiter = self.afr.seams.clock, self.waiter
+        waiting = self.afr.tasks.start(self._gather(self._send([child], wait=True), wait=True))
+        pause = HANDOVER_SECONDS
+        try:
+            while (self.follows_majority or self.granted.children) and not await clock.within(pause, waiting):
+                await self._check_wait(child, waiting)
+                pause = CONFIRM_SECONDS
+        except Exception:  # a bug in a child
+            withdraw(self.afr, waiter, self.call, self.lock, self.domain)
+            await self.unlock()
+            raise
+        self.outcomes.pop(child, None)
+        outcome = (await waiting).get(child)
+        was_withdrawn = waiter.waits_on is None
+        if outcome is None or (was_withdrawn and outcome.errno == errno.ECANCELED):
+            return
+        self.outcomes[child] = outcome
+        if was_withdrawn:  # a withdrawal that finds no request unlocks the range, and with it what the owner held
+            waiter.on_dropped(child)
+            await self._release([child] if outcome.ok else [])
+
+    async def _check_wait(self, child: int, waiting: ReplyFuture[Any]) -> None:
+        # A replica replies to the survey after any grant, so one that is only distant does not seem to block.
+        if self.granted.children or self.surveys.is_due(self.call, self.lock):
+            await self.surveys.take(self.call, self.lock)
+        if self.granted.children and not waiting.settled:
+            await self._release(self.granted.children)
+            self.waiter.kept = self.granted
+        is_queued = not waiting.settled and not self.waiter.gave_up
+        if self.follows_majority and is_queued and self._is_wrong_queue(child):
+            withdraw(self.afr, self.waiter, self.call, self.lock, self.domain)
+
+    def _is_wrong_queue(self, child: int) -> bool:
+        """Return whether the replica has a leftover, or its holder has regained an earlier replica."""
+        leftovers, holders = self._leftovers, self.surveys.latest(self.call, self.lock).holders
+        if child in leftovers:
+            return True
+        earlier = [each for each in self.afr.replicas.before(child, holders) if each not in leftovers]
+        return any(holders[each] == holders.get(child) for each in earlier)
 
 
 def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: str) -> None:
@@ -257,12 +382,10 @@ class CallerLocks:
         """The callbacks are `lock_granted` and `require_existing` of the `ReplicationProtocol`."""
         self._afr, self._settle, self._require_existing = afr, settle, require_existing
         self.waiters = Waiters()
+        self._surveys = Surveys(afr)
 
     async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
-        """Acquire a caller's lock on all online replicas or on none.
-
-        All replicas are tried concurrently. If another client holds the lock on one of them and `wait` is true, block
-        on one replica after another. Without `wait`, release the others and raise EAGAIN.
+        """Acquire a caller's lock on the online replicas. Without `wait`, raise EAGAIN if another client holds it.
 
         Raise ENOTCONN without a quorum, and ECANCELED if the caller gave up waiting. If the caller is cancelled, a task
         of the graph releases whatever was or will be granted.
@@ -288,16 +411,9 @@ class CallerLocks:
                 await self._afr.fencing.until_quorum()
         if not replicas.quorum.met(replicas.up):
             raise fail(errno.ENOTCONN, f"{replicas.name}: quorum is not met")
-        asking = LockAcquisition(self._afr, call, lock, domain, waiter)
+        asking = self._acquisition(call, lock, domain, waiter)
         with self.waiters.waiting(waiter, call, lock, domain):
-            await asking.everywhere()
-            if asking.busy:
-                refused = asking.outcomes[asking.busy[0]].error
-                assert refused is not None
-                if not wait:
-                    await asking.unlock()
-                    raise refused
-                await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
+            await asking.acquire(wait)
             if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
                 try:
                     if not isinstance(lock.target, Fd):
@@ -311,12 +427,17 @@ class CallerLocks:
             raise fail(errno.ECANCELED, replicas.name)
         granted = asking.granted
         if not replicas.quorum.met(granted.on(replicas)):
-            error = combined_error([outcome for outcome in asking.outcomes.values() if not outcome.ok])
+            error = combined_error([each for each in asking.outcomes.values() if each.errno not in (0, errno.EAGAIN)])
             await asking.unlock()
             raise error
         waiter.holds = asking.asked
         granted.reply = asking.outcomes[granted.children[0]].value
         return granted
+
+    def _acquisition(self, call: Call, lock: Lock, domain: str, waiter: Waiter) -> LockAcquisition:
+        if isinstance(lock, FcntlLock):
+            return FileLockAcquisition(self._afr, call, lock, waiter, self._surveys)
+        return LockAcquisition(self._afr, call, lock, domain, waiter)
 
     async def _revalidate(self, lock: Lock, wait: bool) -> None:
         """Make the new holder of a lock see every write of its previous holder, which may have missed a replica.

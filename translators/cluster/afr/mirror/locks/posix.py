@@ -40,6 +40,7 @@ from volgraph.translators.storage.fd_locks import FdLock, FdLocks
 from ..lock_types import FcntlLock
 from ..replica_set import ReplicaSet
 from .forwarded import CallerLocks, Waiter
+from .leftovers import follows_majority
 from .open_fds import OpenFd, OpenFiles
 
 LOCKS_MAX = 65536
@@ -48,7 +49,8 @@ RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 30.0
 """The upper bound of the backoff, which starts at `RETRY_SECONDS`, between attempts to reacquire locks.
 
-An attempt fails if another client holds the lock or the file does not exist on the replica yet.
+The backoff is for a replica that fails, or lacks the file. If it is only busy, the lock is tried every `RETRY_SECONDS`,
+because it has no spare replica until then.
 """
 GRACE_SECONDS = 1.0
 """How long another client may hold one of our locks on a returned replica before ours counts as lost.
@@ -88,6 +90,8 @@ class ApplicationLocks:
         For one owner, a replica never gets a reacquisition and a new request concurrently.
         """
         self._catching_up = False
+        self._was_refused = False
+        """Whether a busy replica has refused a lock in this pass of `_catch_up`."""
         self._wakeup: ReplyFuture[None] = ReplyFuture()
         """Settled to make `_catch_up` retry before its backoff ends."""
         self._closed = False
@@ -111,7 +115,7 @@ class ApplicationLocks:
             self._files.refuse_other_version(fd)  # otherwise SQLite would write its cached pages to a new journal
             await self._until_released(owner)
         await self._until_reacquired(owner)
-        with self._request(fd, owner, slot) as waiter:
+        with self._request(fd, owner, slot, flock) as waiter:
             if flock.type == LockType.UNLOCK:
                 self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
                 reply: Locked = await self._callers.unlock(call, FcntlLock(fd, flock), "")
@@ -119,11 +123,18 @@ class ApplicationLocks:
             return await self._take(call, fd, slot, command == LockCommand.WAIT, flock, waiter)
 
     async def _conflicting_lock(self, call: Call, fd: Fd, flock: Flock) -> Locked:
-        """Return a conflicting lock reported by any replica, since one that just returned may not have it yet."""
+        """Return a conflicting lock reported by any replica, since one that just returned may not have it yet.
+
+        The exception is a lock that a request would pass. SQLite would take it for a live writer's, and read the
+        database without rolling back that writer's journal.
+        """
         outcomes = await self._afr.fencing.fan_out(Translator.lk, call, fd, LockCommand.GET, flock)
         reply = self._afr.replicas.quorum_reply(outcomes)
-        found = [each.value for each in outcomes if each.value is not None and each.value.flock.type != LockType.UNLOCK]
-        return found[0] if found else reply
+        replies = {self._afr.replicas.index[each.child]: each.reply for each in outcomes if each.ok}
+        free = [child for child, each in replies.items() if each.flock.type == LockType.UNLOCK]
+        if follows_majority(self._afr) and self._afr.replicas.quorum.met(free):
+            return replies[free[0]]
+        return next((each for child, each in replies.items() if child not in free), reply)
 
     async def _take(self, call: Call, fd: Fd, slot: OpenFd | None, wait: bool, flock: Flock, waiter: Waiter) -> Locked:
         """Acquire a lock on all replicas. Release it if the fd was closed or lost meanwhile, or without a quorum."""
@@ -155,9 +166,11 @@ class ApplicationLocks:
         await self._until_reacquired(owner)
 
     @contextmanager
-    def _request(self, fd: Fd, owner: FileLockOwner, slot: OpenFd | None) -> Iterator[Waiter]:
+    def _request(self, fd: Fd, owner: FileLockOwner, slot: OpenFd | None, flock: Flock) -> Iterator[Waiter]:
         """Track a request of this owner for the duration of the block, or after a cancellation until it is undone."""
-        waiter = Waiter(after_wait=partial(self._after_wait, fd, owner))
+        waiter = Waiter(
+            after_wait=partial(self._after_wait, fd, owner), on_dropped=partial(self._range_dropped, owner, flock)
+        )
         self._requests.setdefault(owner, []).append(waiter)
         try:
             yield waiter
@@ -262,6 +275,14 @@ class ApplicationLocks:
         for lock in self.held.through(fd):
             self._dropped_by(lock, child)
 
+    def _range_dropped(self, owner: FileLockOwner, flock: Flock, child: int) -> None:
+        """Record that a replica no longer has an owner's locks in a range, and start to reacquire them."""
+        for lock in self.held.overlapping(*owner, flock):
+            if (slot := self._users.get(lock.fd)) is not None:
+                slot.mark_unsure({child})
+            self._dropped_by(lock, child)
+        self.wake()
+
     def _dropped_by(self, lock: FdLock, child: int) -> None:
         lock.on -= {child}
         if self.held.holds(lock) and self._may_be_lost(lock.on):
@@ -315,12 +336,14 @@ class ApplicationLocks:
         pause = RETRY_SECONDS
         try:
             while behind := self._fds_to_recover():
-                self._wakeup = ReplyFuture()
+                self._wakeup, self._was_refused = ReplyFuture(), False
                 for first in range(0, len(behind), RECOVERY_BATCH):
                     for done in [self._start_reopen(fd) for fd in behind[first : first + RECOVERY_BATCH]]:
                         await done
                 if self._fds_to_recover():
                     self._on_recovery()
+                    if self._was_refused:
+                        pause = RETRY_SECONDS
                     woken = await self._afr.seams.clock.within(pause, self._wakeup)
                     pause = RETRY_SECONDS if woken else min(2 * pause, RETRY_SECONDS_MAX)
             self._on_recovery()
@@ -358,7 +381,9 @@ class ApplicationLocks:
         lock.on |= {child for child in granted if afr.replicas.departures[child] == since[child]}
         if all(outcome.errno != errno.EAGAIN for outcome in outcomes):
             lock.refused_at = math.inf
-        elif self._free_elsewhere(lock.on):
+            return
+        self._was_refused = True
+        if self._free_elsewhere(lock.on):
             self._held_by_another(lock)
 
     def _held_by_another(self, lock: FdLock) -> None:

@@ -28,6 +28,7 @@ from tests.support.cluster.lock_clients import (
 from volgraph.graph import Fd, Flock, LockType
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REQUEST_LOST
+from volgraph.translators.cluster.afr.mirror.locks.forwarded import HANDOVER_SECONDS
 
 # --- rolling outages -------------------------------------------------------------------------------------------------
 
@@ -193,7 +194,7 @@ async def test_waiter_reacquires_dropped_grants_before_lock_returns() -> None:
         await anyio.sleep(1)
         for connection in one.connections[:2]:
             await connection.lk(one.call, mine, SET, UNLOCK)
-        await anyio.sleep(1)
+        await anyio.sleep(HANDOVER_SECONDS / 2)
         assert locks_held_by(two, theirs) == [1, 1, 0]
         for child in (0, 1):
             await disconnect(child, two)
