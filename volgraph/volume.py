@@ -317,9 +317,9 @@ class Volume(VolumeFiles):
         default the volume's own spec file is read again. Relative paths in a text mean what they do in that file. If
         another process owns the bricks, that process reloads.
 
-        Calls wait while the nodes are replaced. Open files stay open and keep their locks, with these limits: a file
-        that has been unlinked fails with ESTALE, and locks are free for a moment. Each such file, and each warning
-        about the spec, is logged.
+        Calls wait while the nodes are replaced. Open files stay open and keep their locks, with these limits:
+        locks are free for a moment, and files that have been unlinked move into memory, or fail with ESTALE beyond
+        256 MiB in total. Each such file, and each warning about the spec, is logged.
 
         Certificates and other secrets are read again even if the spec is unchanged. No call waits then.
 

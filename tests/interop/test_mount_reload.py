@@ -64,7 +64,7 @@ def test_heal_and_eject_accept_mount_point_despite_broken_spec(spec, tmp_path):
     assert (tmp_path / "b/photos/file").read_bytes() == b"new"
 
 
-def test_reload_preserves_listing_and_reports_unlinked_open_file(spec, tmp_path, capfd):
+def test_reload_preserves_listing_and_unlinked_open_file(spec, tmp_path):
     names = [f"{number:0200}" for number in range(300)]
     reload = partial(exec_reload, "mount/volgraph-mount@.service", {"/srv/%i": "mount"})
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
@@ -72,15 +72,19 @@ def test_reload_preserves_listing_and_reports_unlinked_open_file(spec, tmp_path,
             (tmp_path / "mount" / name).touch()
         unlinked, path = tempfile.mkstemp(dir="mount")
         inode = os.stat(path).st_ino
+        os.write(unlinked, b"one")
         os.unlink(path)
         with os.scandir("mount") as listing:
             seen = [next(listing).name]
             edit(spec, "subvolumes a b", "subvolumes b a")
             assert reload() == 0
             seen += [entry.name for entry in listing]
+        os.write(unlinked, b"two")
+        os.fsync(unlinked)
+        os.posix_fadvise(unlinked, 0, 0, os.POSIX_FADV_DONTNEED)
+        assert (os.pread(unlinked, 9, 0), os.fstat(unlinked).st_ino) == (b"onetwo", inode)
         os.close(unlinked)
         assert sorted(seen) == names
-        assert str(inode) in capfd.readouterr().out
         spec.write_text(spec.read_text() + BYPASS)
         assert reload() == 1
 

@@ -6,7 +6,8 @@ old nodes first. Both take the same steps:
 
     hold, flush_files, close_files, open_files, switch_to, lock_again, resume
 
-A reload also calls `save_listings`, because a directory offset means nothing to the next child.
+A reload also calls `save_listings`, because a directory offset means nothing to the next child, and copies the files
+that have been unlinked, because no next child can open them.
 """
 
 from __future__ import annotations
@@ -519,6 +520,9 @@ class Gate(Exchange):
     state of its own: ask `behind(gate)`. It keeps its child's fast paths, including synchronous replies.
     """
 
+    _copies: dict[Fd, Translator] = attrs.field(init=False, factory=dict)
+    """The lost fds that are served from a copy of their file, each with the node that has the copy."""
+
     def __attrs_post_init__(self) -> None:
         self.__dict__.update({name: self._forwarder(name) for name in FOPS.keys() - RECORDED})
 
@@ -538,6 +542,13 @@ class Gate(Exchange):
             return self._forward(fop.__name__, args, kwargs)
         return self._send(fop.__name__, args, kwargs)
 
+    async def _forward(self, name: str, args: Any, kwargs: Any) -> Any:
+        while self._no_calls is not None:
+            await self._no_calls
+        if (fd := self._lost_among(args)) is not None and fd in self._copies:
+            return await getattr(self._copies[fd], name)(*args, **kwargs)
+        return await Exchange._forward(self, name, args, kwargs)
+
     def _send(self, name: str, args: Any, kwargs: Any) -> Awaitable[Any]:
         if self._epoch and name in ("mknod", "create"):
             decline_lost_fast_paths(self.child, args[0])
@@ -545,6 +556,28 @@ class Gate(Exchange):
 
     def features(self, inherited: Features) -> Features:
         return inherited._replace(resolve=self._resolve, compound=None, local_locks=False)
+
+    def release(self, fd: Fd) -> None:
+        if self._copies and self._postponed is None and fd in self._copies:
+            self._copies.pop(fd).release(fd)
+        Exchange.release(self, fd)
+
+    def disconnect(self, client: str) -> None:
+        for node in dict.fromkeys(self._copies.values()):
+            node.disconnect(client)
+        Exchange.disconnect(self, client)
+
+    def usable_files(self) -> dict[Fd, int]:
+        """Return the files that are open on the child and have no error to report, with their flags."""
+        failed = self._lost.keys() | self._write_errors.keys()
+        return {fd: flags for fd, (flags, _) in self._fds.items() if not fd.is_dir and fd not in failed}
+
+    async def serve_from_copy(self, fd: Fd, node: Translator) -> None:
+        """Send the calls of an fd to a node on which it is open too, and move its locks there."""
+        for lock in self._locks.through(fd):
+            await node.lk(lock.call, fd, LockCommand.SET, lock.flock)
+        self._locks.released(fd)
+        self._copies[fd], self._lost[fd] = node, errno.ESTALE
 
     def switch_to(self, new: Translator, lost: Mapping[Fd, int]) -> None:
         """Also move the subscriptions to cache invalidations, and invalidate everything."""

@@ -28,7 +28,7 @@ log = get_logger()
 
 ABOUT = (
     "Each process reads its spec again, with the options that it was started with. Applications wait for a moment,"
-    " and keep their locks, listings and open files, except files that have been unlinked. A spec that cannot start,"
+    " and keep their locks, listings and open files, except very large unlinked ones. A spec that cannot start,"
     " or that describes another volume, is refused: the old one stays in use, and the exit status is 1. A process"
     " without a controlling terminal also reloads on SIGHUP. Certificates, keys and credentials are read again even if"
     " the spec is unchanged; if one is unusable, all the old ones stay in use, and the exit status is 1."

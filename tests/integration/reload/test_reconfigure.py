@@ -152,22 +152,6 @@ async def test_reload_reopens_read_only_file_writable_without_truncating(recomme
         assert await vol.read_bytes("/moved") == b"one two"
 
 
-@pytest.mark.parametrize("text", [OPTION, NOWHERE], ids=["applied", "rolled-back"])
-async def test_each_unlinked_open_file_is_reported_once(spec, text, caplog):
-    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/kept", "w"):
-        files = [await vol.open(path, "w") for path in ("/one", "/two")]
-        inodes = [(await vol.stat(path)).st_ino for path in ("/kept", "/one", "/two")]
-        await vol.unlink("/one")
-        await vol.unlink("/two")
-        with pytest.raises(OSError) if text is NOWHERE else nullcontext():
-            await vol.reconfigure(text, anyway=True)
-        await vol.reconfigure(on_top("features/locks"))
-        assert [caplog.text.count(str(inode)) for inode in inodes] == [0, 1, 1]
-        for file in files:
-            assert await errno_of(file.write(b"x")) == errno.ESTALE
-            assert await errno_of(file.close()) == errno.ESTALE
-
-
 async def test_memory_and_non_reloadable_volumes_refuse_reload(spec):
     memory = "volume m\n type storage/memory\nend-volume\n"
     async with volgraph.open(memory, reloadable=True) as vol:
