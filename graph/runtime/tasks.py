@@ -53,7 +53,7 @@ class _Steps(Coroutine[Any, Any, None]):
             return self._awaited
         return self._step(self._work.send, None)
 
-    def throw(self, *error: Any) -> Any:  # type: ignore[override]
+    def throw(self, *error: Any) -> Any:
         return self._step(self._work.throw, *error)
 
     def _step(self, method: Callable[..., Any], *args: Any) -> Any:
