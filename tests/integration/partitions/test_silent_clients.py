@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
+from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import MIRROR, Cluster, mirror_spec, volume_block
 from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
@@ -101,6 +102,23 @@ def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
         options = {"use_uvloop": True} if loop == "uvloop" else {}
         anyio.run(main, backend="trio" if loop == "trio" else "asyncio", backend_options=options)
     assert [(cluster.root / name / "log").read_bytes() for name in cluster.ports] == [b"123"] * 3
+
+
+@pytest.mark.anyio
+@pytest.mark.expires_leases
+async def test_blocked_client_of_the_recommended_mirror_loses_its_short_lease_without_an_error(cluster, caplog):
+    options = *recommended_lines(over_servers=True), EAGER
+    other = cluster.client(*options)
+    with ThreadPoolExecutor() as pool:
+        async with volgraph.open(mirror_spec(cluster.ports, *options, ping=None), wait=HANG_SECONDS) as vol:
+            async with vol.open("/log", "a+b") as file:
+                await file.write(b"1")
+                pool.submit(append_locked, other, b"2").result(HANG_SECONDS)
+                await file.write(b"3")
+                await file.fsync()
+            await vol.put("/new", b"")
+    assert other.read_bytes("/log") == b"123"
+    assert "silent for 3 s" in caplog.text
 
 
 @pytest.mark.anyio

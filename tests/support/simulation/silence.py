@@ -20,14 +20,17 @@ BRIEFLY = 2 * TIMEOUT
 
 
 class Cluster:
-    def __init__(self, stack, names, seed, journal=False):
-        self._stack, self._seed, self.network = stack, seed, testing.SimNetwork(seed)
+    def __init__(self, stack, names, seed, journal=False, **network):
+        self._stack, self._seed, self.network = stack, seed, testing.SimNetwork(seed, **network)
         self.bricks, self.mirrors = {name: Memory(name, store=MemoryStore(journal=journal)) for name in names}, {}
 
-    def mirror(self, host, **options):
-        links = [Client(name, remote_host=name, remote_port=24007, remote_subvolume=name) for name in self.bricks]
-        options = {"strict_reads": True, "laggard_timeout": TIMEOUT, **options}
-        self.mirrors[host] = Afr("mirror", links, strict_writes=True, **options)
+    def mirror(self, host, link_options=(), **options):
+        links = [
+            Client(name, remote_host=name, remote_port=24007, remote_subvolume=name, **dict(link_options))
+            for name in self.bricks
+        ]
+        options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": TIMEOUT, **options}
+        self.mirrors[host] = Afr("mirror", links, **options)
         return self.mirrors[host]
 
     def opening(self, host, **options):
@@ -71,9 +74,9 @@ class Cluster:
 
 
 @asynccontextmanager
-async def servers(names="abc", seed=1, journal=False):
+async def servers(names="abc", seed=1, journal=False, **network):
     async with AsyncExitStack() as stack:
-        cluster = Cluster(stack, names, seed, journal)
+        cluster = Cluster(stack, names, seed, journal, **network)
         for name, brick in cluster.bricks.items():
             server = Server("server", [brick], listen_port=24007, auth={name: "*"})
             await stack.enter_async_context(volgraph.Graph(server, testing.simulated(seed, name, cluster.network)))
