@@ -24,7 +24,7 @@ from tests.support.partitions.runner import Plan, Violation, run_plan
 from tests.support.partitions.workloads import MOUNT_WORKLOADS
 from tests.support.waiting import HANG_SECONDS, wait_until
 
-pytestmark = pytest.mark.usefixtures("on_tmpfs")
+pytestmark = [pytest.mark.usefixtures("on_tmpfs"), pytest.mark.expires_leases]
 
 # --- the partition test -----------------------------------------------------------------------------------------------
 

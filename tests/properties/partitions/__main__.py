@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.support.partitions.arguments import parse_arguments
 from tests.support.partitions.availability import SLOW_SECONDS
+from tests.support.partitions.load import describe_timeouts
 from tests.support.partitions.runner import Violation, run_plan
 
 
@@ -20,6 +21,7 @@ def main():
         faults, counts, availability, exemptions = run_plan(plan, directory)
     except Violation as violation:
         sys.exit("\n".join([str(violation), *violation.__notes__]))
+    print(describe_timeouts(directory))
     if not keep:
         shutil.rmtree(directory)
     for kind in sorted({kind for kind, _ in counts}):

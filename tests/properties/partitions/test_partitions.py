@@ -15,6 +15,8 @@ from tests.support.partitions.history import OK
 from tests.support.partitions.runner import LOCK_FREE, Plan, Violation, run_plan
 from tests.support.partitions.workloads import WORKLOADS
 
+pytestmark = pytest.mark.expires_leases
+
 STRICT = {"strict_writes": True, "progress": True, "wait_for_heal": False}
 FENCING = ("laggard-timeout 0.5",)
 

@@ -3,8 +3,8 @@
 import argparse
 import random
 
-from tests.support.partitions.faults import ALL_FAULTS, FAULTS, SINGLE_OUTAGES
-from tests.support.partitions.runner import Plan
+from tests.support.partitions.faults import ALL_FAULTS, FAULTS, SINGLE_OUTAGES, TREE_FAULTS
+from tests.support.partitions.runner import PING_TIMEOUT, Plan
 from tests.support.partitions.workloads import MOUNT_WORKLOADS, WORKLOADS
 
 DESCRIPTION = "Run the partition test for a time or a number of faults. A failure keeps the history, logs and bricks."
@@ -26,9 +26,11 @@ def parse_arguments(argv):
     parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
     parser.add_argument("--progress", action="store_true", help="check that calls with a majority succeed")
     parser.add_argument("--options", nargs="+", default=(), metavar="'KEY VALUE'", help="further afr options")
+    parser.add_argument("--default-timeouts", action="store_true", help="set no ping-timeout, as in a deployment")
     parser.add_argument("--no-heal-wait", dest="wait_for_heal", action="store_false", help="let outages overlap")
     parser.add_argument("--keep", action="store_true", help="keep the files after a success too")
     arguments = vars(parser.parse_args(argv))
+    arguments["ping_timeout"] = None if arguments.pop("default_timeouts") else PING_TIMEOUT
     recommended = arguments.pop("recommended")
     arguments["strict_writes"] |= recommended
     if arguments["progress"] and not arguments["strict_writes"]:
@@ -37,8 +39,8 @@ def parse_arguments(argv):
         parser.error("--progress cannot judge the calls of a mount")
     if arguments["leaves"] and (not arguments["strict_writes"] or arguments["mount"] is not None):
         parser.error("--leaves needs --recommended or --strict-writes, and no --mount")
-    possible = tuple(ALL_FAULTS) if arguments["leaves"] else FAULTS
-    if not set(arguments["faults"] or ()) <= set(possible):
+    possible = TREE_FAULTS if arguments["leaves"] else FAULTS
+    if not set(arguments["faults"] or ()) <= {*possible, "overload"}:
         parser.error("the faults of leaves and sites need --leaves")
     workloads = WORKLOADS if arguments["mount"] is None else MOUNT_WORKLOADS
     arguments["workloads"] = arguments["workloads"] or tuple(workloads)

@@ -80,7 +80,7 @@ class Client:
 
     async def pause(self):
         self.running = False
-        await until(lambda: not self.busy, "the workloads to finish their steps")
+        await until(lambda: not self.busy, "the workloads to finish their steps", math.inf)  # the runner has a limit
         return dict(self.lock_free_reads)
 
 

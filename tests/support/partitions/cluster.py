@@ -23,8 +23,8 @@ def volume_block(name, kind, options, children=()):
 
 
 def clients_spec(ports, ping):
-    """Return a protocol/client for each replica. `ports` maps its name to its port."""
-    timeouts = "reconnect-interval 0.1", f"ping-timeout {ping}"
+    """Return a protocol/client for each replica. `ports` maps its name to its port. A `ping` of None sets none."""
+    timeouts = ["reconnect-interval 0.1", *([] if ping is None else [f"ping-timeout {ping}"])]
     return "".join(
         volume_block(name, "protocol/client", [f"remote-host {LOOPBACK}:{port}", f"remote-subvolume {name}", *timeouts])
         for name, port in ports.items()

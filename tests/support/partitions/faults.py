@@ -6,8 +6,10 @@ links afterwards. In a tree, the names are those of the sites, so a fault of a s
 
 import signal
 import struct
+import time
 from contextlib import contextmanager
 
+from tests.support.partitions.load import overloaded
 from tests.support.partitions.relay import Direction
 
 # The program, version and procedure in an RPC header.
@@ -23,6 +25,7 @@ PATTERNS = {
 }
 
 ALL_FAULTS = {}
+OVERLOAD_SECONDS = 30
 
 
 def fault(function):
@@ -202,4 +205,15 @@ def lose_site(run, victim, sites):
     """A site stops with all its leaves, and with as many leaves of another site as the mirror tolerates."""
     others = run.rng.sample(run.behind(sites[1]), minority(run) - run.plan.leaves)
     with stopped(run, [*others, sites[0], *run.behind(sites[0])]):
+        yield run.clients
+
+
+TREE_FAULTS = tuple(ALL_FAULTS)  # the one below runs only on request
+
+
+@fault
+def overload(run, victim, replicas):
+    """Nothing fails, but other processes compete for the processors and the disk."""
+    with overloaded(run.directory):
+        time.sleep(OVERLOAD_SECONDS)
         yield run.clients

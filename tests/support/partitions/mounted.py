@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import struct
 import time
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 
@@ -24,6 +25,11 @@ async def mounted_workloads(vol, directory, flags, record, rng):
     directory.mkdir()
     async with mounted(vol.graph, str(directory), cache=CACHE_SECONDS, flags=flags):
         yield MountWorkloads(MountedVolume(directory), record, rng)
+
+
+def set_lock(fd, type):
+    """Lock a file for this descriptor. The threads of a process would be one owner, and two of those can deadlock."""
+    fcntl.fcntl(fd, fcntl.F_OFD_SETLKW, struct.pack("hhqqi4x", type, os.SEEK_SET, 0, 0, 0))
 
 
 class MountedVolume:
@@ -76,11 +82,11 @@ class MountedFile:
 
     @asynccontextmanager
     async def lock(self):
-        await run_sync(fcntl.lockf, self._fd, fcntl.LOCK_EX)
+        await run_sync(set_lock, self._fd, fcntl.F_WRLCK)
         try:
             yield
         finally:
-            await run_sync(fcntl.lockf, self._fd, fcntl.LOCK_UN)
+            await run_sync(set_lock, self._fd, fcntl.F_UNLCK)
 
 
 @contextmanager
@@ -140,7 +146,7 @@ class MountWorkloads(Workloads):
                     held.append((fd, os.fstat(fd).st_ino))
             time.sleep(self.rng.uniform(0, HOLD_SECONDS))
             with opened(self.vol.local(f"{CATALOG}.lock"), os.O_RDWR | os.O_CREAT) as lock:
-                fcntl.lockf(lock, fcntl.LOCK_EX)
+                set_lock(lock, fcntl.F_WRLCK)
                 with self._under_lock(lock, "inspect") as op:
                     op.result = self._observe(paths)
                 for path in self.rng.sample(paths, CHANGES_PER_LOCK):

@@ -69,6 +69,12 @@ class Plan:
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
     released_client: str | None = None  # the version that the last client runs
     leaves: int = 0  # if set, the mirror is a tree with that many leaves at each site, which needs `strict_writes`
+    ping_timeout: float | None = PING_TIMEOUT  # None leaves that and the lease at their defaults, as a deployment does
+
+    @property
+    def seconds_max(self):
+        """The limit of each wait. Under split views, each change of owner recovers a site's leaves in turn."""
+        return HANG_SECONDS * max(self.leaves, 1)
 
     def recommended(self):
         """Return this plan for the recommended mirror. Its own `options` take precedence."""
@@ -103,7 +109,7 @@ class ClientProcess:
         self.links, self._plan, self._directory = links, plan, directory
         self._names = (f"{label}{number}" for number in itertools.count())
         self._spec = directory / f"{label}.vol"
-        self._spec.write_text(mirror_spec(replica_ports(plan, links), *options, ping=PING_TIMEOUT))
+        self._spec.write_text(mirror_spec(replica_ports(plan, links), *options, ping=plan.ping_timeout))
         self._source, self._spawn = ROOT, start_python
         if plan.released_client:
             self._source, self._spawn = directory / "release", subprocess.Popen
@@ -144,7 +150,7 @@ class Run(ExitStack):
 
     def start(self):
         for name in self.replicas:
-            self._start_brick(name)
+            self.start_brick(name)
         for name in REPLICAS if self.plan.leaves else ():
             self._start_site(name)
         ports = replica_ports(self.plan, self.servers)
@@ -165,14 +171,14 @@ class Run(ExitStack):
         self.command("run")
         self.wait_for_progress(self.clients)
 
-    def _start_brick(self, name):
+    def start_brick(self, name):
         (self.directory / name).mkdir()
         self._start_server(name, volume_block(name, "storage/posix", [f"directory {self.directory / name}"]), [name])
 
     def _start_site(self, name):
         self.leaf_links |= {leaf: self.enter_context(Relay(self.servers[leaf].port)) for leaf in self.behind(name)}
         ports = {leaf: self.leaf_links[leaf].port for leaf in self.behind(name)}
-        self._start_server(name, clients_spec(ports, PING_TIMEOUT), self.behind(name))
+        self._start_server(name, clients_spec(ports, self.plan.ping_timeout), self.behind(name))
 
     def _start_server(self, name, spec, exports):
         options = [f"bind-address {LOOPBACK}", "listen-port {port}", f"lock-grace {LOCK_GRACE}"]
@@ -211,7 +217,7 @@ class Run(ExitStack):
                 self._record_downtime(client, name, start)
 
     def wait(self, condition, what, code="no-progress"):
-        deadline = time.monotonic() + HANG_SECONDS
+        deadline = time.monotonic() + self.plan.seconds_max
         while not condition():
             for each in (*self.clients, *self.servers.values()):
                 if each.process is not None and each.process.poll() is not None:
