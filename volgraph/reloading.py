@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import chain
 from types import TracebackType
@@ -28,27 +28,20 @@ from volgraph.graph import (
     ChildDown,
     Event,
     Fd,
-    Flock,
-    Gfid,
     Graph,
     Iatt,
     Loc,
-    LockCommand,
-    Locked,
-    LockType,
     ParentDown,
     ParentUp,
     ReplyFuture,
     State,
     Translator,
-    children_first,
     fail,
     host,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
-from volgraph.graph.helpers import attributes_to_copy, copy_attributes
 from volgraph.graph.link import used_nodes
 from volgraph.graph.linking.secret_files import (
     Renewal,
@@ -61,18 +54,17 @@ from volgraph.graph.linking.secret_files import (
     reread_secrets,
     secrets_of,
 )
-from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
-from volgraph.graph.sparse import copy_sparse
+from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
 from volgraph.graph.translator import is_server
 from volgraph.graph.walk import visit_tree
-from volgraph.translators.base.exchange import ONE_TIME_FLAGS, Frontend, Gate
-from volgraph.translators.storage.memory import Memory
+from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.translators.storage.strict_mode import ModeUser
 from volgraph.volspec import Spec, SpecError
 
+from ._unlinked import UnlinkedCopies
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
 from .spec_checks import dropped_parts, expiry_warnings, inherited_stale, kept_names, spec_warnings, volume_change
@@ -95,15 +87,11 @@ SAMPLE_SECONDS = 10.0
 """How long a reload spends on finding such files, and on opening them."""
 ATTEMPTS_MAX = 5
 """How often a reload starts while other clients remove its open files."""
-COPIES_BYTES_MAX = 256 * 1024 * 1024
-"""The memory for the copies of unlinked files, per gate."""
 COPY_SECONDS = 10.0
 """How long calls wait for those copies."""
 
 Stale: TypeAlias = Mapping[Translator, Mapping[str, Sequence[str]]]
 """`Handover.stale_replicas` of each mirror."""
-
-_COPYING = Call(pid=-1)
 
 RESTART = Remedy("restart the process to apply this change")
 TRY_AGAIN = Remedy("reload again when it has finished")
@@ -196,7 +184,7 @@ class ReloadableGraph(Graph):
             self._server._graph = self
         self._generation = Generation(first, self._server)
         self._gates: list[Gate] = []
-        self._copies: dict[Gate, _UnlinkedCopies] = {}
+        self._copies: dict[Gate, UnlinkedCopies] = {}
         self._starters: list[Callable[[Graph], object]] = []
         self._turn = anyio.Lock()
         self._commands = 0
@@ -256,7 +244,7 @@ class ReloadableGraph(Graph):
             gate = Gate(node.name, [node])
             gate._graph = self
             self._gates.append(gate)
-            self._copies[gate] = _UnlinkedCopies(gate)
+            self._copies[gate] = UnlinkedCopies(gate)
         return gate
 
     def each_generation(self, start: Callable[[Graph], object]) -> None:
@@ -611,110 +599,6 @@ class ReloadableGraph(Graph):
             await gate.lock_again()
         for start in self._starters:
             start(graph)
-
-
-@attrs.define(eq=False)
-class _SharedCopies(Memory):
-    """Holds copies of files that other clients of the servers may have open. A lock here would not exclude those."""
-
-    def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
-        if flock.type is not LockType.UNLOCK:
-            raise fail(errno.ENOLCK, "the file was unlinked before a reload")
-        return super().lk(call, fd, command, flock)
-
-
-@define(eq=False)
-class _UnlinkedCopies:
-    """Keeps a gate's open files that have no name in memory, as no later generation can open them.
-
-    Such a file does not outlast its process anyway. A copy is used only if the file had no links, and the next
-    generation then fails to open it, so that no write to a file that has a name can end up here.
-    """
-
-    gate: Gate
-    _store: Memory | None = field(init=False, default=None)
-    _prepared: list[Fd] = field(init=False, factory=list)
-    """The fds that are open on their copies, but not yet served from them."""
-    _failures: dict[Gfid, str] = field(init=False, factory=dict)
-
-    async def prepare(self, linked: set[Fd]) -> None:
-        """Copy the files, smallest first. The gate must be holding its calls."""
-        opened: dict[Gfid, dict[Fd, int]] = {}
-        for fd, flags in self.gate.usable_files().items():
-            if fd not in linked:
-                opened.setdefault(fd.gfid, {})[fd] = flags
-        unlinked = list[Iatt]()
-        for fds in opened.values():
-            with best_effort(log):  # without a copy, the fd is reopened or reported as lost
-                iatt = (await self.gate.child.fstat(_COPYING, next(iter(fds)))).iatt
-                if iatt.is_file and not iatt.nlink:
-                    unlinked.append(iatt)
-        self._failures = {iatt.gfid: "copying it takes too long" for iatt in unlinked}
-        for iatt in sorted(unlinked, key=lambda each: each.size):
-            try:
-                await self._copy(iatt, opened[iatt.gfid])
-                del self._failures[iatt.gfid]
-            except OSError as error:
-                self._failures[iatt.gfid] = f"it cannot be copied to memory ({error.strerror})"
-
-    async def _copy(self, iatt: Iatt, fds: Mapping[Fd, int]) -> None:
-        source, store = self.gate.child, self._opened_store()
-        readable = next((fd for fd, flags in fds.items() if flags & host.O_ACCMODE != os.O_WRONLY), None)
-        if readable is not None and iatt.size > COPIES_BYTES_MAX:
-            raise fail(errno.EFBIG)
-        xattrs: Mapping[str, bytes] = {}
-        with ignoring(log, errno.ENODATA, errno.EOPNOTSUPP):
-            xattrs = (await source.fgetxattr(_COPYING, next(iter(fds)), None)).values
-        name, loc, copy = Loc(parent=ROOT_GFID, name=b"copy"), Loc(iatt.gfid), Fd(iatt.gfid, os.O_RDWR)
-        await store.create(_COPYING.with_xdata({"gfid-req": iatt.gfid}), name, os.O_RDWR | os.O_EXCL, 0o600, 0, copy)
-        try:
-            if readable is None:  # no caller can ever read the contents
-                await store.ftruncate(_COPYING, copy, iatt.size)
-            elif not await copy_sparse(source, store, _COPYING, readable, copy, iatt.size):
-                raise OSError(errno.EIO, "another client is truncating it")
-            await copy_attributes(store, _COPYING, loc, attributes_to_copy(iatt), xattrs)
-            for fd, flags in fds.items():
-                await store.open(_COPYING, loc, flags & ~ONE_TIME_FLAGS, fd)
-                self._prepared.append(fd)
-        finally:
-            store.release(copy)
-            await store.unlink(_COPYING, name)  # this never suspends, so a cancellation does not prevent it
-
-    def _opened_store(self) -> Memory:
-        """Return the store for the present nodes. An earlier one lasts as long as its files are open."""
-        kind = _SharedCopies if any(node.remote for node in children_first(self.gate.child)) else Memory
-        if type(self._store) is not kind:
-            self._store = kind("unlinked", size_limit=COPIES_BYTES_MAX)
-            self._store._graph = self.gate.graph
-            self._store.notify(ParentUp(self.gate))
-        return self._store
-
-    async def adopt(self, lost: Collection[Fd], stale: Mapping[Fd, int], warn: Warn) -> None:
-        """Serve the `lost` fds from their copies. Report the newly `stale` ones, which map to the pid of the opener."""
-        served = set[Fd]()
-        for fd in [each for each in self._prepared if each in lost]:
-            try:
-                assert self._store is not None
-                await self.gate.serve_from_copy(fd, self._store)
-            except OSError as error:
-                log_ignored(log, error)
-                self._failures[fd.gfid] = "it is locked"
-            else:
-                served.add(fd)
-                self._prepared.remove(fd)
-        for fd, pid in stale.items():
-            file = f"an unlinked file that {f'pid {pid}' if pid > 0 else 'a client'} opened (inode {fd.gfid.ino})"
-            if fd not in served:
-                reason = f", since {self._failures[fd.gfid]}" if fd.gfid in self._failures else ""
-                warn(f"{file} is lost{reason}; it now fails with ESTALE")
-            elif isinstance(self._store, _SharedCopies):
-                warn(f"{file} is now a copy in memory; other clients that have it open no longer share its changes")
-            else:
-                log.info("%s is now kept in memory", file)
-
-    def discard_unused(self) -> None:
-        while self._store is not None and self._prepared:
-            self._store.release(self._prepared.pop())
 
 
 def _refuse_mode_change(old: Graph, new: Graph) -> None:

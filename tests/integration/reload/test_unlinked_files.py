@@ -9,7 +9,7 @@ import volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.partitions.cluster import Cluster, clients_spec
-from volgraph import reloading
+from volgraph import _unlinked, reloading
 from volgraph.graph import fail
 from volgraph.translators import Posix
 
@@ -162,7 +162,7 @@ def test_copy_of_a_file_on_servers_holds_no_lock(cluster, caplog):
 
 
 def test_files_beyond_the_limit_are_reported_once_and_refuse_no_reload(local, monkeypatch, caplog):
-    monkeypatch.setattr(reloading, "COPIES_BYTES_MAX", len(DATA) + 50_000)
+    monkeypatch.setattr(_unlinked, "COPIES_BYTES_MAX", len(DATA) + 50_000)
     with volgraph.open_sync(local, reloadable=True) as vol:
         files = [unlinked(vol, data) for data in (DATA * 2, DATA, DATA[:100_000])]
         inodes = [file.stat().st_ino for file in files]
