@@ -33,7 +33,7 @@ class RecommendedStack(Stack):
 @pytest.mark.parametrize("stack", [RecommendedStack, Stack])
 async def test_put_works_through_every_translator(stack, kind, tmp_path):
     async with stack(kind, tmp_path).opened() as vol:
-        await check_replacement(vol, kind not in CLUSTERS)
+        await check_replacement(vol, kind not in ("afr", "distribute"))
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -36,7 +36,8 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT, normalize_errno
 from volgraph.graph.features import InlineFile
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.xdata import IF_TARGET_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import IF_TARGET_KEY
+from volgraph.translators.common.missed_changes import is_from_mirror
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.strict_mode import BrickKind, kind_of
 from volgraph.vfs.file import KEEP_SIZE
@@ -87,7 +88,7 @@ class Change:
     @property
     def from_mirror(self) -> bool:
         """Whether a mirror above sends this removal to each of its replicas, and expects the object to be gone."""
-        return self.call.asked(PRE_IMAGE_KEY) is not None
+        return is_from_mirror(self.call)
 
     @property
     def from_put(self) -> bool:

@@ -30,7 +30,7 @@ import attrs
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.errors import fail
 from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
-from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import CHECK_ONLY_KEY, MISSED_KEY, PRE_IMAGE_KEY
 
 MOVED = b"moved"
 """Used as the name of the object that a rename moved."""
@@ -333,6 +333,11 @@ def expected_by(call: Call) -> bytes | None:
     """
     asked = call.asked(PRE_IMAGE_KEY)
     return asked if isinstance(asked, bytes) and len(asked) in (16, 32) and asked != NULL_GFID else None
+
+
+def is_from_mirror(call: Call) -> bool:
+    """Return whether a mirror has sent this removal or rename, and needs the pre-images. A pool needs only a check."""
+    return call.asked(PRE_IMAGE_KEY) is not None and call.asked(CHECK_ONLY_KEY) is None
 
 
 def check_expected(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:

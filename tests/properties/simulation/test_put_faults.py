@@ -23,11 +23,17 @@ from tests.support.put_scenes import (
 )
 from volgraph import testing
 from volgraph.graph import Features
-from volgraph.translators import Memory
+from volgraph.translators import Memory, Unify
 
-STACKS = {"recommended": (recommended,), "trash": (under_trash,), "one server": (itemgetter(0), "a")}
-# The trash links the replaced file. A strict mirror then syncs the rename itself, so no power loss undoes it.
-CASES = [(events, stack) for stack in STACKS for events in EXPECTED if stack != "trash" or "power_loss" not in events]
+STACKS = {
+    "recommended": (recommended,),
+    "trash": (under_trash,),
+    "one server": (itemgetter(0), "a"),
+    "pool": (lambda servers: Unify("pool", servers[1:], namespace=servers[0]),),
+}
+SYNCING = ("trash", "pool")
+"""No power loss undoes their renames. A pool syncs them, and so does a strict mirror after a link by the trash."""
+CASES = [(each, stack) for stack in STACKS for each in EXPECTED if stack not in SYNCING or "power_loss" not in each]
 
 
 @pytest.mark.parametrize(("events", "stack"), CASES)

@@ -550,7 +550,8 @@ async def _rename_directory(
         try:
             if existing is not None:
                 await remove_links(children, existing.gfid, links)
-                outcomes = await fan_out([child for child in order if child is not after], Translator.rmdir, call, new)
+                others = [child for child in order if child is not after]
+                outcomes = await fan_out(others, Translator.rmdir, call.with_xdata(None), new)
                 _raise_unless_gone(outcomes)
             for child in order:
                 replies.append(await child.rename(call, old, new))

@@ -17,7 +17,7 @@ import struct
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TypeVar
 
 import attrs
@@ -52,7 +52,7 @@ from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .access import join_access
 from .attrs import LACKING, merged
-from .intents import locked
+from .intents import locked, only_for
 from .members import Members
 from .ondisk import BACKLOG_DIR
 
@@ -307,12 +307,14 @@ def is_lost_and_found(loc: Loc) -> bool:
     return loc.parent == ROOT_GFID and loc.name in NO_FILES
 
 
-async def displacing_orphan(members: Members, child: Translator, loc: Loc, work: Callable[[], Awaitable[R]]) -> R:
-    """Run `work`, which creates `loc` on `child`. If an orphan has the name, rename the orphan and retry."""
+async def displacing_orphan(
+    members: Members, child: Translator, loc: Loc, gfid: Gfid, work: Callable[[], Awaitable[R]]
+) -> R:
+    """Run `work`, which puts the object `gfid` at `loc` on `child`. If an orphan is there, rename it and retry."""
     try:
         return await work()
     except FileExistsError:
-        await rename_aside(members, child, loc)
+        await rename_aside(members, child, loc, (gfid,))
     return await work()
 
 
@@ -326,18 +328,26 @@ async def free_names(
     found: list[Loc | None] = []
     for outcome in await fan_out(children, Translator.lookup, members.own_call(), loc):
         if outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid not in ours):
-            found.append(await rename_aside(members, outcome.child, loc))
+            found.append(await rename_aside(members, outcome.child, loc, ours))
     return [each for each in found if each is not None]
 
 
-async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | None:
+async def rename_aside(members: Members, child: Translator, loc: Loc, ours: Collection[Gfid]) -> Loc | None:
     """Free a name on `child` by renaming its object, as from `film.mkv` to `film.from-b.mkv`. Return the new loc.
 
     An empty directory, or the old copy of a migrated file, is removed instead, and None is returned.
+
+    Raise ESTALE if the namespace has the object there, unless it is one of `ours`. It is then no orphan: the caller has
+    lost its lock, and another client has taken the name.
     """
     call = members.own_call()
+    await _with_gfid(members, child, loc, members.unify.seams.new_gfid())
+    there = await _at(members, child, loc)
+    gfid = NULL_GFID if there is None else there.gfid  # a full disk cannot assign one
+    if gfid not in ours and await is_at(members, members.namespace, gfid, loc):
+        raise fail(errno.ESTALE, loc.name)
     try:
-        await child.rmdir(call, loc)
+        await child.rmdir(only_for(members, gfid), loc)
         await members.decisions.repair(child, loc, "removed", "this empty directory blocked the name")
         return None
     except FileNotFoundError:
@@ -346,16 +356,17 @@ async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | N
         log_ignored(log, error)
     with best_effort(log):
         if MOVED_KEY in ((await child.lookup(members.own_call({MOVED_KEY: 0}), loc)).xdata or {}):
-            await child.unlink(call, loc)
+            await child.unlink(only_for(members, gfid), loc)
             rule = "this old copy of a migrated file blocked the name"
             await members.decisions.repair(child, loc, "removed", rule)
             return None
-    await _with_gfid(members, child, loc, members.unify.seams.new_gfid())
+    if there is None:
+        raise fail(errno.ENODATA, loc.name)
     taken = {entry.name for entry in await entries_of(child, call, loc.parent)}
     taken |= {entry.name for entry in await entries_of(members.namespace, call, loc.parent)}
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
-    await follow(members, (await child.lookup(call, loc)).iatt.gfid, aside)
-    await child.rename(members.own_call({DISPLACED_KEY: 1}), loc, aside)
+    await follow(members, gfid, aside)
+    await child.rename(only_for(members, NULL_GFID, gfid, members.own_call({DISPLACED_KEY: 1})), loc, aside)
     rule = f"the namespace has another object there; it is now {host.fsdecode(aside.name)}"
     await members.decisions.repair(child, loc, "renamed", rule)
     return aside
@@ -381,7 +392,8 @@ async def put_directory(members: Members, refused: Outcome[Made], call: Call, lo
     assert isinstance(gfid, bytes)
     try:
         if not await _take_over_directory(members, child, loc, Gfid(gfid)):
-            refused.value = await displacing_orphan(members, child, loc, lambda: child.mkdir(call, loc, mode, umask))
+            mkdir = partial(child.mkdir, call, loc, mode, umask)
+            refused.value = await displacing_orphan(members, child, loc, Gfid(gfid), mkdir)
         refused.error = None
     except OSError as error:
         refused.error = error
@@ -580,7 +592,7 @@ async def _fix_old_name(
     for target in targets:
         if await is_at(members, members.namespace, gfid, target) and not await is_at(members, child, gfid, target):
             await free_names(members, (child,), target)
-            await child.rename(members.own_call(), at, target)
+            await child.rename(only_for(members, NULL_GFID, gfid), at, target)
             rule = f"the disk missed its rename to {host.fsdecode(target.name)}"
             await members.decisions.repair(child, at, "renamed", rule)
             return
@@ -589,7 +601,7 @@ async def _fix_old_name(
         if is_edited and not is_needless:
             _warn_of_edit(members, child, at)
         else:
-            await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
+            await (child.rmdir if there.is_dir else child.unlink)(only_for(members, gfid), at)
             await members.decisions.repair(child, at, "removed", "the disk missed its removal")
 
 
@@ -601,7 +613,7 @@ def _warn_of_edit(members: Members, child: Translator, at: Loc) -> None:
 async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> None:
     """Remove a name of the old copy of a migrated file. Set `MOVED_KEY` first, for fds that are still open on it."""
     await child.setxattr(members.own_call(), Loc(gfid), {MOVED_KEY: b"1"})
-    await child.unlink(members.own_call(), loc)
+    await child.unlink(only_for(members, gfid), loc)
     rule = "after a migration, the location record names another disk"
     await members.decisions.repair(child, loc, "removed", rule)
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from volgraph.graph import (
+    NULL_GFID,
     ROOT_GFID,
     ROOT_LOC,
     Call,
@@ -37,7 +38,7 @@ from . import attrs, problems
 from .access import is_foreign_group, is_incomplete, join_access, keeping_mtime, lookup_access
 from .attrs import CORRUPT_ENTRY, LACKING, differing_type
 from .backlog import free_names, is_at, put_directory
-from .intents import locked
+from .intents import locked, only_for
 from .locate import entry_at
 from .members import Members
 from .membership import read_flags
@@ -228,7 +229,7 @@ class MisplacedDirectories:
                 for aside in await free_names(members, (child,), new, (gfid,)):  # it may be misplaced as well
                     other = (await child.lookup(members.own_call(), aside)).iatt.gfid
                     self.found[child, other] = aside
-                await child.rename(members.own_call(), self.found[child, gfid], new)
+                await child.rename(only_for(members, NULL_GFID, gfid), self.found[child, gfid], new)
                 await members.decisions.repair(child, new, "moved a directory to", "the namespace has it there")
 
 

@@ -11,7 +11,8 @@ So they leave no name on a child that the namespace lacks, unless the backlog re
 These fops raise ENOTCONN before the first step if the namespace, or a data child that they need, is down. An offline
 child that misses a mkdir, rmdir or unlink gets a backlog entry. If a later step fails, the operation is rolled back
 where that is safe. If the client crashes midway, the next client that sees the intent completes or rolls back the
-operation (see `settle`).
+operation (see `settle`). That can also happen to a live client that has lost its lock, so each step names the objects
+that it may remove or move (see `only_for`).
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import outcome_unknown
-from volgraph.graph.features import InlineFile
+from volgraph.graph.features import InlineFile, check_rename_condition
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, LOST_KEY, fresh_gfid_xdata
+from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, IF_TARGET_KEY, LOST_KEY, fresh_gfid_xdata
 from volgraph.translators.common.cluster import first_error, sync_replacement
 from volgraph.translators.common.missed_changes import check_expected, expected_by
 
@@ -52,6 +53,7 @@ from .backlog import (
     add_for_children,
     displacing_orphan,
     free_names,
+    is_at,
     mode_and_owner,
     new_file_location,
     put_directory,
@@ -59,7 +61,7 @@ from .backlog import (
     write_location,
 )
 from .dir_heal import explained, heal_missing
-from .intents import Intent, create_intent, remove_intent, write_intent
+from .intents import Intent, create_intent, is_overtaken, only_for, remove_intent, write_intent
 from .leases import Lease
 from .locate import (
     Found,
@@ -68,6 +70,7 @@ from .locate import (
     entry_at,
     follow_open_files,
     lost,
+    note_if_lost,
     object_at,
     object_or_none,
     opened_under,
@@ -161,7 +164,7 @@ class NewFile:
             await record_filled(members, gfid, data_child, made.iatt)
         elif data_child is not child:
             await write_location(members, gfid, data_child, made.iatt)
-        await (journal.remove(gfid) if gfid in journal.in_progress else remove_intent(members, gfid))
+        await (journal.remove(gfid) if gfid in journal.in_progress else _commit_entry(members, gfid, data_child, loc))
         if data_child is not child:
             self.scheduler.placed(data_child)
         self.when_made(gfid, data_child, members.remember_place(gfid, data_child, since))
@@ -232,7 +235,7 @@ class NewFile:
         taken = next((child for child, each in refusals.items() if each.errno == errno.EEXIST), None)
         if taken is None:
             raise refusal
-        return taken, await displacing_orphan(self.members, taken, self.loc, partial(self.put, taken))
+        return taken, await displacing_orphan(self.members, taken, self.loc, gfid, partial(self.put, taken))
 
     async def _require_not_made(self, child: Translator, gfid: Gfid, refusal: OSError) -> None:
         """Raise `refusal` unless it is certain that the child did not create the file despite the error."""
@@ -250,7 +253,7 @@ class NewFile:
         members = self.members
         with best_effort(log):
             if error.errno in NEXT_CHILD:  # no child has the file, not even an offline one
-                await members.namespace.unlink(members.own_call(), self.loc)
+                await members.namespace.unlink(only_for(members, gfid), self.loc)
                 members.journal.drop(gfid)
             else:
                 await finish(members, gfid, Intent.of(self.loc))
@@ -284,6 +287,7 @@ class Create(NewFile):
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
         if found.data_child is None:
+            await note_if_lost(members, found)
             raise found.failure or lost(members, found.gfid)
         data_child, parent, xdata = found.data_child, found.entry.postparent, None
         if found.named:
@@ -326,6 +330,36 @@ class Symlink(NewFile):
         return child.symlink(self.call, self.target, self.loc, self.umask)
 
 
+async def _commit_entry(members: Members, gfid: Gfid, data_child: Translator, loc: Loc) -> None:
+    """Remove the intent of a create or link. Raise ENOTCONN if another client has rolled the new entry back.
+
+    One that gets the lock before the data child has the name takes this client for dead.
+    """
+    if await remove_intent(members, gfid) or members.is_exclusive:
+        return
+    try:
+        if await is_at(members, members.namespace, gfid, loc):
+            return
+        if await _link_count(members, members.namespace, gfid) >= await _link_count(members, data_child, gfid):
+            return  # the other client has kept the entry, and it has since been renamed or removed
+    except OSError as error:
+        raise _as_unknown(error, f"{members.name}: cannot confirm the new entry") from error
+    with best_effort(log):
+        await data_child.unlink(only_for(members, gfid), loc)
+        await members.decisions.repair(data_child, loc, "removed", "another client has rolled back its new entry")
+    raise fail(errno.ENOTCONN, f"{members.name}: the lock on the new entry was lost")
+
+
+async def _link_count(members: Members, node: Translator, gfid: Gfid) -> int:
+    (found,) = await fan_out((node,), Translator.lookup, members.own_call(), Loc(gfid))
+    return 0 if found.errno in LACKING else found.reply.iatt.nlink
+
+
+def _as_unknown(error: OSError, fact: str) -> OSError:
+    """Return the error for a failure after the namespace has changed. ENOSPC or EROFS would claim that it has not."""
+    return outcome_unknown(fail(errno.ENOTCONN if error.errno == errno.ENOTCONN else errno.EIO, fact))
+
+
 async def refuse_pending_intent(members: Members, call: Call, loc: Loc) -> None:
     """Raise `IntentPending` if the object that occupies `loc` has an intent. After recovery the name may be free."""
     with suppress(FileNotFoundError):
@@ -356,21 +390,23 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
                 return await found.data_child.link(call, old, new)
             raise fail(errno.EEXIST, new.name)
         if found.data_child is None:
+            await note_if_lost(members, found)
             raise found.failure or lost(members, found.gfid)
         members.require_up(found.data_child)
         if members.before_new_name is not None and found.iatt.is_file:
             await members.before_new_name(found.data_child, new.name)
-        intent = Intent.of(new)
+        intent, data_child = Intent.of(new), found.data_child
+        source = Loc(found.gfid, old.parent, old.name)  # bricks link by gfid, whatever has the old name by then
         await write_intent(members, found.gfid, intent)
         try:
-            entry = await members.namespace.link(call, old, new)
-            data_child = found.data_child
-            made = await displacing_orphan(members, data_child, new, lambda: data_child.link(call, old, new))
+            entry = await members.namespace.link(call, source, new)
+            linking = partial(data_child.link, call, source, new)
+            made = await displacing_orphan(members, data_child, new, found.gfid, linking)
         except OSError as error:
             with best_effort(log):
                 await finish(members, found.gfid, intent)
-            raise await explained(members, found.data_child, new.parent, error) from None
-        await remove_intent(members, found.gfid)
+            raise await explained(members, data_child, new.parent, error) from None
+        await _commit_entry(members, found.gfid, data_child, new)
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     return await change_names(members, (new,), work)
@@ -389,38 +425,48 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
         check_expected(expected_by(call), found.gfid)
+        removing = only_for(members, found.gfid, call=call)
         if call.asked(LOST_KEY) is not None and (inner := await require_lost(members, call, found)) is not None:
             with suppress(FileNotFoundError):  # an earlier attempt was interrupted
-                await inner.unlink(call, loc, xflags)
-            return await members.namespace.unlink(call, loc, xflags)
+                await inner.unlink(removing, loc, xflags)
+            return await members.namespace.unlink(removing, loc, xflags)
         data_children = children_with_name(found)
         if found.failure is not None and found.is_offline and pre_image_request(call) is not None:
             raise found.failure  # an afr above needs the description of the removed file
         if found.gfid in members.open_files:
             await follow_open_files(members, found.gfid)
         for duplicate in found.duplicates:
-            await duplicate.unlink(members.own_call(), loc)
+            await duplicate.unlink(only_for(members, found.gfid), loc)
         if not found.named:
             await backlog_file(members, found, loc)
         if found.data_child is None or not data_children:
-            return with_pre_images(await members.namespace.unlink(call, loc, xflags))
+            return with_pre_images(await members.namespace.unlink(removing, loc, xflags))
         members.require_up(found.data_child)
-        intent = Intent.of(loc)
-        await write_intent(members, found.gfid, intent)
-        try:
-            held = await found.data_child.unlink(call, loc, xflags)
-            removed = await members.namespace.unlink(call, loc, xflags)
-        except OSError:
-            with best_effort(log):
-                await finish(members, found.gfid, intent)
-            raise
-        if found.iatt.nlink > 1:
-            await remove_intent(members, found.gfid)
-        else:
-            members.journal.drop(found.gfid)
-        return with_pre_images(removed, held)
+        return await _remove(members, removing, loc, xflags, found, found.data_child)
 
     return await change_names(members, (loc,), work)
+
+
+async def _remove(members: Members, call: Call, loc: Loc, xflags: int, found: Found, data_child: Translator) -> Removed:
+    """Remove a name from the data child, which commits the unlink, and then from the namespace."""
+    intent, held = Intent.of(loc), None
+    await write_intent(members, found.gfid, intent)
+    try:
+        held = await data_child.unlink(call, loc, xflags)
+        removed = await members.namespace.unlink(call, loc, xflags)
+    except OSError as error:
+        with best_effort(log):
+            await finish(members, found.gfid, intent)
+        if not is_overtaken(members, error.errno):
+            raise
+        if held is None:  # the file may have been replaced, so the caller must look the name up again
+            raise fail(errno.ESTALE, loc.name) from error
+        return held  # another client has completed it; a retry would remove the next file of this name too
+    if found.iatt.nlink > 1:
+        await remove_intent(members, found.gfid)
+    else:
+        members.journal.drop(found.gfid)
+    return with_pre_images(removed, held)
 
 
 # --- mkdir and rmdir --------------------------------------------------------------------------------------------------
@@ -463,8 +509,8 @@ async def _undo_mkdir(members: Members, gfid: Gfid, loc: Loc) -> None:
     If a child is down, the directory stays in the namespace, and a later lookup creates it on the children that lack
     it.
     """
-    call = members.own_call()
-    outcomes = await members.ask_children(Translator.lookup, call, loc)
+    call = only_for(members, gfid)
+    outcomes = await members.ask_children(Translator.lookup, members.own_call(), loc)
     having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
     removed = await fan_out(having, Translator.rmdir, call, loc)
     if first_error(removed) is None and not any(each.errno == errno.ENOTCONN for each in outcomes):
@@ -480,14 +526,15 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
         check_expected(expected_by(call), found.gfid)
         if not await is_empty(members.namespace, members.own_call(), found.gfid):
             raise fail(errno.ENOTEMPTY, loc.name)
-        outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)
+        removing = only_for(members, found.gfid, call=call)
+        outcomes = await members.ask_children(Translator.rmdir, removing, loc, xflags)
         offline = [outcome.child for outcome in outcomes if outcome.errno == errno.ENOTCONN]
         error = first_error(each for each in outcomes if each.errno not in LACKING and each.child not in offline)
         try:
             if error is not None:
                 raise error
             await add_for_children(members, found.gfid, offline, loc)
-            return await members.namespace.rmdir(call, loc, xflags)
+            return await members.namespace.rmdir(removing, loc, xflags)
         except OSError:
             with best_effort(log):
                 await heal_missing(members, loc, found.entry.iatt)
@@ -506,6 +553,8 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
 # If a data child then fails and nothing was replaced, the rename is rolled back. A rename that replaced an object
 # cannot be rolled back, as the namespace has lost the replaced entry. The next client that sees the intent completes
 # it; a full data child applies it once it has free space.
+#
+# The namespace's rename is the commit. So it decides between rivals, and checks the condition of a conditional rename.
 
 
 async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
@@ -515,6 +564,8 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         target = await object_or_none(members, plain, new)
         source = await object_at(members, plain, old)
         check_expected(expected_by(call), None if target is None else target.gfid, source.gfid)
+        check_rename_condition(call, None if target is None else target.gfid)
+        await note_if_lost(members, source)
         if target is not None and target.gfid == source.gfid:
             return await _stay(members, call, old, new, source, target)
         renaming = members.children_up if source.is_dir else children_with_name(source)
@@ -543,9 +594,10 @@ async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found,
 
     The data child is still called if an afr requests a description of the file, as only the data child can supply it.
     """
-    moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
+    staying = only_for(members, target.gfid, source.gfid, call)
+    moved, held = await members.namespace.rename(staying, old, new), list[Renamed]()
     if source.data_child is not None and source.named and target.named and pre_image_request(call) is not None:
-        held.append(await source.data_child.rename(call, old, new))
+        held.append(await source.data_child.rename(staying, old, new))
     reply = _reply(moved, source, held)
     return with_pre_images(reply) if source.held is None and not source.is_dir else reply
 
@@ -572,8 +624,9 @@ async def _move(
 ) -> Renamed:
     intent = Intent.move(old, new, NULL_GFID if target is None else target.gfid)
     await write_intent(members, source.gfid, intent)
+    moving = only_for(members, intent.replaced, source.gfid, call)
     try:
-        moved = await members.namespace.rename(call, old, new)
+        moved = await members.namespace.rename(moving, old, new)
     except OSError:
         with best_effort(log):
             await finish(members, source.gfid, intent)
@@ -582,9 +635,9 @@ async def _move(
         for moves in members.move_logs.values():
             moves[source.gfid] = new
     await _require_durable(members, source.gfid, intent)
-    outcomes = await fan_out(renaming, Translator.rename, call, old, new)
+    outcomes = await fan_out(renaming, Translator.rename, _without_condition(moving), old, new)
     is_committed = any(each.ok for each in outcomes) if source.is_dir else target is not None
-    if is_committed:
+    if is_committed or any(is_overtaken(members, each.errno) for each in outcomes):
         outcomes = await _defer_renames(members, source, old, new, outcomes)
     error = first_error(outcomes)
     held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
@@ -597,11 +650,19 @@ async def _move(
             if data_child in renamed_on:
                 continue
             try:
-                held.append(await data_child.unlink(members.own_call(pre_image_request(call)), new))
+                removing = only_for(members, target.gfid, call=members.own_call(pre_image_request(call)))
+                held.append(await data_child.unlink(removing, new))
             except OSError:
                 return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await remove_intent(members, source.gfid)
     return _reply(moved, source, held)
+
+
+def _without_condition(call: Call) -> Call:
+    """Return the call for a data child, which cannot check the condition: the replaced file may be on another."""
+    if call.xdata is None or IF_TARGET_KEY not in call.xdata:
+        return call
+    return call.with_xdata({key: value for key, value in call.xdata.items() if key != IF_TARGET_KEY} or None)
 
 
 async def _require_durable(members: Members, gfid: Gfid, intent: Intent) -> None:
@@ -610,10 +671,7 @@ async def _require_durable(members: Members, gfid: Gfid, intent: Intent) -> None
         if await may_follow(members, gfid, intent):
             return
     except OSError as error:
-        if error.errno == errno.ENOTCONN:
-            raise
-        # ENOSPC or EROFS would claim that nothing was renamed.
-        raise outcome_unknown(fail(errno.EIO, f"{members.name}: the namespace cannot sync the rename")) from error
+        raise _as_unknown(error, f"{members.name}: the namespace cannot sync the rename") from error
     raise fail(errno.ENOTCONN, f"{members.name}: the namespace lost its power or its lock during the rename")
 
 
@@ -642,7 +700,7 @@ async def _recover_move(members: Members, gfid: Gfid, intent: Intent, replaces: 
     try:
         await finish(members, gfid, intent)
     except OSError:
-        raise error from None
+        raise outcome_unknown(error) from None
 
 
 def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> Renamed:

@@ -58,6 +58,7 @@ from .locate import (
     found_at,
     iatt_for,
     is_from_translator,
+    is_known_lost,
     opened,
     place_of,
     wait_for_lock,
@@ -78,7 +79,7 @@ Each member indexes only its own pending counters, and none has them all. So a u
 above walks the tree.
 """
 LS_XATTRS = access_lists.KEYS | {"security.selinux"}
-"""The xattrs that `ls -l` reads. The namespace serves them for an offline file, to avoid an error for each one."""
+"""The xattrs that `ls -l` and `put` read. The namespace serves them for an offline or lost file."""
 
 
 @attrs.define(eq=False)
@@ -275,7 +276,9 @@ class FileOps(Translator):
         try:
             return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
         except OSError as error:
-            if error.errno != errno.ENOTCONN or name not in LS_XATTRS or is_from_translator(call):
+            if error.errno not in (errno.ENOTCONN, errno.EIO) or name not in LS_XATTRS or is_from_translator(call):
+                raise
+            if error.errno == errno.EIO and not is_known_lost(self.members, await found_at(self.members, call, loc)):
                 raise
         return await self.members.namespace.getxattr(call, loc, name)
 

@@ -5,7 +5,8 @@ namespace entry, written before the first step and removed after the last. If th
 remains, and the next client completes or rolls back the operation (see `finish`). So no file is left half-created or
 lost, and no removed file is resurrected.
 
-Entry locks on the namespace serialize entry operations.
+Entry locks on the namespace serialize entry operations. A lock on a server can be lost at any time, so each step also
+names the objects that it may remove or move (see `only_for`).
 
 A process with exclusive access writes its intents to a single file instead (see `Journal`). It keeps its entry locks in
 memory, where they cost no fop.
@@ -19,10 +20,12 @@ from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
-from volgraph.graph import NULL_GFID, ROOT_LOC, EntryLockCommand, Gfid, Loc, LockType, fail, host
+from volgraph.graph import NULL_GFID, ROOT_LOC, Call, EntryLockCommand, Gfid, Loc, LockType, fail, host
 from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.types import NAME_BYTES_MAX
+from volgraph.graph.xdata import CHECK_ONLY_KEY, PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import expecting, is_from_mirror
 
 from .attrs import LACKING
 from .leases import acquire, unlock_with_retry
@@ -134,10 +137,10 @@ async def write_intent(members: Members, gfid: Gfid, intent: Intent) -> None:
         raise IntentPending(gfid, await intent_on(members, gfid) or intent) from None
 
 
-async def remove_intent(members: Members, gfid: Gfid) -> None:
-    """Remove the intent of a completed operation.
+async def remove_intent(members: Members, gfid: Gfid) -> bool:
+    """Remove the intent of a completed operation. Return False if that failed, or another client has resolved it.
 
-    A failure is ignored: the next client that sees the intent finds nothing left to do, and removes it.
+    A failure is harmless: the next client that sees the intent finds nothing left to do, and removes it.
     """
     if gfid in members.journal.in_progress:
         await members.journal.remove(gfid)
@@ -145,8 +148,9 @@ async def remove_intent(members: Members, gfid: Gfid) -> None:
         try:
             await members.namespace.removexattr(members.own_call(), Loc(gfid), members.keys.intent)
         except OSError:
-            return
+            return False
     members.inodes[gfid].has_intent = False
+    return True
 
 
 async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
@@ -186,6 +190,27 @@ def _is_whole(raw: bytes) -> bool:
     except OSError:
         return False
     return True
+
+
+# --- steps that may outlast their lock --------------------------------------------------------------------------------
+
+
+def only_for(members: Members, gone: Gfid, moved: Gfid | None = None, call: Call | None = None) -> Call:
+    """Return the call for a step that may remove only the object `gone` and, in a rename, move only `moved`.
+
+    The brick fails it with ESTALE if a client that has since got the lock has put another object at a name. `gone` is
+    null for a rename to a free name. `call` is the caller's, and by default an internal one.
+    """
+    call = call or members.own_call()
+    if members.is_exclusive:  # its locks cannot be lost
+        return call
+    purpose = {} if is_from_mirror(call) else {CHECK_ONLY_KEY: 1}
+    return call.with_xdata({**(call.xdata or {}), PRE_IMAGE_KEY: expecting(gone, moved), **purpose})
+
+
+def is_overtaken(members: Members, code: int | None) -> bool:
+    """Return whether the errno of a step may mean that another client has got the lock, and has changed the name."""
+    return code in LACKING and not members.is_exclusive
 
 
 # --- entry locks ------------------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -41,7 +42,7 @@ from .backlog import MOVED_KEY, BacklogEntry, LocationRecord, add_to_backlog
 from .intents import Intent, IntentPending
 from .leases import Lease, acquire, unlock_with_retry
 from .members import Members, for_one_node
-from .membership import verify_members
+from .membership import note_lost, read_flags, verify_members
 from .mirrors import staleness
 from .ondisk import is_hidden
 from .transaction import read_settled
@@ -124,11 +125,37 @@ async def found_at(members: Members, call: Call, loc: Loc) -> Found:
     await verify_members(members)
     plain, loc = call.with_xdata(None), loc if loc.gfid == NULL_GFID else Loc(loc.gfid)
     try:
-        return await read_settled(members, lambda: find(members, plain, loc))
+        found = await read_settled(members, lambda: find(members, plain, loc))
     except FileNotFoundError as error:
         if loc.named:
             raise
         raise fail(errno.ESTALE, loc.gfid.text) from error
+    await note_if_lost(members, found)
+    return found
+
+
+def is_known_lost(members: Members, found: Found) -> bool:
+    """Return whether no disk has the file's current version, and none that may have it is out of reach."""
+    is_only_outdated = len(found.duplicates) == 1
+    if not (found.is_lost or is_only_outdated):
+        return False
+    return not members.left_out and not any(map(staleness, members.children))
+
+
+async def note_if_lost(members: Members, found: Found) -> None:
+    """If a call has met a lost file, make `status` report that until a heal finds all files."""
+    if not is_known_lost(members, found):
+        return
+    with best_effort(log), suppress(IntentPending):
+        if not members.is_exclusive:  # another client's heal may have cleared the flag
+            await read_flags(members)
+        if members.may_have_lost:
+            return
+        # The search held no lock, so the file may have been removed, replaced or migrated during it.
+        entry = await entry_at(members, members.own_call(), Loc(found.gfid))
+        if LocationRecord.of(members, entry) == found.location:
+            log.warning("%s: %s is in the namespace, but no disk has its data", members.name, found.gfid.text)
+            await note_lost(members)
 
 
 # --- lookups; each raises `IntentPending` if the object has an intent -------------------------------------------------

@@ -197,6 +197,8 @@ class Members:
         """The names of the children whose drain has finished."""
         self.may_have_lost = False
         """A disk was given up or a file was found to be lost, and no heal has since found all files."""
+        self.is_loss_unrecorded = False
+        """The namespace could not store `may_have_lost`, for example because it is read-only."""
         self.has_too_few_copies = False
         """Some files are on a single disk although their pattern names a mirror: they predate it or were renamed."""
         self.before_new_name: Callable[[Translator, bytes], Awaitable[None]] | None = None

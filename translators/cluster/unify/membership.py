@@ -488,7 +488,7 @@ async def _list(members: Members) -> list[Disk] | None:
 async def _on_namespace(members: Members) -> Xdata:
     asking = members.own_call(dict.fromkeys(members.keys.of_namespace, 0))
     found = (await members.namespace.lookup(asking, ROOT_LOC)).xdata or {}
-    members.may_have_lost = bool(found.get(members.keys.lost))
+    members.may_have_lost = bool(found.get(members.keys.lost)) or members.is_loss_unrecorded
     members.has_too_few_copies = bool(found.get(members.keys.few))
     members.may_have_duplicates = bool(found.get(members.keys.duplicates))
     adoption = bytes(found.get(members.keys.adoption) or b"").decode(errors="replace").split()
@@ -521,12 +521,16 @@ async def clear_adoption(members: Members, checked: Collection[str]) -> None:
 
 async def note_lost(members: Members) -> None:
     """Record that files may be lost. Every later process reports this until a heal finds all files."""
-    members.may_have_lost = await _set_flag(members, members.keys.lost, members.may_have_lost, True)
+    is_recorded = members.may_have_lost and not members.is_loss_unrecorded
+    members.may_have_lost, members.is_loss_unrecorded = True, not is_recorded
+    await _set_flag(members, members.keys.lost, is_recorded, True)
+    members.is_loss_unrecorded = False
 
 
 async def clear_lost(members: Members) -> None:
     """Clear the flag set by `note_lost`, after a heal has found all files."""
-    members.may_have_lost = await _set_flag(members, members.keys.lost, members.may_have_lost, False)
+    await _set_flag(members, members.keys.lost, members.may_have_lost and not members.is_loss_unrecorded, False)
+    members.may_have_lost = members.is_loss_unrecorded = False
 
 
 async def note_too_few_copies(members: Members, are_too_few: bool) -> None:

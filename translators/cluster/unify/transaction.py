@@ -27,7 +27,7 @@ from .backlog import (
     location_of,
     set_location,
 )
-from .intents import Intent, IntentPending, intent_on, locked, remove_intent
+from .intents import Intent, IntentPending, intent_on, is_overtaken, locked, only_for, remove_intent
 from .members import Members
 from .membership import verify_members
 
@@ -58,7 +58,7 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
         not await _is_on_storage(members, gfid, intent.loc)
         and await _gfid_at(members, members.namespace, intent.loc) == gfid
     ):
-        await members.namespace.unlink(members.own_call(), intent.loc)
+        await members.namespace.unlink(only_for(members, gfid), intent.loc)
         rule = "no disk has the file after an interrupted operation"
         await members.decisions.repair(members.namespace, intent.loc, "removed", rule)
     await remove_intent(members, gfid)
@@ -77,7 +77,7 @@ async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
     """Roll back a rename that failed on some children. Valid only if the rename replaced nothing."""
     await _move_on_storage(members, gfid, intent.loc, intent.old_loc, NULL_GFID)
     if await _gfid_at(members, members.namespace, intent.loc) == gfid:
-        await members.namespace.rename(members.own_call(), intent.loc, intent.old_loc)
+        await members.namespace.rename(only_for(members, NULL_GFID, gfid), intent.loc, intent.old_loc)
     await remove_intent(members, gfid)
 
 
@@ -120,7 +120,8 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
         here, there = _gfid_of(before.value), _gfid_of(after.value)
         if here == gfid:
             await free_names(members, (before.child,), target, (gfid, replaced))
-            (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
+            moving = only_for(members, replaced, gfid)
+            (renamed,) = await fan_out((before.child,), Translator.rename, moving, source, target)
             if renamed.errno in NO_SPACE | LACKING:  # a full disk may also lack the directory
                 await add_for_children(members, gfid, (before.child,), source, target)
                 await add_for_children(
@@ -133,7 +134,7 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
                 await members.decisions.repair(before.child, target, action, "recovery of an interrupted rename")
         elif after.value is not None and there == replaced:
             remove = after.child.rmdir if after.value.iatt.is_dir else after.child.unlink
-            await remove(call, target)
+            await remove(only_for(members, replaced), target)
             await members.decisions.repair(after.child, target, "removed", "an interrupted rename has replaced it")
 
 
@@ -202,5 +203,10 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
 async def settle(members: Members, gfid: Gfid, intent: Intent) -> None:
     """Wait for the operation that wrote `intent`. If it was interrupted, complete it or roll it back."""
     async with locked(members, intent.locs):
-        if await intent_on(members, gfid) == intent:
+        if await intent_on(members, gfid) != intent:
+            return
+        try:
             await finish(members, gfid, intent)
+        except OSError as error:
+            if not is_overtaken(members, error.errno):  # otherwise the caller would take the name for absent
+                raise

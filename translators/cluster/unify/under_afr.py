@@ -43,7 +43,7 @@ from volgraph.graph.walk import TreeWalker
 from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY, VERIFIER_BYTES, VERIFIER_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
 from volgraph.translators.common.data_loss import loss_state_of
-from volgraph.translators.common.missed_changes import object_of, pack, unpack
+from volgraph.translators.common.missed_changes import is_from_mirror, object_of, pack, unpack
 from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER, ID_SUFFIX, XATTROP, counts, index_of
 
 from .locate import Found, found_at, place_of
@@ -194,8 +194,8 @@ async def place_of_journal(members: Members, call: Call) -> Translator:
 
 
 def pre_image_request(call: Call) -> Xdata | None:
-    """Return the xdata that requests the previous object at a name, or None if the caller did not request it."""
-    return None if call.asked(PRE_IMAGE_KEY) is None else {PRE_IMAGE_KEY: 1}
+    """Return the xdata that requests the previous object at a name, or None unless a mirror has requested it."""
+    return {PRE_IMAGE_KEY: 1} if is_from_mirror(call) else None
 
 
 def with_pre_images(reply: R, *held: Removed | Renamed) -> R:

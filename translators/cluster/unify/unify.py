@@ -62,7 +62,18 @@ from .entry_ops import Create, Mknod, Symlink
 from .file_ops import FileOps
 from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
-from .locate import Found, Opened, closed, find, iatt_for, is_from_translator, opened, place_of, resolve_path
+from .locate import (
+    Found,
+    Opened,
+    closed,
+    find,
+    iatt_for,
+    is_from_translator,
+    note_if_lost,
+    opened,
+    place_of,
+    resolve_path,
+)
 from .maintenance.adopt import adopt_replacement
 from .members import Members
 from .membership import note_too_few_copies, verify_members
@@ -392,6 +403,7 @@ class Unify(FileOps, LossReporter):
             resolve=self._resolve,
             inline_contents=all(each.inline_contents for each in below),
             max_write=min(each.max_write for each in below),
+            conditional_rename=all(each.conditional_rename for each in below),
         )
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
@@ -413,8 +425,10 @@ class Unify(FileOps, LossReporter):
             found = await self._find_settled(call, loc)
         if found.replaced_on is not None and not is_from_translator(call):
             found = await self._lookup_replacement(call, loc, found)
-        if found.failure is not None and is_from_translator(call):
-            await raise_if_blaming(self.members, found)
+        if found.failure is not None:
+            await note_if_lost(self.members, found)
+            if is_from_translator(call):
+                await raise_if_blaming(self.members, found)
         if not found.is_dir:
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))

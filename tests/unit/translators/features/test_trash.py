@@ -8,13 +8,16 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster.unify_bench import RemoteFaultyBrick, error_of
 from tests.support.mirrors import memory_mirror
 from tests.support.trash import LOSSES, replace, trashed_files
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail, host
+from volgraph.graph.xdata import CHECK_ONLY_KEY, PRE_IMAGE_KEY
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Distribute, Memory, Server, Shard, Trash, Unify
 from volgraph.translators.base import Files
+from volgraph.translators.common.missed_changes import expecting
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.trash import list_items, restore
 
@@ -512,6 +515,35 @@ def test_invalid_option_error_has_line_number(option):
         linked(option)
 
     assert [problem.position.line for problem in caught.value.problems] == [6]
+
+
+@pytest.mark.parametrize("loss", ["unlink", "rename"])
+@pytest.mark.parametrize("is_mirrored", [False, True], ids=["moved", "copied below a mirror"])
+async def test_trash_below_shared_pool_copies_only_for_a_mirror(loss, is_mirrored):
+    network, brick = SimNetwork(seed=1, delay=(0.0, 0.0)), Memory("brick")
+    server = Server("server", [Trash("trash", [brick])], listen_port=24007, auth={"trash": "*"})
+    child = Client("far", remote_host="server", remote_port=24007, remote_subvolume="trash")
+    pool = Unify("pool", [Afr("mirror", [child, Memory("b")]) if is_mirrored else child], namespace=Memory("names"))
+    async with (
+        Graph(server, Seams(network=network.at("server"))),
+        volgraph.open(pool, seams=Seams(network=network.at("client"))) as vol,
+    ):
+        await vol.write_bytes("/f", b"old")
+        gfid = (await Files(brick).iatt("/f")).gfid
+        await LOSSES[loss](vol, "/f")
+
+        gfids = {entry.gfid for entry in brick.store.image().values() if entry.content == b"old"}
+        assert len(gfids) == 1
+        assert (gfid not in gfids) == is_mirrored
+
+
+async def test_move_into_trash_checks_the_file_that_a_pool_expects():
+    brick = RemoteFaultyBrick("far", [Memory("brick")])
+    async with opened(brick) as vol:
+        await vol.write_bytes("/f", b"another client's")
+        call = Call(xdata={CHECK_ONLY_KEY: 1, PRE_IMAGE_KEY: expecting(vol.graph.seams.new_gfid())})
+        assert await error_of(vol.graph.top.unlink(call, Loc(parent=ROOT_GFID, name=b"f"))) == errno.ESTALE
+        assert (await tree(vol), await trashed_files(vol)) == ({"/f": b"another client's"}, [])
 
 
 async def test_client_restores_from_trash_behind_server():

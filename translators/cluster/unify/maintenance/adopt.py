@@ -22,7 +22,7 @@ from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 from ..access import copy_access, join_access, keeping_mtime
 from ..attrs import LACKING, NOT_OURS
 from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, read_backlog
-from ..intents import locked
+from ..intents import locked, only_for
 from ..locate import Found, object_or_none
 from ..members import Members
 from ..mirrors import has_replica_conflict, mirrors_above, mirrors_in
@@ -68,7 +68,7 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
         if place != loc:
             how = await compare_with_known(members, child, loc, iatt)
             async with keeping_mtime(members, (child,), loc.parent):
-                await child.rename(members.own_call(), loc, place)
+                await child.rename(only_for(members, NULL_GFID, iatt.gfid), loc, place)
         async with _adding_entry(members, child, loc.parent):
             await enter(members, child, place, iatt)
     if place == loc:
@@ -111,7 +111,7 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
                 await copy.sync()
             async with locked(members, (loc,)):
                 if await is_at(members, child, old.gfid, loc):
-                    await child.rename(members.own_call(), copy.staged, loc)
+                    await child.rename(only_for(members, old.gfid, NULL_GFID), copy.staged, loc)
                     await members.decisions.repair(child, loc, "rewrote", "it had the gfid of a file on another disk")
         finally:
             await clear_staging(members)
@@ -134,28 +134,28 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
         if known.is_dir:
             await _join_directories(members, child, loc, known)
             return "joined"
-        await with_gfid(members, child, loc)
+        iatt = await with_gfid(members, child, loc)
         place = await _free_place(members, child, loc)
-        await child.rename(call, loc, place)
+        await child.rename(only_for(members, NULL_GFID, iatt.gfid), loc, place)
     await adopt_directory(members, child, place)
     return f"as {place.name.decode(errors='replace')}"
 
 
 async def _join_directories(members: Members, child: Translator, loc: Loc, known: Iatt) -> None:
     """Join the child's directory at `loc` with `known`. If it has another gfid, its contents move to a new one."""
-    call = members.own_call()
     old = (await child.lookup(members.own_call({"gfid-req": known.gfid}), loc)).iatt.gfid
     await join_access(members, child, loc, known.gfid, old)
     if old == known.gfid:
         return
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, await _names(members, child, loc.parent)))
-    await child.rename(call, loc, aside)
+    await child.rename(only_for(members, NULL_GFID, old), loc, aside)
     await child.mkdir(members.own_call({"gfid-req": known.gfid}), loc, stat.S_IRWXU, 0)
     await copy_access(members, members.namespace, child, known.gfid)
     for name in await _names(members, child, old):
         await checkpoint()
-        await child.rename(call, Loc(parent=old, name=name), Loc(parent=known.gfid, name=name))
-    await child.rmdir(call, aside)
+        to_free_name = only_for(members, NULL_GFID, NULL_GFID)
+        await child.rename(to_free_name, Loc(parent=old, name=name), Loc(parent=known.gfid, name=name))
+    await child.rmdir(only_for(members, old), aside)
 
 
 async def with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
@@ -233,7 +233,7 @@ async def adopt_replacement(members: Members, child: Translator, loc: Loc, gfid:
             if not new.is_file or not await _may_be_entered(members, new):
                 return False
             members.change.resolve(None)
-            await members.namespace.unlink(members.own_call(), loc)
+            await members.namespace.unlink(only_for(members, gfid), loc)
             await enter(members, child, loc, new)
             rule = "it replaces a lost file" if is_lost else "the file was replaced out of band"
             await members.decisions.repair(child, loc, "adopted", rule)
@@ -290,7 +290,7 @@ async def follow_resolution(members: Members, child: Translator, loc: Loc) -> No
         location = await location_of(members, old.gfid)
         if location is not None and members.child_with(location.disk) is child:
             members.change.resolve(None)
-            await members.namespace.unlink(call, loc)
+            await members.namespace.unlink(only_for(members, old.gfid), loc)
             await enter(members, child, loc, new)
             await members.decisions.repair(child, loc, "adopted", "the operator has chosen it in a conflict")
 

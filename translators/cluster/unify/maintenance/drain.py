@@ -344,7 +344,7 @@ class Rescue:
             for loc in locs:
                 await add_to_backlog(members, BacklogEntry(gfid, members.disk_of(self.child), loc))
                 if not await is_at(members, target, gfid, loc):
-                    await displacing_orphan(members, target, loc, partial(target.link, call, Loc(gfid), loc))
+                    await displacing_orphan(members, target, loc, gfid, partial(target.link, call, Loc(gfid), loc))
             if staged is not None:
                 await target.unlink(call, staged)
             iatt = (await target.lookup(call, Loc(gfid))).iatt

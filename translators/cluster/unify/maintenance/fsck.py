@@ -69,7 +69,7 @@ from ..dir_heal import (
     lost_and_found_objects,
     unreadable_errno,
 )
-from ..intents import locked, membership_locked
+from ..intents import locked, membership_locked, only_for
 from ..locate import find
 from ..members import Members
 from ..membership import (
@@ -639,7 +639,7 @@ class ConsistencyCheck:
                     continue
                 what = None if decided or not self.change else await difference(members, gfid, kept, child)
                 if self.change and not what:
-                    await child.unlink(members.own_call(), loc)
+                    await child.unlink(only_for(members, gfid), loc)
                     rule = "the operator keeps" if decided else "it is identical to"
                     await members.decisions.repair(child, loc, "removed", f"{rule} the copy on {kept.name}")
                 else:
@@ -888,7 +888,7 @@ class ConsistencyCheck:
             members.require_every_disk()
             if not await is_at(members, members.namespace, gfid, loc) or not await self._is_lost(gfid, loc):
                 return False
-            await members.namespace.unlink(members.own_call(), loc)
+            await members.namespace.unlink(only_for(members, gfid), loc)
             rule = "no disk has the file, and discarding it was requested"
             await members.decisions.repair(members.namespace, loc, "removed", rule)
             return True
@@ -900,7 +900,7 @@ class ConsistencyCheck:
         async with locked(members, (old, new)):
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
                 await free_names(members, (child,), new, (gfid,))
-                await child.rename(members.own_call(), old, new)
+                await child.rename(only_for(members, NULL_GFID, gfid), old, new)
                 await members.decisions.repair(child, old, "renamed", f"the namespace has it at {host.fsdecode(path)}")
                 held = (await child.lookup(members.own_call(), new)).iatt
                 await self._note_not_empty(child)

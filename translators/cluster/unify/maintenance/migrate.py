@@ -459,7 +459,7 @@ class Migration:
             if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
                 raise NamesChanged
             for loc in self.names:
-                await displacing_orphan(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
+                await displacing_orphan(members, self.target, loc, self.gfid, partial(self._name_copy, copy, loc))
             await self.target.unlink(copy.call, copy.staged)
             await copy.sync()
             # If the child had dropped the lock, a client could have written after the last copy pass. This call proves

@@ -4,12 +4,30 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
+from random import Random
 
 import pytest
 
-from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, replace_disk, unified
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator
+import volgraph
+from tests.support.cluster.replacing_renames import TARGET, copy_of, synced_pool
+from tests.support.cluster.unify_bench import (
+    Bench,
+    Disks,
+    FaultPlan,
+    FaultyBrick,
+    error_of,
+    placement_violations,
+    replace_disk,
+    unified,
+)
+from tests.support.put_scenes import ACL
+from tests.support.storage.memory_stores import write_back
+from volgraph import Volume
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator, fail
+from volgraph.graph.status import Code
+from volgraph.translators import Memory, Trash, Unify
 from volgraph.translators.storage.memory import MemoryStore
+from volgraph.translators.storage.permissions import ACCESS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -103,6 +121,89 @@ async def test_file_on_offline_child_is_not_treated_as_lost() -> None:
         assert await error_of(bench.read("a")) == errno.ENOTCONN
         bench.children[0].come_up()
         assert await bench.read("a") == b"x"
+
+
+# --- a power loss undid half of an unlink ----------------------------------------------------------------------------
+
+local_and_shared = pytest.mark.parametrize("shared", [False, True], ids=["local", "shared"])
+
+
+async def half_unlinked() -> Disks:
+    """Return disks on which the namespace has `TARGET`, with an ACL, and no child does."""
+    disks = await synced_pool()
+    async with unified(disks=disks) as bench:
+        await Volume(bench.graph).setxattr(TARGET, ACCESS, ACL)
+    async with unified(disks=disks) as bench:
+        await bench.find(TARGET)
+        write_back([disks.namespace, *disks.children])
+        await bench.unlink(TARGET)
+        left = copy_of(disks)
+    left.namespace.lose("synced", Random(0))
+    return left
+
+
+async def reports_loss(vol: Volume) -> bool:
+    is_healthy = (await vol.health()).verdict == "healthy"
+    assert not (is_healthy and vol.status().has(Code.LOST_FILES))
+    return vol.status().has(Code.LOST_FILES)
+
+
+@local_and_shared
+@pytest.mark.parametrize("call", ["stat", "exists", "read_bytes"])
+async def test_missing_file_is_reported_from_the_call_that_meets_it_until_a_heal(call: str, shared: bool) -> None:
+    disks = await half_unlinked()
+    async with unified(disks=disks, plan=FaultPlan(shared=shared)) as bench:
+        vol = Volume(bench.graph)
+        assert not await reports_loss(vol)
+        await error_of(getattr(vol, call)(TARGET))
+        assert await reports_loss(vol)
+    async with unified(disks=disks, plan=FaultPlan(shared=shared)) as bench:
+        vol = Volume(bench.graph)
+        await vol.admin.check()
+        assert await reports_loss(vol)
+        await vol.unlink(TARGET)
+        await vol.admin.check()
+        assert not await reports_loss(vol)
+
+
+@local_and_shared
+async def test_missing_file_is_reported_although_namespace_cannot_record_it(shared: bool, monkeypatch) -> None:
+    def refuse(*args: object) -> None:
+        raise fail(errno.EROFS)
+
+    monkeypatch.setattr(FaultyBrick, "setxattr", refuse)
+    with monkeypatch.context() as writable:
+        writable.setattr(FaultyBrick, "setxattr", Translator.setxattr)
+        disks = await half_unlinked()
+    async with unified(disks=disks, plan=FaultPlan(shared=shared)) as bench:
+        assert await error_of(bench.read(TARGET)) == errno.EIO
+        assert await reports_loss(Volume(bench.graph))
+
+
+@local_and_shared
+async def test_put_replaces_missing_file_and_keeps_its_acl(shared: bool) -> None:
+    async with unified(disks=await half_unlinked(), plan=FaultPlan(shared=shared)) as bench:
+        vol = Volume(bench.graph)
+        await vol.put(TARGET, b"again")
+        assert (await vol.read_bytes(TARGET), await vol.getxattr(TARGET, ACCESS)) == (b"again", ACL)
+
+
+@pytest.mark.parametrize("call", ["put", "unlink"])
+async def test_trash_lets_missing_file_be_replaced_or_removed(call: str) -> None:
+    disks = await half_unlinked()
+    children = [Memory(f"c{number}", store=store) for number, store in enumerate(disks.children)]
+    pool = Unify("one", children, namespace=Memory("names", store=disks.namespace))
+    async with volgraph.open(Trash("trash", [pool])) as vol:
+        await (vol.put(TARGET, b"again") if call == "put" else vol.unlink(TARGET))
+        assert await vol.exists(TARGET) == (call == "put")
+        assert call == "unlink" or await vol.read_bytes(TARGET) == b"again"
+
+
+@local_and_shared
+async def test_file_that_may_be_on_an_offline_child_is_not_reported_as_lost(shared: bool) -> None:
+    async with unified(disks=await half_unlinked(), plan=FaultPlan(shared=shared), offline=[1]) as bench:
+        assert await error_of(bench.read(TARGET)) == errno.ENOTCONN
+        assert not await reports_loss(Volume(bench.graph))
 
 
 # --- a brick was written to directly -------------------------------------------------------------------------------

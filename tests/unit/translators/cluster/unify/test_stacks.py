@@ -9,8 +9,9 @@ from random import Random
 import anyio
 import pytest
 
+import volgraph
 from tests.support.cluster.path_fops import PathFops
-from tests.support.cluster.unify_bench import Disks, FaultyBrick, placement_violations
+from tests.support.cluster.unify_bench import Disks, FaultyBrick, RemoteFaultyBrick, placement_violations
 from volgraph.graph import Flock, Graph, LockCommand, LockType, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
@@ -262,3 +263,17 @@ async def test_drain_above_or_below_mirror_keeps_concurrent_writes(
             await bench.top.flush(bench.call, fd)
         for afr in bench.graph.find(Afr):
             assert not (await afr.heal()).healed
+
+
+async def test_shared_pool_removes_and_renames_offline_files_of_an_inner_pool() -> None:
+    """Only a mirror above needs the description of a file, which an offline disk cannot supply."""
+    disk = RemoteFaultyBrick("disk", [Memory("a")])
+    inner = Unify("inner", [disk, Memory("b")], namespace=Memory("inner-names"), read_only_subvolumes=("b",))
+    async with volgraph.open(Unify("outer", [inner], namespace=Memory("outer-names"))) as vol:
+        for name in "fg":
+            await vol.write_bytes(name, b"data")
+        disk.go_down()
+        await vol.unlink("/f")
+        await vol.rename("/g", "/h")
+        disk.come_up()
+        assert (await vol.listdir("/"), await vol.read_bytes("/h")) == (["h"], b"data")

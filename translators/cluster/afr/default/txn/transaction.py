@@ -52,7 +52,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
-from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
+from volgraph.graph.xdata import BYPASS_KEY, CHECK_ONLY_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
     NO_REPLICAS,
     Changelog,
@@ -304,8 +304,12 @@ class Transaction:
         """
         if self.afr.is_inner and self.kind is not Kind.ENTRY and call.client not in self.afr.mirrors_above:
             asks = {**(asks or {}), BYPASS_KEY: 1}
+        if asks and call.xdata:
+            xdata = {**call.xdata, **asks}
+            xdata.pop(CHECK_ONLY_KEY, None)  # from a pool above; this mirror needs the pre-images
+            return call.owned_by(self.call.lk_owner, xdata)
         if asks:
-            return call.owned_by(self.call.lk_owner, {**call.xdata, **asks} if call.xdata else asks)
+            return call.owned_by(self.call.lk_owner, asks)
         if call is not self._last_call:
             self._last_call, self._last_call_owned = call, call.owned_by(self.call.lk_owner, call.xdata)
         return self._last_call_owned
